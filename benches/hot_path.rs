@@ -7,7 +7,7 @@
 use std::hint::black_box;
 
 use atoll::model::change::{ConflictPolicy, Content};
-use atoll::model::digest::{Digest, DigestUpdate, RowHasher};
+use atoll::model::digest::{DigestTree, DigestUpdate, RowHasher};
 use atoll::model::hlc::{Hlc, HybridClock, WallTime};
 use atoll::model::ids::{Incarnation, Key, Namespace, PartitionCount, PartitionId, ReplicaId};
 use atoll::model::partition::PartitionState;
@@ -87,7 +87,7 @@ fn vector(regions: &[&str]) -> VersionVector {
 }
 
 /// Builds the log entry for `writes`, covering all of the partition's work except disk I/O.
-fn build(store: &MemoryStore, digest: &mut Digest, hasher: &RowHasher, writes: &[Transaction]) -> BuiltEntry {
+fn build(store: &MemoryStore, digest: &mut DigestTree, hasher: &RowHasher, writes: &[Transaction]) -> BuiltEntry {
     let rows = StoredRows {
         store,
         partition: PARTITION,
@@ -103,7 +103,7 @@ fn build(store: &MemoryStore, digest: &mut Digest, hasher: &RowHasher, writes: &
 
 #[divan::bench(args = [1, 64])]
 fn prepare_apply_and_seal(bencher: Bencher<'_, '_>, writes: u64) {
-    let (store, hasher, mut digest) = (MemoryStore::new(), RowHasher::default(), Digest::default());
+    let (store, hasher, mut digest) = (MemoryStore::new(), RowHasher::default(), DigestTree::default());
     let all: Vec<Transaction> = (0..writes).map(put).collect();
     // Measure overwrites, which are more common and more expensive than inserts.
     let first = build(&store, &mut digest, &hasher, &all);
@@ -126,7 +126,7 @@ fn commit_decoding(bencher: Bencher<'_, '_>) {
 }
 
 fn sample_commit() -> atoll::model::change::Commit {
-    let (store, hasher, mut digest) = (MemoryStore::new(), RowHasher::default(), Digest::default());
+    let (store, hasher, mut digest) = (MemoryStore::new(), RowHasher::default(), DigestTree::default());
     let mut built = build(&store, &mut digest, &hasher, &[put(1)]);
     let commit = built.entry.commits.pop();
     commit.expect("a write produces a commit").commit
@@ -134,7 +134,7 @@ fn sample_commit() -> atoll::model::change::Commit {
 
 #[divan::bench]
 fn update_row_digest(bencher: Bencher<'_, '_>) {
-    let (hasher, mut digest) = (RowHasher::default(), Digest::default());
+    let (hasher, mut digest) = (RowHasher::default(), DigestTree::default());
     let (before, after) = ([1; 320], [2; 320]);
     let row = DigestUpdate {
         key: b"0123456789012345678901234567890123456789",

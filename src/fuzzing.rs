@@ -12,16 +12,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 
-use crate::api::query::Query;
+use crate::api::query::QueryParams;
 use crate::api::{self, endpoints, path, routes};
 use crate::cli::lines::LineReader;
-use crate::cli::load::record::RecordReader;
+use crate::cli::load::record::InputRecordReader;
 use crate::config::ClusterConfig;
 use crate::model::access::{Grant, Role};
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 use crate::model::record::Version;
 use crate::model::request::Operation;
-use crate::node::{Assembly, NodePorts, kit};
+use crate::node::{Engine, NodePorts, kit};
 use crate::partition::conflict_log;
 use crate::ports::entropy::SeededEntropy;
 use crate::storage::{self, Identity, TruncatedTail};
@@ -41,7 +41,7 @@ pub fn route(path: &str) -> Option<(&'static str, [&str; 3])> {
 
 /// The results of parsing one URL path segment as a namespace, key, subkey and region.
 #[derive(Debug)]
-pub struct Segment {
+pub struct ParsedPathSegment {
     pub namespace: Option<Namespace>,
     pub key: Option<Key>,
     /// The segment parsed as a set member or map field.
@@ -51,8 +51,8 @@ pub struct Segment {
 
 /// Parses a raw path segment as every kind of path parameter.
 #[must_use]
-pub fn segment(raw: &str) -> Segment {
-    Segment {
+pub fn segment(raw: &str) -> ParsedPathSegment {
+    ParsedPathSegment {
         namespace: path::namespace(&Grant::for_role(Role::Reader), raw).ok(),
         key: path::key(raw).ok(),
         sub_key: path::sub_key("member", raw).ok(),
@@ -63,7 +63,7 @@ pub fn segment(raw: &str) -> Segment {
 /// Parses the query string of a listing into `(prefix, after, limit)`.
 #[must_use]
 pub fn listing_query(raw: &str) -> Option<(String, Option<String>, usize)> {
-    let query = Query::parse(Some(raw), endpoints::KEYS).ok()?;
+    let query = QueryParams::parse(Some(raw), endpoints::KEYS).ok()?;
     let page = query.page().ok()?;
     let prefix = query.key_text("prefix").ok()?.unwrap_or_default().to_owned();
     Some((prefix, page.after, page.limit))
@@ -95,7 +95,7 @@ pub fn conflict_log_start(cursor: &str) -> Option<Vec<u8>> {
 
 /// Starts a single-node cluster with an in-memory store. Responses are deterministic on a runtime
 /// with paused time.
-pub async fn node() -> Assembly {
+pub async fn node() -> Engine {
     const CLUSTER: &str = "
         cluster = 'test'
         partitions = 1
@@ -171,7 +171,7 @@ pub type LoadedRecord = (Key, Bytes, &'static str);
 #[must_use]
 pub fn load_lines(input: &[u8]) -> Vec<Option<LoadedRecord>> {
     let mut reader = LineReader::new(input);
-    let mut parser = RecordReader::new(None);
+    let mut parser = InputRecordReader::new(None);
     let mut records = Vec::new();
     while let Ok(Some(line)) = reader.next().now_or_never().expect("in-memory reads never block") {
         if let Some(read) = parser.read(line.bytes) {

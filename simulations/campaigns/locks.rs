@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use atoll::model::access::Principal;
 use atoll::model::bucket::{Bucket, BucketChange, OBJECT_LOCK, ObjectQuery, Versioning};
-use atoll::model::errors::RegionError;
+use atoll::model::errors::RequestError;
 use atoll::model::hlc::WallTime;
 use atoll::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll::model::lock::{DAY, Lock, LockChange, LockRejection, Mode, Retention};
@@ -90,7 +90,7 @@ fn bucket() -> Namespace {
     Namespace::bucket(None, "locked").expect("a valid name")
 }
 
-async fn call(gateway: &Gateway, region: RegionId, action: Action) -> Result<QueryResult, RegionError> {
+async fn call(gateway: &Gateway, region: RegionId, action: Action) -> Result<QueryResult, RequestError> {
     let direct = request::Request {
         principal: Principal::Operator,
         timeout: TIMEOUT,
@@ -104,9 +104,9 @@ async fn call(gateway: &Gateway, region: RegionId, action: Action) -> Result<Que
                 .extensions_mut()
                 .remove()
                 .and_then(|DirectResponse(result)| Arc::into_inner(result));
-            result.unwrap_or_else(|| Err(RegionError::unexpected()))
+            result.unwrap_or_else(|| Err(RequestError::unexpected()))
         }
-        CallResult::NotDelivered | CallResult::Lost => Err(RegionError::unavailable("no response")),
+        CallResult::NotDelivered | CallResult::Lost => Err(RequestError::unavailable("no response")),
     }
 }
 

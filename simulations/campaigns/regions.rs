@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll::model::ids::RegionId;
-use atoll::model::region_list::{Comparison, Epoch, MemberState, RegionList};
+use atoll::model::region_list::{RegionListComparison, Epoch, MemberState, RegionList};
 use axum::body::Body;
 use axum::http::Request;
 
@@ -126,7 +126,7 @@ impl RegionOperator {
             let list = handles.peers.list();
             match self.lists.get(&list.epoch()) {
                 _ if list.is_provisional() => {}
-                Some(first) if first.compare(list) == Comparison::Conflicting => {
+                Some(first) if first.compare(list) == RegionListComparison::Conflicting => {
                     recorder.report_violation(
                         "regions",
                         format!("{site} has {list}, but another node had {first}"),

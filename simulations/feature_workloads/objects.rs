@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use atoll::model::access::Principal;
 use atoll::model::bucket::{ObjectListing, ObjectListingKind, ObjectQuery};
-use atoll::model::errors::RegionError;
+use atoll::model::errors::RequestError;
 use atoll::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll::model::object::{ObjectBytes, ObjectVersion, null_version, upload_part, version_id};
 use atoll::model::record::Version;
@@ -43,7 +43,7 @@ pub struct DirectRequest(pub Arc<request::Request>);
 
 /// HTTP extension that carries the region's result back to the client.
 #[derive(Clone)]
-pub struct DirectResponse(pub Arc<Result<QueryResult, RegionError>>);
+pub struct DirectResponse(pub Arc<Result<QueryResult, RequestError>>);
 
 /// An object version that the client has written.
 struct KnownVersion {

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll::model::consensus::{GroupId, Layout, Plan, REGION_GROUP, SplitLevel};
+use atoll::model::consensus::{GroupId, Layout, MembershipPlan, REGION_GROUP, SplitLevel};
 use atoll::model::ids::RegionId;
 use atoll::model::raft::RaftNodeId;
 use atoll::node::Handles;
@@ -86,14 +86,14 @@ pub fn check_settled(world: &World) -> Result<(), String> {
 }
 
 /// Computes the placement from a node's configuration and stored state.
-fn plan_of(world: &World, site: Site) -> Option<Plan> {
+fn plan_of(world: &World, site: Site) -> Option<MembershipPlan> {
     let factor = world
         .configuration(site)?
         .region(&site.region)
         .ok()?
         .replication_factor();
     let members = members_seen_by(world, site)?;
-    Some(Plan::new(world.layout(site), factor, members, &BTreeMap::new()))
+    Some(MembershipPlan::new(world.layout(site), factor, members, &BTreeMap::new()))
 }
 
 /// Checks a node's share of a region that has as many data groups as nodes.

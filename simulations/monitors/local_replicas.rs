@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll::model::digest::{Digest, DigestSum, DigestUpdate, RowHasher, combined_root};
+use atoll::model::digest::{DigestTree, DigestSum, DigestUpdate, RowHasher, combined_root};
 use atoll::model::ids::{PartitionCount, PartitionId, RegionId};
 use atoll::model::partitioning::partition_of;
 use atoll::model::record::RecordId;
@@ -168,7 +168,7 @@ fn collect_node(world: &World, site: Site) -> Result<BTreeMap<PartitionId, Repli
     }
     let hasher = RowHasher::default();
     for (partition, replica) in &mut replicas {
-        let mut scanned = Digest::default();
+        let mut scanned = DigestTree::default();
         for (key, value) in replica.families.get(&Family::Rows).into_iter().flatten() {
             let row = DigestUpdate {
                 key,

@@ -15,12 +15,12 @@ use atoll::coordinator::configuration::FixedConfiguration;
 use atoll::coordinator::executor::Executor;
 use atoll::maintenance::watch::IgnoreLag;
 use atoll::model::consensus::REGION_GROUP;
-use atoll::node::{Assembly, Fence, NodeHooks, NodePorts, ReloadableServer};
+use atoll::node::{Engine, CommitGate, NodeHooks, NodePorts, ReloadableServer};
 use atoll::ports::blocking::BlockingWork;
 use atoll::ports::clock::Clock as _;
 use atoll::ports::cold::ColdTier;
 use atoll::ports::entropy::Entropy;
-use atoll::ports::link::Credentials;
+use atoll::ports::link::TlsCredentialStatus;
 use atoll::ports::store::Committer;
 use atoll::storage::{ExpectedIdentity, Identity, MemoryShards, bump_incarnation, check_or_create};
 use atoll::supervision::Supervisor;
@@ -67,7 +67,7 @@ struct Frontend {
 }
 
 impl Frontend {
-    fn new(assembly: &Assembly) -> Self {
+    fn new(assembly: &Engine) -> Self {
         Self {
             surface: assembly.surface(),
             executor: Arc::clone(assembly.executor()),
@@ -101,8 +101,8 @@ impl Service<Request<Body>> for Frontend {
 /// A node's components, and the fence that blocks their disk writes once they are replaced.
 struct Components {
     continuity: Arc<Continuity>,
-    assembly: Assembly,
-    fence: Arc<Fence>,
+    assembly: Engine,
+    fence: Arc<CommitGate>,
 }
 
 impl Boot {
@@ -175,7 +175,7 @@ impl Boot {
         self.exit(ExitReason::StartupFailed).await;
     }
 
-    fn publish(&self, assembly: &Assembly) {
+    fn publish(&self, assembly: &Engine) {
         self.status.lock().handles = Some(Arc::clone(assembly.handles()));
         self.log_event("is serving");
     }
@@ -282,7 +282,7 @@ impl Boot {
     ) -> Result<Components, String> {
         let (identity, cluster) = (self.identity()?, self.cluster());
         let committer: Arc<dyn Committer> = Arc::<SimCommitter>::clone(committer);
-        let fence = Fence::new(committer);
+        let fence = CommitGate::new(committer);
         let placement = self.machine.placement.as_ref();
         let ports = NodePorts {
             placements: placement.map(|disk| disk.mount(Arc::new(self.clock()))),
@@ -291,7 +291,7 @@ impl Boot {
             clock: Arc::new(self.clock()),
             entropy: Arc::clone(&self.entropy),
             store: Arc::<SimDisk>::clone(&self.machine.disk),
-            committer: Arc::<Fence>::clone(&fence),
+            committer: Arc::<CommitGate>::clone(&fence),
             chunks: Arc::new(SimChunks::open(&self.machine.disk, Arc::new(self.clock()))),
             shards: Arc::<MemoryShards>::clone(&self.machine.disk.shards),
             cold: self.machine.cold.clone().map(|store| ColdTier::new(store)),
@@ -301,7 +301,7 @@ impl Boot {
             supported_level: self.machine.supported_level,
             start_empty: false,
             scratch: std::env::temp_dir(),
-            fingerprint: atoll::storage::Fingerprint::default(),
+            fingerprint: atoll::storage::DirectoryFingerprint::default(),
             is_replica_id_confirmed: false,
             continuity: Arc::clone(&continuity),
             new_incarnation: false,
@@ -311,7 +311,7 @@ impl Boot {
         };
         let far_future = SystemTime::UNIX_EPOCH + Duration::from_secs(4_000_000_000);
         let surface = NodeHooks {
-            credentials: Arc::new(move || Credentials::expiring_at(far_future)),
+            credentials: Arc::new(move || TlsCredentialStatus::expiring_at(far_future)),
             render_metrics: Box::new(|_| String::new()),
             requests: Arc::new(IgnoreRequests),
             lag: Arc::new(IgnoreLag),
@@ -321,7 +321,7 @@ impl Boot {
                 since: SystemTime::UNIX_EPOCH,
             }),
         };
-        let assembly = Assembly::start(&cluster, &identity, ports, surface).await;
+        let assembly = Engine::start(&cluster, &identity, ports, surface).await;
         let assembly = assembly.map_err(|error| error.to_string())?;
         Ok(Components {
             continuity,
@@ -331,7 +331,7 @@ impl Boot {
     }
 }
 
-async fn stop_gracefully(assembly: Assembly) {
+async fn stop_gracefully(assembly: Engine) {
     assembly.stop_admitting();
     let deadline = Instant::now() + Duration::from_secs(2);
     while assembly.requests_in_flight() > 0 && Instant::now() < deadline {

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use strum::VariantArray as _;
 use tokio::sync::Notify;
 
-use crate::admission::pools::{Budget, Permit, Queue, Share, ShareKind};
+use crate::admission::pools::{Budget, Permit, Queue, PoolShare, ShareKind};
 use crate::admission::reservation::Reservation;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::tick::Tick;
 use crate::telemetry::counts::Counter;
 use crate::telemetry::tracer::WriteTrace;
@@ -60,7 +60,7 @@ pub struct Admissions {
 /// Node-wide resource usage, and rejection counts since startup.
 #[derive(Debug, Default)]
 struct AdmissionState {
-    node: Share,
+    node: PoolShare,
     /// Parser memory of requests that have not been authenticated yet.
     unidentified_bytes: AtomicUsize,
     #[cfg(test)]
@@ -69,20 +69,20 @@ struct AdmissionState {
 }
 
 impl AdmissionState {
-    fn unavailable(&self, kind: NotAdmitted, reason: String) -> RegionError {
+    fn unavailable(&self, kind: NotAdmitted, reason: String) -> RequestError {
         self.rejected[kind as usize].increment();
-        RegionError::unavailable(reason)
+        RequestError::unavailable(reason)
     }
 
     /// Reserves `amount` of a resource, first against the client's limit and then against the
     /// node-wide limit. `held` is the amount that the request has already reserved.
     fn take(
         &self,
-        client: Option<&Share>,
+        client: Option<&PoolShare>,
         budget: Budget,
         amount: usize,
         held: usize,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if let Some(client) = client.filter(|client| !client.take(budget, amount, held)) {
             return Err(self.exhausted(budget, client.kind()));
         }
@@ -95,12 +95,12 @@ impl AdmissionState {
         Err(self.exhausted(budget, ShareKind::Node))
     }
 
-    fn release(&self, client: Option<&Share>, budget: Budget, amount: usize) {
+    fn release(&self, client: Option<&PoolShare>, budget: Budget, amount: usize) {
         client.inspect(|client| client.release(budget, amount));
         self.node.release(budget, amount);
     }
 
-    fn exhausted(&self, budget: Budget, kind: ShareKind) -> RegionError {
+    fn exhausted(&self, budget: Budget, kind: ShareKind) -> RequestError {
         let (reason, resource) = match budget {
             Budget::Requests if kind == ShareKind::Node => (NotAdmitted::Requests, "requests in flight"),
             Budget::Requests => (NotAdmitted::Key, "requests in flight"),
@@ -115,7 +115,7 @@ impl AdmissionState {
             ShareKind::Key => " made with this key",
             ShareKind::Anonymous => " made without a key",
         };
-        RegionError::Overloaded(format!(
+        RequestError::Overloaded(format!(
             "this node has reached its limit of {resource}{scope}; retry in a second"
         ))
     }
@@ -138,7 +138,7 @@ struct RequestSlot {
     body_bytes: AtomicUsize,
     /// The client's share of the node's resources. `None` for internal work and operator requests,
     /// which are subject only to the node-wide limits.
-    share: Option<Arc<Share>>,
+    share: Option<Arc<PoolShare>>,
 }
 
 impl Drop for RequestSlot {
@@ -153,8 +153,8 @@ impl Admission {
     /// Charges `bytes` of memory to the request until it ends, for example for received body data.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if the client's or the node's memory limit would be exceeded.
-    pub fn count_body(&self, bytes: usize) -> Result<(), RegionError> {
+    /// [`RequestError::Overloaded`] if the client's or the node's memory limit would be exceeded.
+    pub fn count_body(&self, bytes: usize) -> Result<(), RequestError> {
         let slot = &*self.slot;
         let held = slot.body_bytes.load(Ordering::Relaxed);
         slot.state
@@ -211,7 +211,7 @@ impl Admission {
         shares.all(|share| share.is_half_free(queue)).then_some(permit)
     }
 
-    /// Yields to other tasks before expensive work, using [`Share::throttle`]. Does nothing if the
+    /// Yields to other tasks before expensive work, using [`PoolShare::throttle`]. Does nothing if the
     /// request is not subject to per-client limits.
     pub async fn throttle(&self) {
         if let Some(share) = &self.slot.share {
@@ -223,11 +223,11 @@ impl Admission {
     /// Checks that the client may start another write.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if the client's recent writes have read too much stored data in
+    /// [`RequestError::Overloaded`] if the client's recent writes have read too much stored data in
     /// order to replace or check it.
-    pub fn check_read_credit(&self, now: Tick) -> Result<(), RegionError> {
+    pub fn check_read_credit(&self, now: Tick) -> Result<(), RequestError> {
         match &self.slot.share {
-            Some(share) if !share.has_read_credit(now) => Err(RegionError::Overloaded(
+            Some(share) if !share.has_read_credit(now) => Err(RequestError::Overloaded(
                 "your writes have replaced or checked too much stored data in the last second; \
                  retry in a second"
                     .to_owned(),
@@ -247,8 +247,8 @@ impl Admission {
     /// dropped.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if the client's or the node's limit would be exceeded.
-    pub fn count_response(&self, bytes: Bytes) -> Result<Bytes, RegionError> {
+    /// [`RequestError::Overloaded`] if the client's or the node's limit would be exceeded.
+    pub fn count_response(&self, bytes: Bytes) -> Result<Bytes, RequestError> {
         Reservation::new(self, Budget::ResponseBytes).count(bytes)
     }
 }
@@ -266,7 +266,7 @@ impl Admissions {
     }
 
     /// Admits a request that is subject only to the node-wide limits, with no per-client limit.
-    pub fn admit(&self, body_bytes: usize, expelled: Option<String>) -> Result<Admission, RegionError> {
+    pub fn admit(&self, body_bytes: usize, expelled: Option<String>) -> Result<Admission, RequestError> {
         self.admit_to_share(None, body_bytes, expelled)
     }
 
@@ -277,10 +277,10 @@ impl Admissions {
     /// that message.
     pub fn admit_to_share(
         &self,
-        share: Option<&Arc<Share>>,
+        share: Option<&Arc<PoolShare>>,
         body_bytes: usize,
         expelled: Option<String>,
-    ) -> Result<Admission, RegionError> {
+    ) -> Result<Admission, RequestError> {
         let state = &self.in_flight;
         if self.is_stopping() {
             let reason = "this node is shutting down; use another".to_owned();
@@ -397,7 +397,7 @@ mod tests {
         assert!(admissions.is_draining() && admissions.admit(0, None).is_ok());
         admissions.stop();
         let error = admissions.admit(0, None).unwrap_err();
-        assert!(matches!(error, RegionError::Unavailable { .. }));
+        assert!(matches!(error, RequestError::Unavailable { .. }));
         for (reason, times) in [
             (NotAdmitted::Requests, 1),
             (NotAdmitted::Expelled, 1),
@@ -473,7 +473,7 @@ mod tests {
         let other = admissions.admit(0, None).unwrap();
         let large = page.slice(..=limits::VALUE_RESPONSE_BYTES_MAX);
         let error = other.count_response(large).unwrap_err();
-        assert!(matches!(error, RegionError::Overloaded(_)));
+        assert!(matches!(error, RequestError::Overloaded(_)));
         assert_eq!(admissions.rejected(NotAdmitted::Responses), 1);
         let value = page.slice(..limits::VALUE_RESPONSE_BYTES_MAX);
         assert!(other.count_response(value).is_ok(), "single values still pass");

@@ -1,7 +1,7 @@
 //! Resource pools for client requests, with a limit on how much of each pool one client may use
 //! (decision 0047).
 //!
-//! A request reserves capacity from its client's [`Share`] first, and then from the node-wide pool.
+//! A request reserves capacity from its client's [`PoolShare`] first, and then from the node-wide pool.
 //! A client that has exhausted its share therefore never queues in front of other clients.
 
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::limits;
 use crate::model::tick::Tick;
 
@@ -128,16 +128,16 @@ impl Queue {
     }
 
     /// Returns the error for a request that timed out waiting for a permit.
-    pub fn exhausted(self) -> RegionError {
+    pub fn exhausted(self) -> RequestError {
         let name = self.definition().0.replace('_', " ");
-        RegionError::Overloaded(format!(
+        RequestError::Overloaded(format!(
             "this node has reached its limit of concurrent {name}, in total or for your tenant; \
              retry in a second"
         ))
     }
 }
 
-/// The kind of client that a [`Share`] belongs to. The kind determines the size of the share.
+/// The kind of client that a [`PoolShare`] belongs to. The kind determines the size of the share.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ShareKind {
     /// The whole node.
@@ -164,7 +164,7 @@ impl ShareKind {
 
 /// Usage of every pool by one client, or by the whole node.
 #[derive(Debug)]
-pub struct Share {
+pub struct PoolShare {
     kind: ShareKind,
     budgets: [AtomicUsize; Budget::ALL.len()],
     queues: [Arc<Semaphore>; Queue::ALL.len()],
@@ -192,13 +192,13 @@ impl Debt {
     }
 }
 
-impl Default for Share {
+impl Default for PoolShare {
     fn default() -> Self {
         Self::new(ShareKind::Node)
     }
 }
 
-impl Share {
+impl PoolShare {
     pub fn new(kind: ShareKind) -> Self {
         Self {
             kind,

@@ -34,9 +34,9 @@ fn documented() -> BTreeMap<&'static str, [usize; 3]> {
 
 /// Lets a tenant, the anonymous clients and the node itself take all they can, in that order.
 /// Returns the total and the amounts of the first two.
-fn exhaust<T>(unit: usize, take: impl Fn(&Admissions, Option<&Arc<Share>>) -> Option<T>) -> [usize; 3] {
+fn exhaust<T>(unit: usize, take: impl Fn(&Admissions, Option<&Arc<PoolShare>>) -> Option<T>) -> [usize; 3] {
     let admissions = Admissions::default();
-    let share = |kind| Arc::new(Share::new(kind));
+    let share = |kind| Arc::new(PoolShare::new(kind));
     let take_all = |share| from_fn(|| take(&admissions, share)).collect::<Vec<_>>();
     let (attacker, anonymous) = (share(ShareKind::Tenant), share(ShareKind::Anonymous));
     let held = [take_all(Some(&attacker)), take_all(Some(&anonymous))];
@@ -89,7 +89,7 @@ fn every_pool_has_the_documented_shares() {
 
 #[test]
 fn sole_request_may_exceed_its_share() {
-    let (node, share) = (Admissions::default(), Arc::new(Share::new(ShareKind::Anonymous)));
+    let (node, share) = (Admissions::default(), Arc::new(PoolShare::new(ShareKind::Anonymous)));
     let first = node.admit_to_share(Some(&share), 20 * MIB, None).unwrap();
     first.count_body(20 * MIB).unwrap();
     assert!(node.admit_to_share(Some(&share), 1, None).is_err());
@@ -99,7 +99,7 @@ fn sole_request_may_exceed_its_share() {
 
 #[test]
 fn spare_permits_leave_half_of_the_share_to_waiting_requests() {
-    let (node, share) = (Admissions::default(), Arc::new(Share::new(ShareKind::Tenant)));
+    let (node, share) = (Admissions::default(), Arc::new(PoolShare::new(ShareKind::Tenant)));
     let admission = node.admit_to_share(Some(&share), 0, None).unwrap();
     let spare: Vec<_> = from_fn(|| admission.try_acquire_spare(Queue::ReadChunks)).collect();
     assert_eq!(spare.len(), ShareKind::Tenant.of(limits::READ_CHUNKS_MAX) / 2);
@@ -107,7 +107,7 @@ fn spare_permits_leave_half_of_the_share_to_waiting_requests() {
 
 #[tokio::test]
 async fn throttled_requests_do_not_run_before_other_tasks() {
-    let (share, passed) = (Arc::new(Share::default()), Arc::new(AtomicUsize::new(0)));
+    let (share, passed) = (Arc::new(PoolShare::default()), Arc::new(AtomicUsize::new(0)));
     for _ in 0..1000 {
         let (share, passed) = (Arc::clone(&share), Arc::clone(&passed));
         tokio::spawn(async move {

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::admission::pools::{Budget, Share};
+use crate::admission::pools::{Budget, PoolShare};
 use crate::admission::{Admission, AdmissionState};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 
 /// A part of a pool, released on drop. It does not count as a request in flight, so shutdown does
 /// not wait for slow readers.
 #[derive(Debug)]
 pub struct Reservation {
     state: Arc<AdmissionState>,
-    share: Option<Arc<Share>>,
+    share: Option<Arc<PoolShare>>,
     budget: Budget,
     bytes: usize,
 }
@@ -32,8 +32,8 @@ impl Reservation {
     /// Grows the reservation to at least `bytes`.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if the client's or the node's limit would be exceeded.
-    pub fn grow_to(&mut self, bytes: usize) -> Result<(), RegionError> {
+    /// [`RequestError::Overloaded`] if the client's or the node's limit would be exceeded.
+    pub fn grow_to(&mut self, bytes: usize) -> Result<(), RequestError> {
         if bytes > self.bytes {
             self.state
                 .take(self.share.as_deref(), self.budget, bytes - self.bytes, self.bytes)?;
@@ -45,8 +45,8 @@ impl Reservation {
     /// Charges a buffer to the same client and pool until the returned buffer is dropped.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if the client's or the node's limit would be exceeded.
-    pub fn count(&self, bytes: Bytes) -> Result<Bytes, RegionError> {
+    /// [`RequestError::Overloaded`] if the client's or the node's limit would be exceeded.
+    pub fn count(&self, bytes: Bytes) -> Result<Bytes, RequestError> {
         let mut reservation = Self {
             state: Arc::clone(&self.state),
             share: self.share.clone(),

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use crate::admission::pools::Budget;
 use crate::admission::{Admission, AdmissionState, Admissions, NotAdmitted, RequestSlot};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::limits;
 
 /// Largest estimate that needs no pool before authentication. Fits a JWT of 7 KiB, so that a flood
@@ -29,8 +29,8 @@ impl Scratch {
     /// Charges `bytes` to the client of an admitted request.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if the client's or the node's memory limit would be exceeded.
-    pub fn for_request(admission: &Admission, bytes: usize) -> Result<Self, RegionError> {
+    /// [`RequestError::Overloaded`] if the client's or the node's memory limit would be exceeded.
+    pub fn for_request(admission: &Admission, bytes: usize) -> Result<Self, RequestError> {
         if bytes == 0 {
             return Ok(Self::default());
         }
@@ -44,8 +44,8 @@ impl Scratch {
     /// free, so that ordinary requests never depend on that pool.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if the pool is exhausted.
-    pub fn for_unidentified(admissions: &Admissions, bytes: usize) -> Result<Self, RegionError> {
+    /// [`RequestError::Overloaded`] if the pool is exhausted.
+    pub fn for_unidentified(admissions: &Admissions, bytes: usize) -> Result<Self, RequestError> {
         if bytes <= FREE_UNIDENTIFIED_BYTES {
             return Ok(Self::default());
         }
@@ -57,7 +57,7 @@ impl Scratch {
             admissions.record_rejection(NotAdmitted::Bytes);
             let reason = "this node has reached its limit of large requests that await authentication; \
                           retry in a second";
-            return Err(RegionError::Overloaded(reason.to_owned()));
+            return Err(RequestError::Overloaded(reason.to_owned()));
         }
         #[cfg(test)]
         state.record_peak();

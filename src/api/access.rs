@@ -11,11 +11,11 @@ use std::time::Duration;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, header};
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::credentials::{self, Identity, Verified};
+use crate::api::credentials::{self, CallerIdentity, Verified};
 use crate::api::endpoints::{Endpoint, Handler, RouteMatch};
 use crate::api::problem::{Code, Problem};
 use crate::api::reveals::Reveals;
-use crate::api::server::{Encrypted, Owner};
+use crate::api::server::{Encrypted, ConnectionOwner};
 use crate::api::state::Security;
 use crate::api::{headers, path};
 use crate::auth::session::Session;
@@ -40,8 +40,8 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    pub(crate) fn identity(&self) -> Identity {
-        Identity {
+    pub(crate) fn identity(&self) -> CallerIdentity {
+        CallerIdentity {
             principal: self.principal,
             session: self.session.clone(),
         }
@@ -49,11 +49,11 @@ impl Caller {
 }
 
 /// Returns the identity under which a client's connections count toward the connection limits.
-pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage>>) -> Owner {
+pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage>>) -> ConnectionOwner {
     match (principal, usage.and_then(|usage| usage.share())) {
-        (Principal::Key(_) | Principal::User(_), Some(share)) => Owner(Arc::as_ptr(share).addr()),
-        (Principal::Operator, _) => Owner::OPERATOR,
-        _ => Owner::ANONYMOUS,
+        (Principal::Key(_) | Principal::User(_), Some(share)) => ConnectionOwner(Arc::as_ptr(share).addr()),
+        (Principal::Operator, _) => ConnectionOwner::OPERATOR,
+        _ => ConnectionOwner::ANONYMOUS,
     }
 }
 
@@ -73,7 +73,7 @@ pub(crate) async fn check(
     security: &Security,
     route: &RouteMatch<'_>,
     headers: &HeaderMap,
-    identity: &mut Identity,
+    identity: &mut CallerIdentity,
 ) -> Result<(Caller, Option<Namespace>), Problem> {
     let Some((required, resource)) = route.endpoint.required_role() else {
         let anonymous = Caller {

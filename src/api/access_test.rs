@@ -15,7 +15,7 @@ use crate::catalog::access::AccessRules;
 use crate::coordinator::response::Response;
 use crate::model::access::{AccessKeyId, Principal, Role};
 use crate::model::change::{ConflictPolicy, Content, Delta, Replaces};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::request::{Action, Query, Request};
@@ -124,7 +124,7 @@ impl AuthServer {
     }
 
     /// Executes a request as if another region had forwarded it.
-    pub(super) async fn forward(&self, request: Request) -> Result<(), RegionError> {
+    pub(super) async fn forward(&self, request: Request) -> Result<(), RequestError> {
         let from = PeerNode {
             region: "eu-west".parse().unwrap(),
             node: "eu-west-1".parse().unwrap(),
@@ -422,7 +422,7 @@ async fn forwarded_requests_are_checked_against_local_keys() {
         let result = node.forward(forwarded).await;
         assert_eq!(result.is_ok(), is_allowed, "{principal:?}");
         // Only anonymous clients get an error that requests a key.
-        let needs_key = matches!(result, Err(RegionError::KeyRequired(_)));
+        let needs_key = matches!(result, Err(RequestError::KeyRequired(_)));
         assert_eq!(needs_key, principal == Principal::Anonymous, "{result:?}");
     }
 }

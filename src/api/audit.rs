@@ -10,19 +10,19 @@ use std::sync::Arc;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 
-use crate::api::credentials::Identity;
+use crate::api::credentials::CallerIdentity;
 use crate::api::endpoints::{Handler, RouteMatch};
 use crate::api::headers::ATOLL_PLACEMENT;
 use crate::api::placements::native;
 use crate::api::problem::Problem;
-use crate::api::query::Query;
+use crate::api::query::QueryParams;
 use crate::api::relay::RelayedBy;
 use crate::api::state::Security;
 use crate::api::{access, path, traces};
-use crate::auth::audit::{AuditLog, Call, Client, Source};
+use crate::auth::audit::{AuditLog, AuditCall, ThrottleClient, ThrottleKey};
 use crate::auth::session::Session;
 use crate::catalog::key_usage::TenantUsage;
-use crate::coordinator::relay::Target;
+use crate::coordinator::relay::RelayTarget;
 use crate::model::access::{AccessKeyId, Grant, Principal, Role};
 use crate::model::ids::Namespace;
 use crate::model::limits;
@@ -51,7 +51,7 @@ enum Withheld {
 }
 
 impl Withheld {
-    fn redact(self, call: &mut Call) {
+    fn redact(self, call: &mut AuditCall) {
         let end = match self {
             Self::Nothing => return,
             Self::Values => {
@@ -78,7 +78,7 @@ impl Withheld {
 
 /// Removes all keys from a logged request. An entry does not identify its placement, because bucket
 /// names can be global and namespaces can be bound again.
-pub(crate) fn withhold_keys(call: &mut Call) {
+pub(crate) fn withhold_keys(call: &mut AuditCall) {
     // The parameters of these actions describe access keys and contain no record keys.
     if !call.action.starts_with("key.") {
         Withheld::Keys.redact(call);
@@ -88,8 +88,8 @@ pub(crate) fn withhold_keys(call: &mut Call) {
 /// A request that is recorded in the audit log.
 pub(crate) struct AuditedRequest {
     log: Arc<AuditLog>,
-    call: Call,
-    client: Client,
+    call: AuditCall,
+    client: ThrottleClient,
     requires_admin: bool,
     /// Whether this is a write that requires the admin role.
     is_change: bool,
@@ -112,10 +112,10 @@ impl AuditedRequest {
     pub(crate) fn new(
         security: &Security,
         head: &Parts,
-        identity: &Identity,
+        identity: &CallerIdentity,
         (required, writes): (Role, bool),
         is_security_event: bool,
-        describe: impl FnOnce() -> Call,
+        describe: impl FnOnce() -> AuditCall,
     ) -> Option<Box<Self>> {
         let log = security.audit.as_ref()?;
         let requires_admin = required == Role::Admin;
@@ -143,15 +143,15 @@ impl AuditedRequest {
         let (name, tenant) = key_info.unzip();
         let usage = requires_admin.then(|| security.access.usage(principal)).flatten();
         let client = match principal {
-            Principal::Key(id) => Client::Authenticated(Some(id), tenant.flatten()),
-            Principal::User(user) => Client::User(user.id, tenant.flatten()),
-            Principal::Operator => Client::Authenticated(None, None),
-            Principal::Anonymous | Principal::Store => Client::Anonymous(address),
+            Principal::Key(id) => ThrottleClient::Authenticated(Some(id), tenant.flatten()),
+            Principal::User(user) => ThrottleClient::User(user.id, tenant.flatten()),
+            Principal::Operator => ThrottleClient::Authenticated(None, None),
+            Principal::Anonymous | Principal::Store => ThrottleClient::Anonymous(address),
         };
         let forwarded_for = head.headers.get_all("x-forwarded-for").iter();
         let forwarded_for = forwarded_for.map(|line| String::from_utf8_lossy(line.as_bytes()));
         let forwarded_for = forwarded_for.collect::<Vec<_>>().join(", ");
-        let call = Call {
+        let call = AuditCall {
             who: caller,
             subject: user.map(|user| format!("{}:{}", user.provider, user.subject)),
             name,
@@ -188,7 +188,7 @@ impl AuditedRequest {
             self.withhold(namespace.map_or(Withheld::Resource, |_| Withheld::Keys));
         }
         // The client may have intended the namespace of any tenant.
-        if matches!(self.client, Client::Anonymous(_)) && !security.residency.may_log(None) {
+        if matches!(self.client, ThrottleClient::Anonymous(_)) && !security.residency.may_log(None) {
             self.withheld_if_rejected = Withheld::Resource;
         }
     }
@@ -245,7 +245,7 @@ impl AuditedRequest {
         if let Some(id) = AccessKeyId::parse(id)
             && let Some((_, tenant)) = security.access.name_of(id)
         {
-            self.client = Client::Claiming(id, tenant);
+            self.client = ThrottleClient::Claiming(id, tenant);
         }
     }
 
@@ -264,7 +264,7 @@ impl AuditedRequest {
         status: StatusCode,
     ) {
         if self.is_admitted {
-            let mut call = Call {
+            let mut call = AuditCall {
                 action: action.to_owned(),
                 resource,
                 parameters,
@@ -291,7 +291,7 @@ impl AuditedRequest {
 
     fn log_throttled(mut self, security: &Security, status: u16) {
         self.withheld_if_rejected.redact(&mut self.call);
-        let source = Source {
+        let source = ThrottleKey {
             client: self.client,
             is_administrative: self.requires_admin,
             status,
@@ -328,7 +328,7 @@ pub(crate) struct AuditTrail<'a> {
     parts: &'a Parts,
     trace: Option<&'a TraceContext>,
     is_authenticating: bool,
-    identity: Identity,
+    identity: CallerIdentity,
     audited: Option<Box<AuditedRequest>>,
 }
 
@@ -345,7 +345,7 @@ impl<'a> AuditTrail<'a> {
             parts,
             trace,
             is_authenticating: true,
-            identity: Identity::ANONYMOUS,
+            identity: CallerIdentity::ANONYMOUS,
             audited: None,
         }
     }
@@ -356,13 +356,13 @@ impl<'a> AuditTrail<'a> {
     }
 
     /// Records the result of authentication.
-    pub(crate) fn identify(&mut self, identity: Identity) {
+    pub(crate) fn identify(&mut self, identity: CallerIdentity) {
         (self.identity, self.is_authenticating) = (identity, false);
         self.audited = self.describe(false);
     }
 
     /// Logs an administrative change before it is executed. Fails like [`AuditedRequest::begin`].
-    pub(crate) async fn begin(&mut self, query: &Query) -> Result<(), Problem> {
+    pub(crate) async fn begin(&mut self, query: &QueryParams) -> Result<(), Problem> {
         match &mut self.audited {
             Some(audited) => Box::pin(audited.begin(self.security, &query.sorted())).await,
             None => Ok(()),
@@ -439,19 +439,19 @@ fn describe_call(
     route: &RouteMatch<'_>,
     parts: &Parts,
     trace: Option<&TraceContext>,
-) -> Call {
+) -> AuditCall {
     let trace = trace.copied().or_else(|| traces::from_headers(&parts.headers));
     let random = || {
         let entropy = &security.entropy;
         TraceId(u128::from(entropy.next_u64()) << 64 | u128::from(entropy.next_u64()))
     };
-    Call {
+    AuditCall {
         action: route.endpoint.action(),
         resource: resource(route),
-        target: parts.extensions.get::<Target>().map(Target::to_string),
+        target: parts.extensions.get::<RelayTarget>().map(RelayTarget::to_string),
         via: parts.extensions.get::<RelayedBy>().map(|by| by.0.to_string()),
         request: trace.map_or_else(random, |trace| trace.trace).to_string(),
-        ..Call::default()
+        ..AuditCall::default()
     }
 }
 

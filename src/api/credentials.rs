@@ -14,7 +14,7 @@ use crate::api::state::Security;
 use crate::api::{cookies, headers};
 use crate::auth::AuthKey;
 use crate::auth::oidc::OidcError;
-use crate::auth::session::{Origin, Parent, Session, Ticket as _};
+use crate::auth::session::{SessionOrigin, Parent, Session, Ticket as _};
 use crate::catalog::access::KeyHolder;
 use crate::model::access::{AccessKeyId, Grant, Principal, Role};
 use crate::model::feature_level::FeatureLevel;
@@ -28,12 +28,12 @@ pub(super) const SESSION_PREFIX: &str = "session";
 
 /// The sender of a request, as recorded in the audit log.
 #[derive(Debug, Clone)]
-pub(crate) struct Identity {
+pub(crate) struct CallerIdentity {
     pub(crate) principal: Principal,
     pub(crate) session: Option<Arc<Session>>,
 }
 
-impl Identity {
+impl CallerIdentity {
     pub(crate) const ANONYMOUS: Self = Self {
         principal: Principal::Anonymous,
         session: None,
@@ -200,7 +200,7 @@ async fn verify_session_token(
         let until = checked.map_err(|error| Problem::unauthenticated(error.to_string()))?;
         Session {
             parent: Parent::Operator,
-            origin: Origin::of_token(name, until.minus(Duration::from_secs(limits::LOGIN_SECONDS))),
+            origin: SessionOrigin::of_token(name, until.minus(Duration::from_secs(limits::LOGIN_SECONDS))),
             until,
         }
     };
@@ -224,11 +224,11 @@ pub(super) async fn resume(security: &Security, session: Session) -> Result<Veri
 }
 
 /// Returns the origin to put in new credentials, which is the default until all nodes can read it.
-pub(super) fn issuable(security: &Security, origin: Origin) -> Origin {
+pub(super) fn issuable(security: &Security, origin: SessionOrigin) -> SessionOrigin {
     if security.residency.scope.global_peers.levels.active() >= FeatureLevel::V3 {
         origin
     } else {
-        Origin::default()
+        SessionOrigin::default()
     }
 }
 

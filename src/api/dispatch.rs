@@ -23,20 +23,20 @@ use crate::admission::scratch::Scratch;
 use crate::admission::{Admission, Admissions};
 use crate::api::audit::AuditTrail;
 use crate::api::body::RequestBody;
-use crate::api::credentials::Identity;
+use crate::api::credentials::CallerIdentity;
 use crate::api::endpoints::{Handler, RouteMatch, Verb};
 use crate::api::headers::{ATOLL_EXPECT_REGION, ATOLL_PLACEMENT, ATOLL_REGION};
 use crate::api::http_request::{self, HttpRequest};
 use crate::api::observer::RequestObserver;
-use crate::api::placements::{self, EngineRouter, Route};
+use crate::api::placements::{self, EngineRouter, EngineRoute};
 use crate::api::problem::{Code, HttpResult, Problem};
-use crate::api::query::Query;
+use crate::api::query::QueryParams;
 use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
 use crate::api::v1::{auth, data};
 use crate::api::{
     ObservedRequest, RequestKind, access, parsing, relay, responses, reveals, routes, server, traces,
 };
-use crate::coordinator::relay::Target;
+use crate::coordinator::relay::RelayTarget;
 use crate::model::access::AccessKeyId;
 use crate::model::session::Consistency;
 use crate::model::trace::TraceContext;
@@ -106,7 +106,7 @@ pub(crate) async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Re
         .headers_mut()
         .entry(&ATOLL_REGION)
         .or_insert_with(|| api.region_header.clone());
-    let kind = match is_proxied || parts.extensions.get::<Target>().is_some() {
+    let kind = match is_proxied || parts.extensions.get::<RelayTarget>().is_some() {
         true => RequestKind::for_relay(verb),
         false => RequestKind::new(route.map(|route| route.index), verb, level.get().copied()),
     };
@@ -175,18 +175,18 @@ async fn run(
         || (!endpoint.is_in_namespace() && parts.headers.contains_key(&ATOLL_PLACEMENT))
     {
         match Box::pin(placements::native::route(api, &route, parts)).await? {
-            Some(Route::Local(engine)) => {
+            Some(EngineRoute::Local(engine)) => {
                 trail.cancel();
                 let request = Request::from_parts(parts.clone(), body.take());
                 return Ok(engine.execute(request, placements::Routed::Locally).await);
             }
-            Some(Route::Remote(regions)) => remote = Some(Box::new(regions)),
+            Some(EngineRoute::Remote(regions)) => remote = Some(Box::new(regions)),
             None => {}
         }
     }
     let head_bytes = parsing::head_bytes(parts);
     let unidentified = Scratch::for_unidentified(&api.data.admitter.admissions, head_bytes)?;
-    let mut identity = Identity::ANONYMOUS;
+    let mut identity = CallerIdentity::ANONYMOUS;
     let checked = access::check(&api.security, &route, &parts.headers, &mut identity).await;
     trail.identify(identity);
     let (caller, namespace) = checked?;
@@ -200,7 +200,7 @@ async fn run(
     let request_parts = (&parts.headers, &parts.extensions);
     let context = access::check_policies(&api.security, endpoint, &caller, request_parts)?;
     // Probes accept any query string.
-    let query = Query::parse(parts.uri.query().filter(|_| !is_probe), endpoint.query)?;
+    let query = QueryParams::parse(parts.uri.query().filter(|_| !is_probe), endpoint.query)?;
     trail.begin(&query).await?;
     let http = HttpRequest {
         endpoint,
@@ -296,7 +296,7 @@ async fn execute(
     extensions: &Extensions,
     body: &mut RequestBody,
 ) -> HttpResult {
-    if let Some(target) = extensions.get::<Target>() {
+    if let Some(target) = extensions.get::<RelayTarget>() {
         return relay::forward(api, *target, http, extensions, body).await;
     }
     reveals::authorize(&api.security.authorizer, http)?;

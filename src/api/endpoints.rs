@@ -110,15 +110,15 @@ pub(crate) fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
 
 /// The content type of a request or response body.
 #[derive(Clone, Copy)]
-pub(crate) enum Content {
+pub(crate) enum BodyContentType {
     Empty,
     Json(SchemaFn),
     /// Arbitrary content of the given media type.
     Other(&'static str),
 }
 
-pub(crate) const fn json<T: ToSchema>() -> Content {
-    Content::Json(reference::<T>)
+pub(crate) const fn json<T: ToSchema>() -> BodyContentType {
+    BodyContentType::Json(reference::<T>)
 }
 
 /// Describes a request body: its label in error messages, size limit and content type.
@@ -126,7 +126,7 @@ pub(crate) const fn json<T: ToSchema>() -> Content {
 pub(crate) struct Payload {
     pub(crate) label: &'static str,
     pub(crate) bytes_max: usize,
-    pub(crate) content: Content,
+    pub(crate) content: BodyContentType,
 }
 
 /// A query or header parameter, with its name and description.
@@ -184,7 +184,7 @@ pub(crate) struct Endpoint {
     pub(crate) headers: &'static [Parameter],
     pub(crate) payload: Option<Payload>,
     /// Success responses and endpoint-specific errors, as status, description and body.
-    pub(crate) responses: [Option<(u16, &'static str, Content)>; 3],
+    pub(crate) responses: [Option<(u16, &'static str, BodyContentType)>; 3],
 }
 
 impl Endpoint {
@@ -238,7 +238,7 @@ impl Endpoint {
         mut self,
         label: &'static str,
         bytes_max: usize,
-        content: Content,
+        content: BodyContentType,
     ) -> Self {
         self.payload = Some(Payload {
             label,
@@ -252,7 +252,7 @@ impl Endpoint {
         mut self,
         status: u16,
         description: &'static str,
-        content: Content,
+        content: BodyContentType,
     ) -> Self {
         let mut index = 0;
         while self.responses[index].is_some() {

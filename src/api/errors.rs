@@ -6,23 +6,23 @@ use serde_json::Value;
 use crate::api::headers::{ATOLL_HOME_MOVED, quoted};
 use crate::api::problem::{Code, Problem};
 use crate::api::redact::internal_details;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::limits;
 use crate::model::request::WriteRejection;
 use crate::model::rows::bounded::BoundedRejection;
 
-impl From<RegionError> for Problem {
-    fn from(error: RegionError) -> Self {
+impl From<RequestError> for Problem {
+    fn from(error: RequestError) -> Self {
         match error {
-            RegionError::Invalid(detail) => Problem::invalid(detail),
-            RegionError::NotFound(detail) => Problem::not_found(detail),
-            RegionError::CursorExpired(_) => Problem::new(Code::CursorExpired, error.to_string()),
-            RegionError::Conflict(detail) => Problem::new(Code::Conflict, detail),
-            RegionError::Overloaded(detail) => Problem::new(Code::Overloaded, detail).retry_after(1),
-            RegionError::Shed(shedding) => {
+            RequestError::Invalid(detail) => Problem::invalid(detail),
+            RequestError::NotFound(detail) => Problem::not_found(detail),
+            RequestError::CursorExpired(_) => Problem::new(Code::CursorExpired, error.to_string()),
+            RequestError::Conflict(detail) => Problem::new(Code::Conflict, detail),
+            RequestError::Overloaded(detail) => Problem::new(Code::Overloaded, detail).retry_after(1),
+            RequestError::Shed(shedding) => {
                 Problem::new(Code::Overloaded, error.to_string()).retry_after(shedding.retry_after_seconds)
             }
-            RegionError::Unavailable {
+            RequestError::Unavailable {
                 reason,
                 outcome_unknown,
             } => {
@@ -37,19 +37,19 @@ impl From<RegionError> for Problem {
                     .with("committed_locally", committed)
                     .retry_after(1)
             }
-            RegionError::TimedOut { reason, committed } => timed_out(internal_details(&reason), committed),
-            RegionError::NotLeader { .. } | RegionError::NotHeld(_) | RegionError::BucketChanged => {
+            RequestError::TimedOut { reason, committed } => timed_out(internal_details(&reason), committed),
+            RequestError::NotLeader { .. } | RequestError::NotHeld(_) | RequestError::BucketChanged => {
                 Problem::unavailable(error.to_string())
                     .with("committed_locally", Value::from(false))
                     .retry_after(1)
             }
-            RegionError::NotHome(detail) => Problem::unavailable(detail)
+            RequestError::NotHome(detail) => Problem::unavailable(detail)
                 .with("committed_locally", Value::from(false))
                 .with_header(ATOLL_HOME_MOVED.clone(), HeaderValue::from_static("true")),
-            RegionError::NotAllowed(_) => Problem::new(Code::Forbidden, error.to_string()),
-            RegionError::KeyRequired(_) => Problem::unauthenticated(error.to_string()),
-            RegionError::QuotaExceeded(detail) => Problem::new(Code::QuotaExceeded, detail),
-            RegionError::Internal(detail) | RegionError::Unreadable(detail) => {
+            RequestError::NotAllowed(_) => Problem::new(Code::Forbidden, error.to_string()),
+            RequestError::KeyRequired(_) => Problem::unauthenticated(error.to_string()),
+            RequestError::QuotaExceeded(detail) => Problem::new(Code::QuotaExceeded, detail),
+            RequestError::Internal(detail) | RequestError::Unreadable(detail) => {
                 tracing::error!(detail, "a data request failed");
                 Problem::internal()
             }
@@ -76,7 +76,7 @@ fn timed_out(reason: String, committed: Committed) -> Problem {
 /// Returns a 500 error for use when the coordinator's result does not match the type of the
 /// request. Such a mismatch indicates a bug.
 pub(super) fn unexpected_result() -> Problem {
-    RegionError::unexpected().into()
+    RequestError::unexpected().into()
 }
 
 /// Converts a write rejection to a client-facing problem.
@@ -96,7 +96,7 @@ pub(crate) fn rejected(rejection: &WriteRejection) -> Problem {
                 .with("committed_locally", Value::from(false))
                 .retry_after(1)
         }
-        WriteRejection::Pinned(_) => Problem::from(RegionError::Unavailable {
+        WriteRejection::Pinned(_) => Problem::from(RequestError::Unavailable {
             reason: rejection.to_string(),
             outcome_unknown: true,
         }),
@@ -128,8 +128,8 @@ mod tests {
     fn remote_auth_errors_map_to_403_and_401() {
         let reason = || "this requires the writer role".to_owned();
         for (error, status) in [
-            (RegionError::NotAllowed(reason()), 403),
-            (RegionError::KeyRequired(reason()), 401),
+            (RequestError::NotAllowed(reason()), 403),
+            (RequestError::KeyRequired(reason()), 401),
         ] {
             assert_eq!(Problem::from(error).into_parts().0, status);
         }

@@ -9,7 +9,7 @@ use crate::admission::Admission;
 use crate::api::access::Caller;
 use crate::api::endpoints::{Endpoint, Verb};
 use crate::api::problem::Problem;
-use crate::api::query::Query;
+use crate::api::query::QueryParams;
 use crate::api::state::DataApi;
 use crate::catalog::authorizer::PolicyBudget;
 use crate::model::ids::{Namespace, RegionId};
@@ -29,7 +29,7 @@ pub(crate) struct HttpRequest<'a> {
     pub(crate) target: &'a str,
     /// Raw path.
     pub(crate) path: &'a str,
-    pub(crate) query: &'a Query,
+    pub(crate) query: &'a QueryParams,
     /// Raw path parameters, in order.
     pub(crate) params: [&'a str; 3],
     /// The namespace in the path, if any, resolved for the caller's tenant.

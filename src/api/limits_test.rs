@@ -11,7 +11,7 @@ use crate::api::access_test::{AuthServer, id_of};
 use crate::api::test_client::{REGIONS, TestServer};
 use crate::catalog::access::AccessRules;
 use crate::model::access::{Principal, Role};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::rate_limit::RateLimit;
@@ -22,7 +22,7 @@ use crate::node::kit::{ports_on, surface};
 const PUT: &str = "PUT /v1/data/shop/registers/k";
 
 /// Simulates another region forwarding a request that was authenticated with `key`.
-async fn forward(node: &AuthServer, key: &str) -> Result<(), RegionError> {
+async fn forward(node: &AuthServer, key: &str) -> Result<(), RequestError> {
     let shop: Namespace = "shop".parse().unwrap();
     let request = Request {
         principal: Principal::Key(id_of(key)),
@@ -162,7 +162,7 @@ async fn stalled_client_cannot_exhaust_admission_permits() {
     response.problem_containing(503, "overloaded", "made with this key");
     assert_eq!(response.header("retry-after"), "1");
     let rejected = forward(&node, &key).await.unwrap_err();
-    assert!(matches!(rejected, RegionError::Overloaded(_)), "{rejected}");
+    assert!(matches!(rejected, RequestError::Overloaded(_)), "{rejected}");
     assert_eq!(handles.admissions.rejected(NotAdmitted::Key), 3);
     for key in [&other, &node.login] {
         node.send(key, PUT).await.expect(204);
@@ -228,7 +228,7 @@ async fn slow_tenant_cannot_exhaust_buffer_memory() {
     let response = admit(&acme).count_response(vec![0; large].into()).unwrap();
     let more = limits::BATCH_BODY_BYTES_MAX;
     let rejected = admit(&acme).count_body(more).unwrap_err();
-    assert!(matches!(rejected, RegionError::Overloaded(_)), "{rejected}");
+    assert!(matches!(rejected, RequestError::Overloaded(_)), "{rejected}");
     assert!(admit(&acme).count_response(vec![0; more].into()).is_err());
     admit(&acme).count_body(1).unwrap();
     admit(&other).count_body(large).unwrap();

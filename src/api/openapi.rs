@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
 use crate::api::endpoints::Parameter::{Choice, Number, Text};
-use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, Schemas, Verb, reference};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, Schemas, Verb, reference};
 use crate::api::problem::{Code, PROBLEM_MEDIA_TYPE, ProblemSchema};
 use crate::api::relay::is_relayable;
 use crate::api::routes;
@@ -23,7 +23,7 @@ fn document() -> Value {
         let operations = paths.entry(endpoint.path).or_insert_with(|| json!({}));
         operations[endpoint.verb.name().to_lowercase()] = operation(endpoint, &mut schemas);
         if endpoint.verb == Verb::Get && endpoint.has_entity_tag() {
-            let without_body = |(status, description, _)| (status, description, Content::Empty);
+            let without_body = |(status, description, _)| (status, description, BodyContentType::Empty);
             let head = Endpoint {
                 verb: Verb::Head,
                 responses: endpoint.responses.map(|response| response.map(without_body)),
@@ -77,7 +77,7 @@ fn operation(endpoint: &Endpoint, schemas: &mut Schemas) -> Value {
         "health"
     };
     let is_conditional_read = endpoint.has_entity_tag() && !endpoint.verb.writes();
-    let unchanged = is_conditional_read.then_some((304, "Not modified", Content::Empty));
+    let unchanged = is_conditional_read.then_some((304, "Not modified", BodyContentType::Empty));
     let mut responses = Map::new();
     for (status, description, content) in endpoint.responses.iter().flatten().chain(&unchanged) {
         let mut response = json!({"description": description, "headers": response_headers(endpoint)});
@@ -127,11 +127,11 @@ fn operation_id(verb: Verb, path: &str) -> String {
     words.join("_").to_lowercase()
 }
 
-fn content_of(content: Content, schemas: &mut Schemas) -> Option<Value> {
+fn content_of(content: BodyContentType, schemas: &mut Schemas) -> Option<Value> {
     match content {
-        Content::Empty => None,
-        Content::Json(schema) => Some(json!({"application/json": {"schema": schema(schemas)}})),
-        Content::Other(media_type) => Some(json!({media_type: {}})),
+        BodyContentType::Empty => None,
+        BodyContentType::Json(schema) => Some(json!({"application/json": {"schema": schema(schemas)}})),
+        BodyContentType::Other(media_type) => Some(json!({media_type: {}})),
     }
 }
 

@@ -11,10 +11,10 @@ use axum::http::request::Parts;
 
 use crate::admission::Admission;
 use crate::admission::scratch::Scratch;
-use crate::api::endpoints::{Content, Endpoint, Handler};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler};
 use crate::api::problem::Problem;
-use crate::api::server::Connection;
-use crate::model::errors::RegionError;
+use crate::api::server::HttpConnection;
+use crate::model::errors::RequestError;
 use crate::model::limits;
 
 /// Bodies up to this size are not scanned. The `requests` pool bounds their parsed size.
@@ -111,10 +111,10 @@ impl ParsedSize {
 
     /// Estimates the body of a request to the native API.
     pub(crate) fn of_body(endpoint: &Endpoint, body: &[u8]) -> Self {
-        let content = endpoint.payload.map_or(Content::Empty, |payload| payload.content);
+        let content = endpoint.payload.map_or(BodyContentType::Empty, |payload| payload.content);
         match (content, endpoint.handler) {
             // The values of map fields are stored verbatim.
-            (Content::Other("application/json"), Handler::Write(..)) => Self {
+            (BodyContentType::Other("application/json"), Handler::Write(..)) => Self {
                 retained: 0,
                 scratch: if body.len() > FREE_BODY_BYTES {
                     3 * body.len()
@@ -122,10 +122,10 @@ impl ParsedSize {
                     0
                 },
             },
-            (Content::Json(_), Handler::Write(..)) => Self::of_json_levels(body, 2),
-            (Content::Json(_), Handler::Batch) => Self::of_json_levels(body, 4),
-            (Content::Empty, _) | (Content::Other(_), Handler::Write(..)) => Self::default(),
-            (Content::Other("application/wasm"), _) => Self {
+            (BodyContentType::Json(_), Handler::Write(..)) => Self::of_json_levels(body, 2),
+            (BodyContentType::Json(_), Handler::Batch) => Self::of_json_levels(body, 4),
+            (BodyContentType::Empty, _) | (BodyContentType::Other(_), Handler::Write(..)) => Self::default(),
+            (BodyContentType::Other("application/wasm"), _) => Self {
                 retained: 0,
                 scratch: MODULE_FACTOR * body.len(),
             },
@@ -144,8 +144,8 @@ impl ParsedSize {
     /// Charges the request's client. Drop the result once the input has been parsed.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if the client's or the node's memory limit would be exceeded.
-    pub(crate) fn charge(self, admission: &Admission) -> Result<Scratch, RegionError> {
+    /// [`RequestError::Overloaded`] if the client's or the node's memory limit would be exceeded.
+    pub(crate) fn charge(self, admission: &Admission) -> Result<Scratch, RequestError> {
         if self.retained > 0 {
             admission.count_body(self.retained)?;
         }
@@ -232,7 +232,7 @@ pub(crate) fn hold_unidentified_body(head: &Parts) {
     let length = length.and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
     let is_large = head.headers.contains_key(header::TRANSFER_ENCODING)
         || length.is_some_and(|length| length > limits::CONNECTION_FREE_BYTES);
-    if is_large && let Some(connection) = head.extensions.get::<Arc<Connection>>() {
+    if is_large && let Some(connection) = head.extensions.get::<Arc<HttpConnection>>() {
         connection.hold_large_head();
     }
 }

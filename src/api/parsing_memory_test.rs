@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::admission::scratch::Scratch;
 use crate::api::access_test::AuthServer;
-use crate::api::endpoints::{Content, Parameter, Payload, Schemas};
+use crate::api::endpoints::{BodyContentType, Parameter, Payload, Schemas};
 use crate::api::route_table_test::Route;
 use crate::model::limits;
 
@@ -173,7 +173,7 @@ fn native_bodies(name: &str, payload: Payload) -> Vec<Input> {
         fill("\"", "\x7f", "\"", bytes),
         nested(bytes),
     ];
-    if let Content::Json(register) = payload.content {
+    if let BodyContentType::Json(register) = payload.content {
         let mut schemas = Schemas::new();
         let schema = register(&mut schemas);
         bodies.extend(documents(&schema, &schemas, bytes));

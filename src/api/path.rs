@@ -13,7 +13,7 @@ use crate::model::ids::{Key, NameError, Namespace, NodeId, RegionId, SubKey};
 
 /// A percent-decoding error. Positions are zero-based byte offsets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum DecodeError {
+pub(crate) enum PercentDecodeError {
     /// A `%` without two hexadecimal digits.
     #[error(
         "has malformed percent-encoding at byte {position}: {found:?} is not '%' and two hexadecimal digits (write a literal '%' as '%25')"
@@ -35,8 +35,8 @@ pub(crate) enum DecodeError {
 /// Percent-decodes a string.
 ///
 /// # Errors
-/// Returns [`DecodeError`] for a malformed escape or invalid UTF-8.
-pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, DecodeError> {
+/// Returns [`PercentDecodeError`] for a malformed escape or invalid UTF-8.
+pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, PercentDecodeError> {
     if !text.contains('%') {
         return Ok(Cow::Borrowed(text));
     }
@@ -45,12 +45,12 @@ pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, DecodeError> {
         let digits = bytes.get(position + 1..position + 3);
         if !digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit)) {
             let found = text[position..].chars().take(3).collect();
-            return Err(DecodeError::Malformed { position, found });
+            return Err(PercentDecodeError::Malformed { position, found });
         }
     }
     percent_decode_str(text)
         .decode_utf8()
-        .map_err(|error| DecodeError::NotUtf8 {
+        .map_err(|error| PercentDecodeError::NotUtf8 {
             position: error.valid_up_to(),
         })
 }
@@ -158,7 +158,7 @@ mod tests {
             ("%20%4é", 3, "%4é"),
             ("%+1", 0, "%+1"),
         ] {
-            let expected = DecodeError::Malformed {
+            let expected = PercentDecodeError::Malformed {
                 position,
                 found: found.to_owned(),
             };
@@ -171,7 +171,7 @@ mod tests {
         for (encoded, position) in [("%ff", 0), ("ab%C3", 2), ("%ED%A0%80", 0), ("%41%80", 1)] {
             assert_eq!(
                 decode(encoded),
-                Err(DecodeError::NotUtf8 { position }),
+                Err(PercentDecodeError::NotUtf8 { position }),
                 "{encoded}"
             );
         }

@@ -11,11 +11,11 @@ use crate::model::request::PageRequest;
 
 /// The decoded query parameters of a request.
 #[derive(Debug, Default)]
-pub(crate) struct Query {
+pub(crate) struct QueryParams {
     parameters: Vec<(&'static str, String)>,
 }
 
-impl Query {
+impl QueryParams {
     /// Parses a raw query string.
     ///
     /// # Errors
@@ -88,7 +88,7 @@ impl Query {
     /// shows clients whether more entries remain.
     ///
     /// # Errors
-    /// Same as [`Query::number`].
+    /// Same as [`QueryParams::number`].
     pub(crate) fn limit(&self, default: usize, max: usize) -> Result<usize, Problem> {
         let limit = self.number("limit")?;
         Ok(limit.map_or(default, |limit| {
@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     fn parameters_use_form_decoding() {
-        let query = Query::parse(Some("prefix=a+b%2B%2Fc&&limit=7&after="), KNOWN).unwrap();
+        let query = QueryParams::parse(Some("prefix=a+b%2B%2Fc&&limit=7&after="), KNOWN).unwrap();
         assert_eq!(query.text("prefix"), Some("a b+/c"));
         assert_eq!(query.limit(1, 10).unwrap(), 7);
         assert_eq!(query.key_text("after").unwrap(), None);
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn limit_has_default_and_cap() {
-        let limit = |raw| Query::parse(raw, KNOWN).unwrap().limit(5, 10);
+        let limit = |raw| QueryParams::parse(raw, KNOWN).unwrap().limit(5, 10);
         assert_eq!(limit(None).unwrap(), 5);
         assert_eq!(limit(Some("limit=10")).unwrap(), 10);
         assert_eq!(limit(Some("limit=11")).unwrap(), 10);
@@ -202,18 +202,18 @@ mod tests {
             ("prefix=%ff", "is not UTF-8"),
             ("%zz=1", "a name in the query has malformed"),
         ] {
-            let problem = Query::parse(Some(raw), KNOWN).unwrap_err();
+            let problem = QueryParams::parse(Some(raw), KNOWN).unwrap_err();
             assert!(problem.detail().contains(expected), "{raw}: {}", problem.detail());
         }
-        let problem = Query::parse(Some("x"), &[]).unwrap_err();
+        let problem = QueryParams::parse(Some("x"), &[]).unwrap_err();
         assert!(problem.detail().contains("takes no parameters"));
     }
 
     #[test]
     fn cursor_is_limited_to_key_length() {
         let raw = format!("after={}", "k".repeat(limits::KEY_BYTES_MAX));
-        assert!(Query::parse(Some(&raw), KNOWN).unwrap().page().is_ok());
+        assert!(QueryParams::parse(Some(&raw), KNOWN).unwrap().page().is_ok());
         let raw = format!("{raw}k");
-        assert!(Query::parse(Some(&raw), KNOWN).unwrap().page().is_err());
+        assert!(QueryParams::parse(Some(&raw), KNOWN).unwrap().page().is_err());
     }
 }

@@ -9,14 +9,14 @@ use crate::api::endpoints::Endpoint;
 use crate::api::reveals::Reveals;
 use crate::api::routes;
 use crate::api::s3::client_test;
-use crate::api::s3::table::{self, Operation};
+use crate::api::s3::table::{self, S3Operation};
 use crate::api::test_client::{self, Headers, TestResponse};
 
 /// An endpoint of the native API or an operation on the S3 port.
 #[derive(Clone, Copy)]
 pub(super) enum Route {
     Native(&'static Endpoint),
-    S3(&'static Operation),
+    S3(&'static S3Operation),
 }
 
 impl Route {

@@ -10,7 +10,7 @@ use crate::api::placements::{EngineRouter, Residency};
 use crate::api::relay::Relay;
 use crate::api::v1::auth::throttle::SignInThrottle;
 use crate::auth::audit::AuditLog;
-use crate::backup::Backups;
+use crate::backup::BackupService;
 use crate::catalog::access::AccessCatalog;
 use crate::catalog::authorizer::Authorizer;
 use crate::catalog::key_usage::RateLimiter;
@@ -18,9 +18,9 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::scope::EngineScope;
 use crate::config::SinkConfig;
 use crate::config::dns::DnsConfig;
-use crate::coordinator::access_keys::AccessKeys;
+use crate::coordinator::access_keys::AccessKeyAdmin;
 use crate::coordinator::admitter::Admitter;
-use crate::coordinator::audit_head::AuditHeads;
+use crate::coordinator::audit_head::AuditHeadPublisher;
 use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::departures::Departures;
 use crate::coordinator::executor::Executor;
@@ -32,12 +32,12 @@ use crate::coordinator::node_admin::NodeAdmin;
 use crate::coordinator::placement_admin::PlacementAdmin;
 use crate::coordinator::placements::PlacementRouter;
 use crate::coordinator::region_admin::RegionAdmin;
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::ClusterRegions;
 use crate::coordinator::replication_admin::ReplicationAdmin;
 use crate::coordinator::sessions::Sessions;
 use crate::coordinator::settings_store::SettingsStore;
 use crate::coordinator::upgrades::Upgrades;
-use crate::erasure::Erasures;
+use crate::erasure::ErasureService;
 use crate::feeds::Feeds;
 use crate::health::status::StatusReporter;
 use crate::model::ids::RegionId;
@@ -46,7 +46,7 @@ use crate::model::region_list::Secondary;
 use crate::objects::{MissingObjects, Objects};
 use crate::ports::clock::ClusterClock;
 use crate::ports::entropy::Entropy;
-use crate::sinks::Sinks;
+use crate::sinks::SinkService;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
 
@@ -109,7 +109,7 @@ pub(crate) struct DataApi {
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) executor: Arc<Executor>,
-    pub(crate) access_keys: Arc<AccessKeys>,
+    pub(crate) access_keys: Arc<AccessKeyAdmin>,
     pub(crate) settings_store: Arc<SettingsStore>,
     pub(crate) merge_handlers: Arc<MergeHandlers>,
     pub(crate) security: Arc<Security>,
@@ -127,9 +127,9 @@ pub(crate) struct ClusterApi {
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) sessions: Arc<Sessions>,
-    pub(crate) regions: Arc<Regions>,
-    pub(crate) access_keys: Arc<AccessKeys>,
-    pub(crate) audit_heads: Arc<AuditHeads>,
+    pub(crate) regions: Arc<ClusterRegions>,
+    pub(crate) access_keys: Arc<AccessKeyAdmin>,
+    pub(crate) audit_heads: Arc<AuditHeadPublisher>,
     pub(crate) iam: Arc<IamRecords>,
     pub(crate) departures: Arc<Departures>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
@@ -141,12 +141,12 @@ pub(crate) struct ClusterApi {
     pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) placements: Arc<PlacementRouter>,
     pub(crate) placement_admin: Arc<PlacementAdmin>,
-    pub(crate) erasures: Arc<Erasures>,
+    pub(crate) erasures: Arc<ErasureService>,
     pub(crate) merge_handlers: Arc<MergeHandlers>,
     pub(crate) kms_keys: Arc<KmsKeys>,
-    pub(crate) backups: Arc<Backups>,
+    pub(crate) backups: Arc<BackupService>,
     pub(crate) feeds: Arc<Feeds>,
-    pub(crate) sinks: Arc<Sinks>,
+    pub(crate) sinks: Arc<SinkService>,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
 }

@@ -23,8 +23,8 @@ use crate::model::record::RecordId;
 use crate::model::session::SessionToken;
 use crate::model::vector::VersionVector;
 use crate::node::kit::{self, ports_on, surface};
-use crate::node::{Assembly, NodeHooks, NodePorts};
-use crate::partition::{Origin, PartitionMessage};
+use crate::node::{Engine, NodeHooks, NodePorts};
+use crate::partition::{CommitOrigin, PartitionMessage};
 use crate::ports::clock::Clock as _;
 use crate::storage::CommitQueue;
 use crate::wire::session::TokenCodec;
@@ -53,7 +53,7 @@ impl RequestObserver for RecordingObserver {
 
 /// The node of `us-east`. No node runs in `eu-west`; tests inject that region's messages.
 pub(crate) struct TestServer {
-    pub(crate) node: Assembly,
+    pub(crate) node: Engine,
     observed: Arc<RecordingObserver>,
 }
 
@@ -133,7 +133,7 @@ impl TestServer {
             notifications: Vec::new(),
         };
         let offered = self.node.partitions()[usize::from(partition.0)].send(PartitionMessage::Offer {
-            origin: Origin {
+            origin: CommitOrigin {
                 region,
                 receipts: None,
             },
@@ -217,7 +217,7 @@ impl TestServer {
 
 /// Sends a request to a node.
 pub(crate) async fn send(
-    node: &Assembly,
+    node: &Engine,
     target: &str,
     headers: Headers<'_>,
     body: impl Into<Body>,
@@ -231,7 +231,7 @@ pub(crate) async fn send(
 }
 
 /// Sends a prepared request to a node and collects the response.
-pub(crate) async fn exchange(node: &Assembly, target: &str, request: Request<Body>) -> TestResponse {
+pub(crate) async fn exchange(node: &Engine, target: &str, request: Request<Body>) -> TestResponse {
     let response = node.surface().oneshot(request).await.unwrap();
     let (parts, body) = response.into_parts();
     TestResponse {

@@ -31,7 +31,7 @@ use ring::hmac;
 
 use crate::auth::key_file::{FILE_HEADER, generate_line, parse_line, read, write};
 use crate::crypto::{self, SharedKey};
-use crate::model::access::{AccessKey, AccessKeyId, SealedSecret};
+use crate::model::access::{AccessKeyRecord, AccessKeyId, SealedSecret};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
 use crate::transport::certificates::Overwrite;
@@ -272,7 +272,7 @@ impl AuthKey {
 
     /// Encodes and signs an access key record. The signature covers `id`, so the record cannot be
     /// reused for another key.
-    pub fn sign(&self, id: AccessKeyId, key: &AccessKey) -> Vec<u8> {
+    pub fn sign(&self, id: AccessKeyId, key: &AccessKeyRecord) -> Vec<u8> {
         let key = access_key::encode(key);
         let proof = hmac::sign(&self.newest.record_key, &signed_text(id, &key));
         SignedKey {
@@ -284,7 +284,7 @@ impl AuthKey {
     }
 
     /// Verifies and decodes an access key record.
-    pub fn verify(&self, id: AccessKeyId, record: &[u8]) -> Result<AccessKey, RecordError> {
+    pub fn verify(&self, id: AccessKeyId, record: &[u8]) -> Result<AccessKeyRecord, RecordError> {
         let signed = SignedKey::decode(record).map_err(|_| RecordError::Forged)?;
         let version = self.version(signed.version);
         let version = version.ok_or(RecordError::UnknownKeyVersion(signed.version))?;

@@ -66,7 +66,7 @@ impl Parent {
 /// Credentials issued before feature level 3 have the default value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "SessionOrigin")]
-pub struct Origin {
+pub struct SessionOrigin {
     /// Time of the sign-in.
     pub at: WallTime,
     /// ID of the JWT or operator login that was exchanged for the session, or else of the session.
@@ -77,7 +77,7 @@ pub struct Origin {
     pub credentials: Option<u64>,
 }
 
-impl Origin {
+impl SessionOrigin {
     /// Starts a new session.
     pub fn new(at: WallTime) -> Self {
         Self::of_token(&crate::auth::new_secret(), at)
@@ -134,9 +134,9 @@ pub struct Session {
     pub parent: Parent,
     /// Expiry time (exclusive).
     pub until: WallTime,
-    /// Encoded separately, by [`Origin::append_to`].
+    /// Encoded separately, by [`SessionOrigin::append_to`].
     #[serde(skip)]
-    pub origin: Origin,
+    pub origin: SessionOrigin,
 }
 
 impl Session {
@@ -156,7 +156,7 @@ impl Ticket for Session {
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (ticket, origin) = Origin::split::<Self>(bytes)?;
+        let (ticket, origin) = SessionOrigin::split::<Self>(bytes)?;
         Some(Self { origin, ..ticket })
     }
 }

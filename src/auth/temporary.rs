@@ -12,7 +12,7 @@ use data_encoding::HEXLOWER;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::session::{Origin, Parent, Session};
+use crate::auth::session::{SessionOrigin, Parent, Session};
 use crate::auth::{ANONYMOUS_SECRET, AuthKey, Version};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
@@ -42,9 +42,9 @@ pub struct TemporaryKey {
     pub until: WallTime,
     /// Session policy that further restricts the permissions of the issuing access key.
     pub policy: Option<Policy>,
-    /// Encoded separately, by [`Origin::append_to`].
+    /// Encoded separately, by [`SessionOrigin::append_to`].
     #[serde(skip)]
-    pub origin: Origin,
+    pub origin: SessionOrigin,
 }
 
 /// Temporary credentials as returned to the client.
@@ -59,7 +59,7 @@ pub struct Credentials {
 
 /// The reason a session token was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum TokenError {
+pub enum CredentialTokenError {
     #[error(
         "the session token was not issued for this access key ID, or not with this node's \
          auth.key: use the ID, secret and token returned by AssumeRole together, or omit the \
@@ -109,24 +109,24 @@ impl TemporaryKey {
         auth_key: Option<&AuthKey>,
         (id, token): (&str, &str),
         now: WallTime,
-    ) -> Result<(Self, String), TokenError> {
-        let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| TokenError::Unknown)?;
-        let signed = SignedKey::decode(&bytes).map_err(|_| TokenError::Unknown)?;
+    ) -> Result<(Self, String), CredentialTokenError> {
+        let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| CredentialTokenError::Unknown)?;
+        let signed = SignedKey::decode(&bytes).map_err(|_| CredentialTokenError::Unknown)?;
         let version = auth_key.map_or(Some(&*ANONYMOUS_VERSION), |key| key.version(signed.version));
         let version = version.filter(|_| id == derive_id(&signed));
-        let version = version.ok_or(TokenError::Unknown)?;
-        hmac::verify(&version.token_key, &signed.key, &signed.proof).map_err(|_| TokenError::Unknown)?;
-        let decoded = signed.key.strip_prefix(&[FORMAT]).and_then(Origin::split::<Self>);
-        let (mut key, origin) = decoded.ok_or(TokenError::Unknown)?;
+        let version = version.ok_or(CredentialTokenError::Unknown)?;
+        hmac::verify(&version.token_key, &signed.key, &signed.proof).map_err(|_| CredentialTokenError::Unknown)?;
+        let decoded = signed.key.strip_prefix(&[FORMAT]).and_then(SessionOrigin::split::<Self>);
+        let (mut key, origin) = decoded.ok_or(CredentialTokenError::Unknown)?;
         key.origin = origin;
         key.origin.credentials = parse_id(id);
         // Anyone can sign with the publicly known key.
         if auth_key.is_none() && key.parent.is_some() {
-            return Err(TokenError::Unknown);
+            return Err(CredentialTokenError::Unknown);
         }
         // The expiry time is exclusive.
         if key.until <= now {
-            return Err(TokenError::Expired);
+            return Err(CredentialTokenError::Expired);
         }
         // Allow twice the maximum lifetime for clock skew. A node whose clock is a year ahead must
         // not issue credentials that last a year.
@@ -136,7 +136,7 @@ impl TemporaryKey {
             2 * limits::TEMPORARY_CREDENTIALS_SECONDS_MAX
         };
         if key.until.millis_since(now) > 1000 * seconds_max {
-            return Err(TokenError::TooLong);
+            return Err(CredentialTokenError::TooLong);
         }
         Ok((key, derive_secret(version, &signed)))
     }
@@ -177,7 +177,7 @@ mod tests {
             session: "job".to_owned(),
             until: WallTime::from_millis(END_MS),
             policy: None,
-            origin: Origin::new(WallTime::default()),
+            origin: SessionOrigin::new(WallTime::default()),
         }
     }
 
@@ -185,7 +185,7 @@ mod tests {
         auth_key: Option<&AuthKey>,
         credentials: &Credentials,
         now_ms: u64,
-    ) -> Result<String, TokenError> {
+    ) -> Result<String, CredentialTokenError> {
         let read = TemporaryKey::read(
             auth_key,
             (&credentials.id, &credentials.token),
@@ -203,11 +203,11 @@ mod tests {
         for (auth_key, now_ms, expected) in [
             (Some(&both), END_MS - 1, Ok(())),
             (Some(&old), END_MS - 1, Ok(())),
-            (Some(&both), END_MS, Err(TokenError::Expired)),
-            (Some(&both), 0, Err(TokenError::TooLong)),
-            (Some(&new), END_MS - 1, Err(TokenError::Unknown)),
-            (Some(&other), END_MS - 1, Err(TokenError::Unknown)),
-            (None, END_MS - 1, Err(TokenError::Unknown)),
+            (Some(&both), END_MS, Err(CredentialTokenError::Expired)),
+            (Some(&both), 0, Err(CredentialTokenError::TooLong)),
+            (Some(&new), END_MS - 1, Err(CredentialTokenError::Unknown)),
+            (Some(&other), END_MS - 1, Err(CredentialTokenError::Unknown)),
+            (None, END_MS - 1, Err(CredentialTokenError::Unknown)),
         ] {
             assert_eq!(
                 read(auth_key, &credentials, now_ms),
@@ -229,15 +229,15 @@ mod tests {
             credentials.token = URL_SAFE_NO_PAD.encode(changed);
             assert_eq!(
                 read(Some(&auth_key), &credentials, END_MS - 1),
-                Err(TokenError::Unknown),
+                Err(CredentialTokenError::Unknown),
                 "{index}"
             );
         }
         let anonymous = temporary().issue(None);
-        assert_eq!(read(None, &anonymous, END_MS - 1), Err(TokenError::Unknown));
+        assert_eq!(read(None, &anonymous, END_MS - 1), Err(CredentialTokenError::Unknown));
         assert_eq!(
             read(Some(&auth_key), &anonymous, END_MS - 1),
-            Err(TokenError::Unknown)
+            Err(CredentialTokenError::Unknown)
         );
     }
 }

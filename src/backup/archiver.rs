@@ -16,17 +16,17 @@ use crate::backup::chunks::{StoredChunks, references_of};
 use crate::backup::claim::Claim;
 use crate::backup::error::BackupError;
 use crate::backup::image::{END, SnapshotParser};
-use crate::backup::jobs::Progress;
+use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWriter, RESERVE, Reference};
 use crate::backup::repair::start_verification;
-use crate::backup::service::Backups;
+use crate::backup::service::BackupService;
 use crate::backup::target::Target;
 use crate::config::{BackupConfig, BackupLocation};
-use crate::coordinator::region_log::Frontier;
+use crate::coordinator::region_log::RegionLogEnds;
 use crate::model::backup::{BatchId, BatchKind, Timeline, bases_at};
 use crate::model::backup_state::Checkpoint;
 use crate::model::change::Delta;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feed::{Cursor, Position};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::PartitionId;
@@ -38,7 +38,7 @@ use crate::model::rows::Row;
 use crate::model::vector::VersionVector;
 use crate::peers::fetch_rows::FetchRowsError;
 use crate::ports::clock::Clock as _;
-use crate::storage::partition::{IncomingRows, PartitionPlacement, SnapshotSource};
+use crate::storage::partition::{IncomingRows, PartitionSlot, SnapshotSource};
 use crate::wire::codec;
 use crate::wire::consumer::ConsumerId;
 use crate::wire::log_requests::{LogFilter, LogRequest};
@@ -60,7 +60,7 @@ pub(super) enum Snapshots {
 
 /// The writer of one backup. Must be discarded after any error or cancellation.
 pub(super) struct Archiver {
-    backups: Arc<Backups>,
+    backups: Arc<BackupService>,
     config: BackupConfig,
     pub(super) writer: ManifestWriter,
     pub(super) chunks: StoredChunks,
@@ -71,7 +71,7 @@ pub(super) struct Archiver {
 impl Archiver {
     /// Opens the target, and reads its manifest unless it is empty. Rejects a foreign backup.
     pub(super) async fn inspect(
-        backups: &Backups,
+        backups: &BackupService,
         config: &BackupConfig,
     ) -> Result<(Target, Option<Manifest>), BackupError> {
         let (log, location) = (&backups.log, &config.target.location);
@@ -106,7 +106,7 @@ impl Archiver {
 
     /// Opens the backup, or creates it if the target is empty.
     pub(super) async fn open(
-        backups: &Arc<Backups>,
+        backups: &Arc<BackupService>,
         config: &BackupConfig,
         claim: &Arc<Claim>,
     ) -> Result<Self, BackupError> {
@@ -169,7 +169,7 @@ impl Archiver {
         })
     }
 
-    async fn first_manifest(backups: &Backups, config: &BackupConfig) -> Result<Manifest, BackupError> {
+    async fn first_manifest(backups: &BackupService, config: &BackupConfig) -> Result<Manifest, BackupError> {
         let (log, now) = (&backups.log, backups.log.clock.now());
         tracing::warn!(backup = %config.name, target = %config.target.location, "the target is empty; starting a new backup");
         let cursor = Cursor {
@@ -189,7 +189,7 @@ impl Archiver {
         Ok(Manifest::new(Header {
             cluster: log.identity.cluster,
             placement: backups.scope.placement,
-            founder: founder.ok_or_else(RegionError::unexpected)?,
+            founder: founder.ok_or_else(RequestError::unexpected)?,
             partitions: log.identity.partitions,
             revision: BatchId {
                 created_at: now,
@@ -212,7 +212,7 @@ impl Archiver {
 
     /// Archives all changes so far, and takes snapshots. The log is also archived between
     /// snapshots, which can take hours.
-    pub(super) async fn run(&mut self, snapshots: Snapshots, progress: &Progress) -> Result<(), BackupError> {
+    pub(super) async fn run(&mut self, snapshots: Snapshots, progress: &JobProgressTracker) -> Result<(), BackupError> {
         self.writer.reserve_space().await?;
         self.archive_log(progress).await?;
         let (mut due, mut archived_at) = (self.writer.manifest.header.needs_snapshot.clone(), Instant::now());
@@ -276,7 +276,7 @@ impl Archiver {
     }
 
     /// Archives the logs up to the current frontier, and extends the restorable range.
-    async fn archive_log(&mut self, progress: &Progress) -> Result<(), BackupError> {
+    async fn archive_log(&mut self, progress: &JobProgressTracker) -> Result<(), BackupError> {
         let (log, snapshot_times) = (Arc::clone(&self.backups.log), self.snapshot_times());
         let started_at = self.round_time();
         let frontier = log.frontier().await?;
@@ -373,8 +373,8 @@ impl Archiver {
             from,
         }: LogCopy,
         position: &Position,
-        round: Option<(WallTime, &Frontier)>,
-        progress: &Progress,
+        round: Option<(WallTime, &RegionLogEnds)>,
+        progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         self.store_chunks(&mut batch, references, progress).await?;
         let header = &mut self.writer.manifest.header;
@@ -393,7 +393,7 @@ impl Archiver {
     }
 
     /// Extends the restorable range after a round that has archived everything up to `frontier`.
-    fn add_restore_point(&mut self, started_at: WallTime, frontier: &Frontier) {
+    fn add_restore_point(&mut self, started_at: WallTime, frontier: &RegionLogEnds) {
         let drift = self.backups.log.max_clock_drift;
         let Manifest { header, state, .. } = &mut self.writer.manifest;
         let horizon = Hlc::from_wall(started_at.plus(drift));
@@ -419,7 +419,7 @@ impl Archiver {
         &mut self,
         batch: &mut BatchWriter,
         references: Vec<Reference>,
-        progress: &Progress,
+        progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         let hashes = self
             .chunks
@@ -428,7 +428,7 @@ impl Archiver {
         batch.add_references(&hashes).await
     }
 
-    async fn snapshot(&mut self, partition: PartitionId, progress: &Progress) -> Result<(), BackupError> {
+    async fn snapshot(&mut self, partition: PartitionId, progress: &JobProgressTracker) -> Result<(), BackupError> {
         let mut copy = SnapshotCopy {
             batch: self.writer.start_batch()?,
             parser: SnapshotParser::new(partition),
@@ -497,10 +497,10 @@ impl Archiver {
             .await??;
         let source = source.filter(|_| log.usable_replica(partition) == Some(generation));
         let source = source
-            .ok_or_else(|| RegionError::unavailable(format!("partition {partition} is being replaced")))?;
+            .ok_or_else(|| RequestError::unavailable(format!("partition {partition} is being replaced")))?;
         // The validator checks the rows against their digest, so corruption is not backed up.
         let validator = IncomingRows::new(
-            PartitionPlacement {
+            PartitionSlot {
                 partition,
                 count: log.identity.partitions,
             },
@@ -526,7 +526,7 @@ impl Archiver {
 
     async fn read_remote(&self, copy: &mut SnapshotCopy<'_>) -> Result<(), BackupError> {
         let partition = copy.parser.state.partition;
-        let not_held = || RegionError::NotHeld(Box::new([partition].into_iter().collect()));
+        let not_held = || RequestError::NotHeld(Box::new([partition].into_iter().collect()));
         let raft = self.backups.raft.as_ref().ok_or_else(not_held)?;
         let connection = raft
             .client
@@ -560,7 +560,7 @@ impl LogCopy {
         &mut self,
         partition: PartitionId,
         commits: &[Bytes],
-        progress: &Progress,
+        progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         if commits.is_empty() {
             return Ok(());
@@ -586,7 +586,7 @@ struct SnapshotCopy<'a> {
     batch: BatchWriter,
     parser: SnapshotParser,
     references: Vec<Reference>,
-    progress: &'a Progress,
+    progress: &'a JobProgressTracker,
 }
 
 impl SnapshotCopy<'_> {

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use crate::backup::error::BackupError;
 use crate::backup::target::{Target, temporary_directory};
-use crate::model::backup::{Batch, BatchId, BatchKind};
+use crate::model::backup::{BackupBatch, BatchId, BatchKind};
 use crate::model::ids::PartitionId;
 use crate::model::object::ChunkId;
 use crate::ports::blocking::BlockingWork;
@@ -219,7 +219,7 @@ impl BatchWriter {
     }
 
     /// Seals the batch and makes its files durable at the target.
-    pub(super) async fn finish(mut self, kind: BatchKind) -> Result<Batch, BackupError> {
+    pub(super) async fn finish(mut self, kind: BatchKind) -> Result<BackupBatch, BackupError> {
         if !self.buffered.is_empty() {
             self.write_pack().await?;
         }
@@ -238,7 +238,7 @@ impl BatchWriter {
                 .try_collect::<()>()
                 .await?;
         }
-        Ok(Batch {
+        Ok(BackupBatch {
             id: self.id,
             kind,
             bytes: self.stored_bytes,

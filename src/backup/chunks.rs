@@ -7,7 +7,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 
 use crate::backup::batch::{BatchReader, Blob, BlobKind, ChunkHash, pack_name};
 use crate::backup::error::BackupError;
-use crate::backup::jobs::Progress;
+use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter, Reference};
 use crate::backup::repair::intact;
 use crate::backup::target::Target;
@@ -88,7 +88,7 @@ impl StoredChunks {
         writer: &mut ManifestWriter,
         objects: &Objects,
         mut references: Vec<Reference>,
-        progress: &Progress,
+        progress: &JobProgressTracker,
     ) -> Result<Vec<ChunkHash>, BackupError> {
         let (mut hashes, mut failed, mut batch) = (HashSet::new(), HashSet::new(), writer.start_batch()?);
         let mut archived: Option<ChunkReader> = None;

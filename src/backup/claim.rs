@@ -6,19 +6,19 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::backup::envelope::Envelope;
+use crate::backup::envelope::BlobCipher;
 use crate::backup::error::BackupError;
 use crate::backup::manifest::ROOT;
-use crate::backup::replace::Version;
+use crate::backup::replace::FileVersion;
 use crate::backup::sites::Sites;
 use crate::backup::target::Target;
 use crate::health::conditions::Conditions;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::BackupName;
-use crate::model::ownership::{Owner, Relation, Tenure, relation};
+use crate::model::ownership::{TargetOwner, Relation, Tenure, relation};
 use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::storage::Fingerprint;
+use crate::storage::DirectoryFingerprint;
 use crate::topology::group_table::GroupTable;
 
 const FILE: &str = "owner";
@@ -41,9 +41,9 @@ pub(super) enum Purpose {
 #[derive(Default)]
 struct Observations {
     /// The last file for which the proof has succeeded.
-    owned: Option<Owner>,
+    owned: Option<TargetOwner>,
     /// The last file for which the proof has not succeeded, and the time when it was first read.
-    foreign: Option<(Owner, Instant)>,
+    foreign: Option<(TargetOwner, Instant)>,
     /// Whether such a file was renewed, which shows that its owner was running too.
     has_rival: bool,
     /// The tenure of the last proof. Differs from `owned` if the file could not be written.
@@ -65,13 +65,13 @@ pub(crate) struct Claim {
 /// The `owner` file is not encrypted, so that the key of an emptied target can change.
 fn without_key(target: &Target) -> Target {
     Target {
-        envelope: Envelope::default(),
+        envelope: BlobCipher::default(),
         ..target.clone()
     }
 }
 
 /// Reads the `owner` file. A corrupt file has a version but no owner.
-async fn read(target: &Target) -> Result<(Option<Owner>, Version), BackupError> {
+async fn read(target: &Target) -> Result<(Option<TargetOwner>, FileVersion), BackupError> {
     let version = target.version(FILE).await?;
     match without_key(target).decode_version(FILE, &version) {
         Err(error) if error.is_corruption() => Ok((None, version)),
@@ -158,7 +158,7 @@ impl Claim {
         }
     }
 
-    async fn relation_to(&self, owner: &Owner) -> Result<Relation, BackupError> {
+    async fn relation_to(&self, owner: &TargetOwner) -> Result<Relation, BackupError> {
         let local = &self.sites.local;
         if relation(owner, local, &self.sites.stored().await?) == Relation::Member {
             return Ok(Relation::Member);
@@ -218,7 +218,7 @@ impl Claim {
     fn may_succeed(
         &self,
         target: &Target,
-        owner: Owner,
+        owner: TargetOwner,
         relation: Relation,
         seen: &mut Observations,
     ) -> Result<bool, BackupError> {
@@ -247,7 +247,7 @@ impl Claim {
     async fn check_unclaimed(
         &self,
         target: &Target,
-        version: &Version,
+        version: &FileVersion,
         seen: &Observations,
     ) -> Result<Tenure, BackupError> {
         if version.exists() {
@@ -255,7 +255,7 @@ impl Claim {
         }
         let is_target_copied = target
             .local_path(ROOT)
-            .is_some_and(|root| Fingerprint::is_copied_file(&root));
+            .is_some_and(|root| DirectoryFingerprint::is_copied_file(&root));
         let is_suspect = seen.foreign.is_some() || (self.sites.is_copy && !is_target_copied);
         // Nodes test new settings of the cold store in `check`.
         if target.list("").await?.iter().all(|name| name == "check") {
@@ -278,11 +278,11 @@ impl Claim {
     async fn write(
         &self,
         target: &Target,
-        expected: &Version,
+        expected: &FileVersion,
         generation: u64,
         tenure: Tenure,
-    ) -> Result<Owner, BackupError> {
-        let owner = Owner {
+    ) -> Result<TargetOwner, BackupError> {
+        let owner = TargetOwner {
             node: self.sites.local.node,
             site: self.sites.local.id,
             mark: self.sites.register().await?,
@@ -293,7 +293,7 @@ impl Claim {
         Self::store(target, expected, owner).await
     }
 
-    async fn store(target: &Target, expected: &Version, owner: Owner) -> Result<Owner, BackupError> {
+    async fn store(target: &Target, expected: &FileVersion, owner: TargetOwner) -> Result<TargetOwner, BackupError> {
         let bytes = without_key(target).encode(FILE, &owner);
         target.replace(FILE, expected, bytes).await.map(|()| owner)
     }
@@ -341,7 +341,7 @@ impl Claim {
                         Self::store(
                             target,
                             &version,
-                            Owner {
+                            TargetOwner {
                                 renewal,
                                 tenure,
                                 ..owner

@@ -27,7 +27,7 @@ const BLOB_BYTES_MAX: u64 = 256 << 20;
 
 /// The reason why a blob cannot be opened.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum OpenError {
+pub(super) enum BlobOpenError {
     Corrupt(&'static str),
     /// The blob is intact, but another release wrote it.
     UnknownFormat(u8),
@@ -37,14 +37,14 @@ pub(super) enum OpenError {
 
 /// Seals and opens the blobs of one backup.
 #[derive(Clone, Copy)]
-pub(super) struct Envelope {
+pub(super) struct BlobCipher {
     /// The format in which blobs are sealed.
     pub(super) format: u8,
     key: Option<[u8; 32]>,
     key_id: [u8; 8],
 }
 
-impl Default for Envelope {
+impl Default for BlobCipher {
     fn default() -> Self {
         Self {
             format: FORMAT,
@@ -54,7 +54,7 @@ impl Default for Envelope {
     }
 }
 
-impl Envelope {
+impl BlobCipher {
     /// Creates an envelope that encrypts. `secret` must have high entropy, because it is not stretched.
     pub(super) fn encrypting(secret: &[u8]) -> Self {
         let mut key_id = [0; 8];
@@ -86,25 +86,25 @@ impl Envelope {
     }
 
     /// Reverses [`Self::seal`].
-    pub(super) fn open(&self, address: &str, stored: &[u8]) -> Result<Bytes, OpenError> {
+    pub(super) fn open(&self, address: &str, stored: &[u8]) -> Result<Bytes, BlobOpenError> {
         let intact = stored
             .split_last_chunk()
             .filter(|(content, sum)| **sum == checksum(address, content));
         let parts = intact.and_then(|(content, _)| content.split_at_checked(HEADER_BYTES));
-        let (header, mut payload) = parts.ok_or(OpenError::Corrupt("checksum mismatch"))?;
+        let (header, mut payload) = parts.ok_or(BlobOpenError::Corrupt("checksum mismatch"))?;
         if !matches!(header[0], FORMAT | LEVEL_3_FORMAT) {
-            return Err(OpenError::UnknownFormat(header[0]));
+            return Err(BlobOpenError::UnknownFormat(header[0]));
         }
         match &header[1..9] {
             id if id == self.key_id => {}
-            _ if self.key.is_none() => return Err(OpenError::WrongKey("encrypted")),
-            [0, 0, 0, 0, 0, 0, 0, 0] => return Err(OpenError::WrongKey("not encrypted")),
-            _ => return Err(OpenError::WrongKey("encrypted with a different key")),
+            _ if self.key.is_none() => return Err(BlobOpenError::WrongKey("encrypted")),
+            [0, 0, 0, 0, 0, 0, 0, 0] => return Err(BlobOpenError::WrongKey("not encrypted")),
+            _ => return Err(BlobOpenError::WrongKey("encrypted with a different key")),
         }
         let buffer;
         if let Some(secret) = &self.key {
             let opened = crypto::open_single_use(&blob_key(secret, header), address.as_bytes(), payload);
-            buffer = opened.ok_or(OpenError::Corrupt("authentication failed"))?;
+            buffer = opened.ok_or(BlobOpenError::Corrupt("authentication failed"))?;
             payload = buffer.as_slice();
         }
         let size = zstd::zstd_safe::get_frame_content_size(payload)
@@ -114,7 +114,7 @@ impl Envelope {
         let plain = size.and_then(|size| zstd::bulk::decompress(payload, size as usize).ok());
         plain
             .map(Bytes::from)
-            .ok_or(OpenError::Corrupt("decompression failed"))
+            .ok_or(BlobOpenError::Corrupt("decompression failed"))
     }
 }
 
@@ -136,9 +136,9 @@ mod tests {
     #[test]
     fn corruption_is_distinguished_from_a_wrong_key() {
         let envelopes = [
-            Envelope::default(),
-            Envelope::encrypting(b"one"),
-            Envelope::encrypting(b"two"),
+            BlobCipher::default(),
+            BlobCipher::encrypting(b"one"),
+            BlobCipher::encrypting(b"two"),
         ];
         for writer in &envelopes {
             let mut stored = Vec::new();
@@ -150,21 +150,21 @@ mod tests {
             assert_eq!(writer.open("here", &stored).unwrap(), "secret");
             assert!(matches!(
                 writer.open("there", &stored),
-                Err(OpenError::Corrupt(_))
+                Err(BlobOpenError::Corrupt(_))
             ));
             for other in envelopes.iter().filter(|other| other.key != writer.key) {
-                assert!(matches!(other.open("here", &stored), Err(OpenError::WrongKey(_))));
+                assert!(matches!(other.open("here", &stored), Err(BlobOpenError::WrongKey(_))));
             }
             for index in 0..stored.len() {
                 let mut flipped = stored.clone();
                 flipped[index] ^= 1;
                 assert!(matches!(
                     writer.open("here", &flipped),
-                    Err(OpenError::Corrupt(_))
+                    Err(BlobOpenError::Corrupt(_))
                 ));
                 assert!(matches!(
                     writer.open("here", &stored[..index]),
-                    Err(OpenError::Corrupt(_))
+                    Err(BlobOpenError::Corrupt(_))
                 ));
             }
         }
@@ -172,13 +172,13 @@ mod tests {
 
     #[test]
     fn tampering_is_detected_despite_a_valid_checksum() {
-        let (envelope, mut stored) = (Envelope::encrypting(b"key"), Vec::new());
+        let (envelope, mut stored) = (BlobCipher::encrypting(b"key"), Vec::new());
         envelope.seal("here", b"secret", &mut stored);
         stored.truncate(stored.len() - 8);
         stored.extend(checksum("there", &stored));
         assert_eq!(
             envelope.open("there", &stored),
-            Err(OpenError::Corrupt("authentication failed"))
+            Err(BlobOpenError::Corrupt("authentication failed"))
         );
     }
 }

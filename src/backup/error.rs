@@ -1,6 +1,6 @@
 //! Errors of backup operations.
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::peers::fetch_rows::FetchRowsError;
 use crate::ports::blocking::BlockingTaskError;
 use crate::ports::error_chain;
@@ -44,7 +44,7 @@ pub(crate) enum BackupError {
     #[error("{0}")]
     Rejected(String),
     #[error(transparent)]
-    Cluster(#[from] RegionError),
+    Cluster(#[from] RequestError),
     #[error("local storage failed: {}", error_chain(.0))]
     Local(ReadError),
 }
@@ -72,7 +72,7 @@ impl BackupError {
 
     /// Returns whether the operation should be repeated without an operator's intervention.
     pub(super) fn is_transient(&self) -> bool {
-        use RegionError::{Conflict, Internal, Invalid, NotAllowed, NotFound, QuotaExceeded};
+        use RequestError::{Conflict, Internal, Invalid, NotAllowed, NotFound, QuotaExceeded};
         match self {
             Self::Cluster(error) => !matches!(
                 error,
@@ -111,17 +111,17 @@ impl From<BlockingTaskError> for BackupError {
 
 impl From<SourceError> for BackupError {
     fn from(error: SourceError) -> Self {
-        Self::Cluster(RegionError::unavailable(error_chain(&error)))
+        Self::Cluster(RequestError::unavailable(error_chain(&error)))
     }
 }
 
 impl From<FetchRowsError> for BackupError {
     fn from(error: FetchRowsError) -> Self {
-        Self::Cluster(RegionError::unavailable(error_chain(&error)))
+        Self::Cluster(RequestError::unavailable(error_chain(&error)))
     }
 }
 
-impl From<BackupError> for RegionError {
+impl From<BackupError> for RequestError {
     fn from(error: BackupError) -> Self {
         match error {
             BackupError::Cluster(error) => error,

@@ -15,17 +15,17 @@ use tempfile::TempDir;
 
 use crate::backup::batch::{BatchReader, BlobKind};
 use crate::backup::error::BackupError;
-use crate::backup::jobs::Progress;
+use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::Manifest;
 use crate::backup::repair::intact;
 use crate::backup::target::{Target, temporary_directory};
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::crypto::{Cipher, random};
-use crate::model::backup::{Batch, BatchKind, bases_at};
+use crate::model::backup::{BackupBatch, BatchKind, bases_at};
 use crate::model::change::{ChangeMeta, Commit};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Namespace, PartitionCount, PartitionId};
-use crate::model::partition::{Delivery, PartitionState, delivery};
+use crate::model::partition::{CommitOrder, PartitionState, delivery};
 use crate::model::partitioning::{SYSTEM_PARTITION, partition_of};
 use crate::model::record::{RecordId, RowId};
 use crate::model::rows::{self, Row};
@@ -38,7 +38,7 @@ use crate::storage::{RocksConfig, RocksStore};
 use crate::wire::codec::{self, DecodeError};
 use crate::wire::keys::names::NameKey;
 use crate::wire::keys::row::RowKey;
-use crate::wire::snapshot::{Record, RecordReader, Section};
+use crate::wire::snapshot::{SnapshotRecord, SnapshotRecordReader, Section};
 use crate::wire::values;
 
 /// The cut that includes every archived change.
@@ -48,20 +48,20 @@ const MEMORY_BYTES: usize = 32 << 20;
 
 /// Splits the record stream of a snapshot into the partition state and the rows.
 pub(super) struct SnapshotParser {
-    reader: RecordReader,
+    reader: SnapshotRecordReader,
     pub(super) state: PartitionState,
 }
 
 impl SnapshotParser {
     pub(super) fn new(partition: PartitionId) -> Self {
         Self {
-            reader: RecordReader::default(),
+            reader: SnapshotRecordReader::default(),
             state: PartitionState::new(partition),
         }
     }
 
     /// Returns the rows that end in the next piece of the stream.
-    pub(super) fn parse(&mut self, piece: &[u8]) -> Result<Vec<(RowKey, Record)>, DecodeError> {
+    pub(super) fn parse(&mut self, piece: &[u8]) -> Result<Vec<(RowKey, SnapshotRecord)>, DecodeError> {
         let mut rows = Vec::new();
         self.reader.feed(piece);
         while let Some(record) = self.reader.next_record()? {
@@ -74,7 +74,7 @@ impl SnapshotParser {
         }
         // Keeping the buffer for every partition would add up.
         if self.reader.is_empty() {
-            self.reader = RecordReader::default();
+            self.reader = SnapshotRecordReader::default();
         }
         Ok(rows)
     }
@@ -82,7 +82,7 @@ impl SnapshotParser {
 
 /// The records that an image contains in addition to the system records.
 #[derive(Debug, Clone)]
-pub(super) enum Contents {
+pub(super) enum ImageContents {
     Nothing,
     /// All generations of a namespace, limited to a key prefix.
     Namespace(Namespace, String),
@@ -97,7 +97,7 @@ pub(super) struct Image {
     pub(super) namespaces: Mutex<BTreeSet<Namespace>>,
     /// The partitions that could not be read completely. Their rows may be outdated.
     damaged: Mutex<BTreeMap<PartitionId, Damage>>,
-    contents: Contents,
+    contents: ImageContents,
     at: Hlc,
     /// Whether every change up to `at` is known to be archived.
     is_complete: bool,
@@ -106,7 +106,7 @@ pub(super) struct Image {
 
 /// The first batch of a partition that is missing or corrupt.
 struct Damage {
-    batch: Batch,
+    batch: BackupBatch,
     reason: String,
 }
 
@@ -127,7 +127,7 @@ impl Replay {
         }
     }
 
-    fn on_damage(&mut self, batch: Batch, error: &BackupError) {
+    fn on_damage(&mut self, batch: BackupBatch, error: &BackupError) {
         self.has_gap |= matches!(batch.kind, BatchKind::Snapshot { .. });
         self.damage.get_or_insert_with(|| Damage {
             batch,
@@ -138,7 +138,7 @@ impl Replay {
     /// Skips the unreadable changes on which `commit` depends.
     fn skip_lost_changes(&mut self, commit: &Commit) {
         let vector = &mut self.parser.state.vector;
-        if self.damage.is_none() || !matches!(delivery(vector, commit), Delivery::Early) {
+        if self.damage.is_none() || !matches!(delivery(vector, commit), CommitOrder::Early) {
             return;
         }
         self.has_gap = true;
@@ -151,7 +151,7 @@ impl Replay {
 
 /// Returns the position of the snapshot that precedes the snapshot at `index`, if the log between
 /// the two is complete.
-fn previous_snapshot(batches: &[Batch], index: usize, at: Hlc) -> Option<usize> {
+fn previous_snapshot(batches: &[BackupBatch], index: usize, at: Hlc) -> Option<usize> {
     match batches[index].kind {
         BatchKind::Snapshot {
             partition,
@@ -170,9 +170,9 @@ impl Image {
     pub(super) async fn build(
         (target, manifest): (&Target, &Manifest),
         at: Hlc,
-        contents: Contents,
+        contents: ImageContents,
         scratch: (&Path, u64),
-        progress: &Progress,
+        progress: &JobProgressTracker,
     ) -> Result<Arc<Self>, BackupError> {
         let partitions = manifest.header.partitions;
         let mut bases = bases_at(&manifest.batches, at);
@@ -181,7 +181,7 @@ impl Image {
                 "the first backup has not finished, so nothing is restorable yet".to_owned(),
             ));
         }
-        bases.retain(|partition, _| *partition == SYSTEM_PARTITION || !matches!(contents, Contents::Nothing));
+        bases.retain(|partition, _| *partition == SYSTEM_PARTITION || !matches!(contents, ImageContents::Nothing));
         loop {
             let image = Self::create(manifest, at, contents.clone(), scratch).await?;
             image.load(target, manifest, &bases, progress).await?;
@@ -207,10 +207,10 @@ impl Image {
         (target, manifest): (&Target, &Manifest),
         (from, through): (Hlc, Hlc),
         scratch: (&Path, u64),
-        progress: &Progress,
+        progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         let bases = bases_at(&manifest.batches, from);
-        let image = Self::create(manifest, through, Contents::Everything, scratch).await?;
+        let image = Self::create(manifest, through, ImageContents::Everything, scratch).await?;
         image.load(target, manifest, &bases, progress).await?;
         image.check_intact()
     }
@@ -223,7 +223,7 @@ impl Image {
     }
 
     /// Lists the unreadable part of each damaged partition as missing.
-    pub(super) fn report_damage(&self, progress: &Progress) {
+    pub(super) fn report_damage(&self, progress: &JobProgressTracker) {
         for (partition, damage) in &*self.damaged.lock() {
             let period = match damage.batch.kind {
                 BatchKind::Log { from } => format!("since {}", format_wall_time(from.wall())),
@@ -257,13 +257,13 @@ impl Image {
     /// record. The destination of a whole backup has no records of its own.
     pub(super) fn is_uncertain(&self, record: &RecordId) -> bool {
         let partition = partition_of(&record.namespace, &record.key, self.partitions);
-        !matches!(self.contents, Contents::Everything) && self.damaged.lock().contains_key(&partition)
+        !matches!(self.contents, ImageContents::Everything) && self.damaged.lock().contains_key(&partition)
     }
 
     async fn create(
         manifest: &Manifest,
         at: Hlc,
-        contents: Contents,
+        contents: ImageContents,
         (scratch, reserve_bytes): (&Path, u64),
     ) -> Result<Arc<Self>, BackupError> {
         let directory = temporary_directory(scratch)?;
@@ -297,7 +297,7 @@ impl Image {
         target: &Target,
         manifest: &Manifest,
         bases: &BTreeMap<PartitionId, usize>,
-        progress: &Progress,
+        progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         let first = bases.values().copied().min().unwrap_or(0);
         let is_needed = |index: usize| match manifest.batches[index].kind {
@@ -346,9 +346,9 @@ impl Image {
     async fn load_batch(
         self: &Arc<Self>,
         target: &Target,
-        batch: Batch,
+        batch: BackupBatch,
         replaying: &mut BTreeMap<PartitionId, Replay>,
-        progress: &Progress,
+        progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         let snapshot = match batch.kind {
             BatchKind::Snapshot { partition, .. } => Some(partition),
@@ -414,11 +414,11 @@ impl Image {
     fn includes(&self, record: &RecordId) -> bool {
         match &self.contents {
             _ if record.namespace.is_system() => true,
-            Contents::Nothing => false,
-            Contents::Namespace(namespace, prefix) => {
+            ImageContents::Nothing => false,
+            ImageContents::Namespace(namespace, prefix) => {
                 namespace.covers(&record.namespace) && record.key.as_str().starts_with(prefix)
             }
-            Contents::Everything => true,
+            ImageContents::Everything => true,
         }
     }
 
@@ -476,9 +476,9 @@ impl Image {
             replay.skip_lost_changes(&commit);
             let state = &mut replay.parser.state;
             match delivery(&state.vector, &commit) {
-                Delivery::Duplicate => continue,
+                CommitOrder::Duplicate => continue,
                 // The last commits before a gap can depend on changes that were never archived.
-                Delivery::Early if !self.is_complete => continue,
+                CommitOrder::Early if !self.is_complete => continue,
                 _ => state.advance(&commit, 0).map_err(|error| invalid(&error))?,
             };
             let deps = &state.lineage.context_of(&commit);

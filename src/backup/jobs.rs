@@ -19,7 +19,7 @@ use crate::catalog::iam_values;
 use crate::catalog::scope::EngineScope;
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::region_log::RegionLog;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{BackupName, Namespace, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -51,10 +51,10 @@ impl JobId {
 }
 
 impl FromStr for JobId {
-    type Err = RegionError;
+    type Err = RequestError;
 
-    fn from_str(text: &str) -> Result<Self, RegionError> {
-        let invalid = |_| RegionError::Invalid(format!("{text:?} is not a job ID: see `atoll backup jobs`"));
+    fn from_str(text: &str) -> Result<Self, RequestError> {
+        let invalid = |_| RequestError::Invalid(format!("{text:?} is not a job ID: see `atoll backup jobs`"));
         u64::from_str_radix(text, 16).map(Self).map_err(invalid)
     }
 }
@@ -89,7 +89,7 @@ pub(crate) enum JobState {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Job {
+pub(crate) struct BackupJobRecord {
     pub(crate) id: JobId,
     pub(crate) backup: BackupName,
     pub(crate) region: RegionId,
@@ -120,14 +120,14 @@ pub(crate) struct Report {
 
 /// Collects the [`Report`] of a running operation, and the names of missing data with the reasons.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct JobProgressTracker {
     report: Mutex<(Report, Instant)>,
     missing: Mutex<BTreeMap<String, String>>,
     /// Replaces the job's message once the operation has repeated a failed step.
     retry_message: Mutex<Option<String>>,
 }
 
-impl Default for Progress {
+impl Default for JobProgressTracker {
     fn default() -> Self {
         Self {
             report: Mutex::new((Report::default(), Instant::now())),
@@ -137,7 +137,7 @@ impl Default for Progress {
     }
 }
 
-impl Progress {
+impl JobProgressTracker {
     pub(super) fn start(&self, phase: &str, total: u64) {
         let (report, started) = &mut *self.report.lock();
         (report.phase, report.done, report.total, report.bytes) = (phase.to_owned(), 0, total, 0);
@@ -224,7 +224,7 @@ impl Jobs {
         backup: BackupName,
         region: RegionId,
         kind: JobKind,
-    ) -> Result<Job, RegionError> {
+    ) -> Result<BackupJobRecord, RequestError> {
         let (pending, requested_at) = (self.pending()?, self.log.clock.now());
         for other in &pending {
             match (&other.kind, &kind) {
@@ -236,7 +236,7 @@ impl Jobs {
                 }
                 (JobKind::Restore(old), JobKind::Restore(new)) if old.conflicts_with(new) => {
                     let id = self.scope.qualify(other.id);
-                    return Err(RegionError::Conflict(format!(
+                    return Err(RequestError::Conflict(format!(
                         "job {id} is restoring the same data: wait for it, or run `atoll backup cancel {id}`"
                     )));
                 }
@@ -244,7 +244,7 @@ impl Jobs {
             }
         }
         if pending.len() >= PENDING_MAX {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "{PENDING_MAX} jobs are unfinished: see `atoll backup jobs`"
             )));
         }
@@ -253,7 +253,7 @@ impl Jobs {
             phase: format!("waiting for {region} to start the job"),
             ..Report::default()
         };
-        let job = Job {
+        let job = BackupJobRecord {
             id,
             backup,
             region,
@@ -266,7 +266,7 @@ impl Jobs {
         self.store(&job).await.map(|()| job)
     }
 
-    async fn store(&self, job: &Job) -> Result<(), RegionError> {
+    async fn store(&self, job: &BackupJobRecord) -> Result<(), RequestError> {
         let (pending, expires_at) = (
             format!("{PENDING}{}", job.id),
             Some(self.log.clock.latest_time().plus(RESULT_RETENTION)),
@@ -286,7 +286,7 @@ impl Jobs {
     }
 
     /// Stores the list of missing data, which can exceed the size of one record.
-    async fn store_missing(&self, id: JobId, missing: &[String]) -> Result<(), RegionError> {
+    async fn store_missing(&self, id: JobId, missing: &[String]) -> Result<(), RequestError> {
         let expires_at = Some(self.log.clock.latest_time().plus(RESULT_RETENTION));
         for (page, entries) in missing.chunks(MISSING_PAGE_ENTRIES).enumerate() {
             let write = iam_values::put(&format!("{MISSING}{id}:{page}"), &entries);
@@ -296,7 +296,7 @@ impl Jobs {
     }
 
     /// Returns a page of the data that a failed restore is missing. The list ends with an empty page.
-    pub(crate) fn missing(&self, job: &Job, page: u64) -> Result<Vec<String>, RegionError> {
+    pub(crate) fn missing(&self, job: &BackupJobRecord, page: u64) -> Result<Vec<String>, RequestError> {
         let key = format!("{MISSING}{}:{page}", job.id);
         let entries: Option<Vec<String>> = iam_values::get(self.log.database.store.as_ref(), &key)?;
         Ok(entries
@@ -304,7 +304,7 @@ impl Jobs {
             .unwrap_or_default())
     }
 
-    fn finished(&self, id: JobId) -> Result<Option<Job>, RegionError> {
+    fn finished(&self, id: JobId) -> Result<Option<BackupJobRecord>, RequestError> {
         Ok(iam_values::get(
             self.log.database.store.as_ref(),
             &format!("{FINISHED}{id}"),
@@ -312,25 +312,25 @@ impl Jobs {
     }
 
     /// Returns the unfinished jobs of all regions, oldest first.
-    pub(super) fn pending(&self) -> Result<Vec<Job>, RegionError> {
-        let mut jobs: Vec<Job> = iam_values::all(self.log.database.store.as_ref(), PENDING)?;
+    pub(super) fn pending(&self) -> Result<Vec<BackupJobRecord>, RequestError> {
+        let mut jobs: Vec<BackupJobRecord> = iam_values::all(self.log.database.store.as_ref(), PENDING)?;
         jobs.retain(|job| matches!(self.finished(job.id), Ok(None)));
         Ok(jobs)
     }
 
     /// Returns the unfinished jobs and those that finished recently, oldest first.
-    pub(crate) async fn list(&self) -> Result<Vec<Job>, RegionError> {
+    pub(crate) async fn list(&self) -> Result<Vec<BackupJobRecord>, RequestError> {
         self.log
             .replicas
             .catch_up_with_configuration(&Namespace::iam())
             .await?;
         let pending = self.pending()?;
-        let finished: Vec<Job> = self
+        let finished: Vec<BackupJobRecord> = self
             .log
             .database
             .run(|store| iam_values::all(store, FINISHED))
             .await??;
-        let by_id: BTreeMap<JobId, Job> = pending
+        let by_id: BTreeMap<JobId, BackupJobRecord> = pending
             .into_iter()
             .chain(finished)
             .map(|job| (job.id, job))
@@ -338,7 +338,7 @@ impl Jobs {
         Ok(by_id.into_values().collect())
     }
 
-    pub(crate) async fn get(&self, id: JobId) -> Result<Job, RegionError> {
+    pub(crate) async fn get(&self, id: JobId) -> Result<BackupJobRecord, RequestError> {
         self.log
             .replicas
             .catch_up_with_configuration(&Namespace::iam())
@@ -346,12 +346,12 @@ impl Jobs {
         let pending = self.pending()?.into_iter().find(|job| job.id == id);
         let found = self.finished(id)?.or(pending);
         found.ok_or_else(|| {
-            RegionError::NotFound(format!("this region has no job {id}: see `atoll backup jobs`"))
+            RequestError::NotFound(format!("this region has no job {id}: see `atoll backup jobs`"))
         })
     }
 
     /// Cancels a job unless it has finished. The node that runs the job stops within seconds.
-    pub(crate) async fn cancel(&self, id: JobId) -> Result<Job, RegionError> {
+    pub(crate) async fn cancel(&self, id: JobId) -> Result<BackupJobRecord, RequestError> {
         let mut job = self.get(id).await?;
         if job.state == JobState::Running {
             (job.state, job.message) = (
@@ -367,10 +367,10 @@ impl Jobs {
     /// operation is dropped if the job is canceled or this node loses its leadership.
     pub(super) async fn run(
         &self,
-        mut job: Job,
-        progress: &Progress,
+        mut job: BackupJobRecord,
+        progress: &JobProgressTracker,
         operation: impl Future<Output = Result<String, BackupError>>,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let is_assigned =
             || self.log.groups.leads(SYSTEM_PARTITION) && matches!(self.finished(job.id), Ok(None));
         let reporting = async {
@@ -382,7 +382,7 @@ impl Jobs {
                 let message = progress.retry_message.lock().clone();
                 // The next report replaces a report that fails.
                 let _ = self
-                    .store(&Job {
+                    .store(&BackupJobRecord {
                         report: progress.report(),
                         message: message.unwrap_or_else(|| job.message.clone()),
                         ..job.clone()

@@ -8,13 +8,13 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::backup::chunks::ChunkReader;
 use crate::backup::error::BackupError;
-use crate::backup::jobs::Progress;
+use crate::backup::jobs::JobProgressTracker;
 use crate::backup::reconcile::UPLOADS_IN_FLIGHT;
 use crate::backup::restore::{namespaces_with_data, retry};
 use crate::backup::rows::{live_pages, row_name};
-use crate::backup::service::Backups;
+use crate::backup::service::BackupService;
 use crate::model::chunk::Chunk;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feed::{Event, Value};
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::object::{ChunkId, ObjectBytes, ObjectVersion};
@@ -34,7 +34,7 @@ pub(super) enum Checked {
 }
 
 impl Checked {
-    pub(super) fn count(self, progress: &Progress, name: impl FnOnce() -> String) {
+    pub(super) fn count(self, progress: &JobProgressTracker, name: impl FnOnce() -> String) {
         match self {
             Self::Intact => progress.count("unchanged", || None),
             Self::Repaired => progress.count("repaired", || Some(format!("repaired: {}", name()))),
@@ -44,9 +44,9 @@ impl Checked {
 
 /// Repairs live objects with the chunks of one backup.
 pub(super) struct ObjectRepair<'a> {
-    pub(super) backups: &'a Backups,
+    pub(super) backups: &'a BackupService,
     pub(super) chunks: &'a ChunkReader,
-    pub(super) progress: &'a Progress,
+    pub(super) progress: &'a JobProgressTracker,
     pub(super) is_dry_run: bool,
 }
 
@@ -122,7 +122,7 @@ impl ObjectRepair<'_> {
                 result = result.max(checked);
                 self.progress.add_bytes(bytes.len() as u64);
                 if has_lists {
-                    let listed = manifest::decode(&bytes).ok_or_else(RegionError::unexpected)?;
+                    let listed = manifest::decode(&bytes).ok_or_else(RequestError::unexpected)?;
                     ids.extend(listed.into_iter().map(|chunk| chunk.id));
                 }
             }

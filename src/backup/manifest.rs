@@ -19,11 +19,11 @@ use crate::backup::claim::Claim;
 use crate::backup::envelope::LEVEL_3_FORMAT;
 use crate::backup::error::BackupError;
 use crate::backup::repair::intact;
-use crate::backup::replace::Version;
+use crate::backup::replace::FileVersion;
 use crate::backup::target::Target;
-use crate::model::backup::{Batch, BatchId, Timeline};
+use crate::model::backup::{BackupBatch, BatchId, Timeline};
 use crate::model::backup_state::{BackupState, Damage};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::feed::Cursor;
 use crate::model::health::{Condition, Severity, Subject};
@@ -81,14 +81,14 @@ pub(crate) struct Header {
 }
 
 /// The contents of the root file: the header, the pages and the newest batches.
-pub(crate) type Root = (Header, Vec<BatchId>, Vec<Batch>);
+pub(crate) type Root = (Header, Vec<BatchId>, Vec<BackupBatch>);
 
 /// The committed state of a backup.
 #[derive(Debug)]
 pub(crate) struct Manifest {
     pub(crate) header: Header,
     /// All batches, oldest first.
-    pub(crate) batches: Vec<Batch>,
+    pub(crate) batches: Vec<BackupBatch>,
     /// The pages that list a prefix of `batches`.
     pages: Vec<BatchId>,
     pub(crate) state: BackupState,
@@ -134,7 +134,7 @@ impl Manifest {
         };
         let reads =
             stream::iter(pages.clone()).map(|id| async move { read_either(target, &page_path(id)).await });
-        let mut batches: Vec<Batch> = reads.buffered(FILES_IN_FLIGHT).try_concat().await?;
+        let mut batches: Vec<BackupBatch> = reads.buffered(FILES_IN_FLIGHT).try_concat().await?;
         batches.extend(newest);
         let mut state: BackupState = intact(target.decode_version(STATE, &state))?.unwrap_or_default();
         // Version 1.0.0 may have continued the backup, or the root may have been rolled back.
@@ -159,7 +159,7 @@ impl Manifest {
             errors.push(target.corrupt(ROOT_COPY, "it is missing, or its checksum does not match"));
         }
         for page in &self.pages {
-            errors.extend(target.get_value::<Vec<Batch>>(&page_path(*page)).await.err());
+            errors.extend(target.get_value::<Vec<BackupBatch>>(&page_path(*page)).await.err());
         }
         Ok(errors.iter().map(ToString::to_string).collect())
     }
@@ -268,7 +268,7 @@ impl Manifest {
         self.batches.iter().map(|batch| batch.bytes).sum()
     }
 
-    pub(super) fn replace_batches(&mut self, batches: Vec<Batch>) {
+    pub(super) fn replace_batches(&mut self, batches: Vec<BackupBatch>) {
         let unchanged = self
             .batches
             .iter()
@@ -351,7 +351,7 @@ impl ManifestWriter {
     }
 
     /// Appends a batch and commits.
-    pub(super) async fn commit_batch(&mut self, batch: Batch) -> Result<(), BackupError> {
+    pub(super) async fn commit_batch(&mut self, batch: BackupBatch) -> Result<(), BackupError> {
         self.written_bytes += batch.bytes;
         self.manifest.batches.push(batch);
         self.commit().await
@@ -392,7 +392,7 @@ impl ManifestWriter {
 
     /// Encodes the root in a format that only releases that can read all batches accept. The format
     /// of the `stored` roots is never lowered, although a disk rollback can lower the feature level.
-    fn encode_root(&self, stored: [&Version; 2]) -> Bytes {
+    fn encode_root(&self, stored: [&FileVersion; 2]) -> Bytes {
         let mut target = self.target.clone();
         let was_raised = stored.iter().any(|root| {
             root.format() == Some(LEVEL_3_FORMAT) && target.decode_version::<Root>(ROOT, root).is_ok()
@@ -415,7 +415,7 @@ impl ManifestWriter {
         Ok(self.claim.prove(&self.target).await? == self.manifest.state.generation)
     }
 
-    async fn check_unchanged(&self, root: &Version, copy: &Version) -> Result<(), BackupError> {
+    async fn check_unchanged(&self, root: &FileVersion, copy: &FileVersion) -> Result<(), BackupError> {
         let decode = |version| intact(self.target.decode_version::<Root>(ROOT, version));
         let is_unchanged = match decode(root)?.or(decode(copy)?) {
             Some((stored, ..)) => stored.revision == self.manifest.header.revision,
@@ -435,7 +435,7 @@ impl ManifestWriter {
         }
         match self.groups.leads_by_lease(SYSTEM_PARTITION) {
             true => Ok(()),
-            false => Err(RegionError::NotLeader { leader: None }.into()),
+            false => Err(RequestError::NotLeader { leader: None }.into()),
         }
     }
 
@@ -443,7 +443,7 @@ impl ManifestWriter {
     pub(super) async fn check_pages(&mut self) -> Result<(), BackupError> {
         for (index, id) in self.manifest.pages.clone().into_iter().enumerate() {
             let path = page_path(id);
-            let page = intact(self.target.get_value::<Vec<Batch>>(&path).await)?;
+            let page = intact(self.target.get_value::<Vec<BackupBatch>>(&path).await)?;
             if page.is_none() || page != read_copy(&self.target, &path).await? {
                 self.manifest.release_pages(index);
                 break;

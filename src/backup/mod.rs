@@ -57,11 +57,11 @@ mod worker;
 
 pub(crate) use cold::S3ColdStore;
 pub(crate) use error::BackupError;
-pub(crate) use jobs::{Job, JobKind, Jobs, Progress, Report};
+pub(crate) use jobs::{BackupJobRecord, JobKind, Jobs, JobProgressTracker, Report};
 pub(crate) use manifest::Manifest;
 pub(crate) use owned_cold::OwnedColdStore;
 pub(crate) use restore::{RestorePoint, RestoreRequest, RestoreScope};
-pub(crate) use service::Backups;
+pub(crate) use service::BackupService;
 pub(crate) use sites::Sites;
 pub(crate) use system_records::find_unusable_key;
 pub(crate) use target::Target;

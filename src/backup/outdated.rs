@@ -6,9 +6,9 @@ use std::time::Duration;
 use object_store::ObjectStoreExt as _;
 
 use crate::backup::error::BackupError;
-use crate::backup::jobs::{Job, JobId, Progress};
+use crate::backup::jobs::{BackupJobRecord, JobId, JobProgressTracker};
 use crate::backup::manifest::{Manifest, ROOT};
-use crate::backup::service::Backups;
+use crate::backup::service::BackupService;
 use crate::backup::target::Target;
 use crate::config::{BackupLocation, BackupTarget};
 use crate::model::hlc::WallTime;
@@ -19,10 +19,10 @@ const OUTAGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Fails if the backup of a recovery has a successor, or ended long before the recovery.
 pub(super) async fn check_current(
-    backups: &Backups,
-    job: &Job,
+    backups: &BackupService,
+    job: &BackupJobRecord,
     manifest: &Manifest,
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
     let config = backups.config(job.backup)?;
     if !config.restore_required {

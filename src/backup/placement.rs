@@ -11,14 +11,14 @@ use crate::backup::error::BackupError;
 use crate::backup::manifest::Manifest;
 use crate::backup::reconcile::Reconciler;
 use crate::backup::restore::{RETRY_TIME, Restore};
-use crate::backup::service::Backups;
+use crate::backup::service::BackupService;
 use crate::catalog::restore::RestoreState;
 use crate::catalog::system_records;
 use crate::model::binding::{Assignment, location_name};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::namespace::NamespaceChange;
-use crate::model::placement::{Placement, PlacementName, Transit};
+use crate::model::placement::{PlacementRecord, PlacementName, Transit};
 use crate::model::region_list::MemberState;
 use crate::model::request::{Action, Request};
 use crate::ports::store::Store;
@@ -26,7 +26,7 @@ use crate::wire::agreement;
 use crate::wire::region_list::decode_region_list;
 
 /// Checks that a backup belongs in this engine. Must precede any read of the backup's data.
-pub(super) fn check_source(backups: &Backups, manifest: &Manifest) -> Result<(), BackupError> {
+pub(super) fn check_source(backups: &BackupService, manifest: &Manifest) -> Result<(), BackupError> {
     let source = manifest.header.placement.map(|id| id.name);
     if source == backups.scope.name() {
         return Ok(());
@@ -39,10 +39,10 @@ pub(super) fn check_source(backups: &Backups, manifest: &Manifest) -> Result<(),
 }
 
 /// Checks that a namespace is not bound to another placement.
-pub(super) fn check_destination(backups: &Backups, destination: &Namespace) -> Result<(), RegionError> {
+pub(super) fn check_destination(backups: &BackupService, destination: &Namespace) -> Result<(), RequestError> {
     let engine = backups.scope.name();
     match backups.scope.global_namespaces.binding(destination).location() {
-        Some(other) if Some(other) != engine => Err(RegionError::Conflict(format!(
+        Some(other) if Some(other) != engine => Err(RequestError::Conflict(format!(
             "{destination} has the placement {other}, but the backup contains the data of placement \
              {}, so no data was restored: use a backup of {other}, or restore under another name",
             location_name(&engine)
@@ -80,7 +80,7 @@ pub(super) async fn claim(reconciler: &Reconciler<'_>) -> Result<bool, BackupErr
         checked => checked,
     };
     match claimed {
-        Err(RegionError::Conflict(_)) if is_optional => Ok(false),
+        Err(RequestError::Conflict(_)) if is_optional => Ok(false),
         claimed => Ok(claimed.map(|()| true)?),
     }
 }
@@ -89,7 +89,7 @@ pub(super) async fn claim(reconciler: &Reconciler<'_>) -> Result<bool, BackupErr
 #[derive(Default)]
 pub(super) struct PlacementPlan {
     /// The original definitions, limited to the regions of this cluster.
-    definitions: Vec<Placement>,
+    definitions: Vec<PlacementRecord>,
     /// Bindings, followed by tenant restrictions. Existing bindings are kept, because their
     /// placements may have data.
     bindings: Vec<(Namespace, Assignment)>,
@@ -180,7 +180,7 @@ impl PlacementPlan {
 }
 
 /// Returns the placements in the newest region list for which a backup has a vote.
-fn definitions(store: &dyn Store) -> Result<Vec<Placement>, BackupError> {
+fn definitions(store: &dyn Store) -> Result<Vec<PlacementRecord>, BackupError> {
     let mut newest = None;
     for record in system_records::record_ids(store, &Namespace::system())? {
         if agreement::is_region_list_vote(&record)
@@ -196,7 +196,7 @@ fn definitions(store: &dyn Store) -> Result<Vec<Placement>, BackupError> {
 }
 
 /// Binds a namespace or restricts a tenant.
-async fn assign(backups: &Backups, name: &Namespace, to: Assignment) -> Result<(), RegionError> {
+async fn assign(backups: &BackupService, name: &Namespace, to: Assignment) -> Result<(), RequestError> {
     let change = NamespaceChange {
         claims_global_name: backups.global_bucket_names,
         ..NamespaceChange::default()
@@ -207,8 +207,8 @@ async fn assign(backups: &Backups, name: &Namespace, to: Assignment) -> Result<(
     };
     let assigned = Box::pin(backups.placements.assign(name, to, &template)).await;
     assigned.map_err(|error| match error {
-        RegionError::Conflict(reason) => {
-            RegionError::Conflict(format!("cannot restore the placement of {name}: {reason}"))
+        RequestError::Conflict(reason) => {
+            RequestError::Conflict(format!("cannot restore the placement of {name}: {reason}"))
         }
         other => other,
     })

@@ -10,7 +10,7 @@ use crate::backup::archiver::Archiver;
 use crate::backup::batch::{BatchReader, Blob, ChunkHash};
 use crate::backup::chunks::{hash_of, indexes};
 use crate::backup::error::BackupError;
-use crate::backup::jobs::Progress;
+use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter};
 use crate::backup::repair::{intact, remove_replaced_chunks, verify_batch};
 use crate::model::backup::{BatchId, BatchKind, bases_at, expire};
@@ -26,7 +26,7 @@ pub(super) async fn prune(
     archiver: &mut Archiver,
     cutoff: WallTime,
     is_exact: bool,
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
     remove_expired(archiver, cutoff, progress).await?;
     remove_replaced_chunks(archiver, progress).await?;
@@ -73,7 +73,7 @@ pub(super) async fn prune(
 async fn remove_expired(
     archiver: &mut Archiver,
     cutoff: WallTime,
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
     let manifest = &archiver.writer.manifest;
     let mut batches = manifest.batches.clone();
@@ -128,7 +128,7 @@ fn replacements(manifest: &Manifest, oldest: Hlc) -> Vec<BatchId> {
 /// Returns the chunks that the restore points need, or `None` if a repair must come first.
 pub(super) async fn referenced_chunks(
     writer: &mut ManifestWriter,
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<Option<HashSet<ChunkHash>>, BackupError> {
     let batches = writer
         .manifest
@@ -167,7 +167,7 @@ pub(super) async fn referenced_chunks(
 async fn repack(
     writer: &mut ManifestWriter,
     mut sparse: Vec<(BatchId, Vec<Blob>)>,
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
     progress.start("rewriting object data", sparse.len() as u64);
     while !sparse.is_empty() {

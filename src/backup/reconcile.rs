@@ -19,7 +19,7 @@ use crate::backup::rows::{
 use crate::catalog::kms_keys;
 use crate::coordinator::kms_keys::KmsError;
 use crate::model::bucket::{ObjectQuery, Versioning};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feed::{Event, Selector, Value};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, PartitionId};
@@ -29,9 +29,9 @@ use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::request::{Action, Operation, Precondition, Query, Transaction, WriteRequest};
 use crate::model::restore::{are_equivalent, effective_version, transactions};
 use crate::model::results::{ObjectView, QueryResult};
-use crate::objects::{Destination, StoreFailure, UploadKind};
+use crate::objects::{UploadDestination, StoreFailure, UploadKind};
 use crate::partition::events;
-use crate::partition::reading::Reader;
+use crate::partition::reading::LiveRowReader;
 use crate::ports::store::{Durability, Family, Store as _, WriteSet};
 use crate::wire::keys::row::RowKey;
 use crate::wire::log_requests::LogRequest;
@@ -291,7 +291,7 @@ impl Reconciler<'_> {
             async move {
                 image
                     .run(move |image| {
-                        let reader = Reader {
+                        let reader = LiveRowReader {
                             store: &image.store,
                             partition,
                             now,
@@ -433,7 +433,7 @@ impl Reconciler<'_> {
                 if error.is_corruption()
                     || matches!(
                         error,
-                        BackupError::Rejected(_) | BackupError::Cluster(RegionError::QuotaExceeded(_))
+                        BackupError::Rejected(_) | BackupError::Cluster(RequestError::QuotaExceeded(_))
                     ) =>
             {
                 self.restore
@@ -518,7 +518,7 @@ impl Reconciler<'_> {
             QueryResult::Written(written) => written.outcome.map(drop).map_err(|error| {
                 BackupError::Rejected(format!("cannot write {record}: {}", error.rejection))
             }),
-            _ => Err(RegionError::unexpected().into()),
+            _ => Err(RequestError::unexpected().into()),
         }
     }
 
@@ -569,7 +569,7 @@ impl Reconciler<'_> {
         let kind = UploadKind::Restore {
             keeps_versions: object.id.as_str() != NULL_VERSION,
         };
-        let to = Destination {
+        let to = UploadDestination {
             bucket,
             key,
             writer: bucket.whole_tenant().and_then(|tenant| tenant.as_tenant()),

@@ -15,15 +15,15 @@ use crate::backup::archiver::{Archiver, Snapshots};
 use crate::backup::batch::{self, BatchReader, Blob, pack_name};
 use crate::backup::chunks::{StoredChunks, hash_of};
 use crate::backup::error::BackupError;
-use crate::backup::jobs::Progress;
+use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::Manifest;
 use crate::backup::prune::{referenced_chunks, remove_batches};
-use crate::model::backup::{Batch, BatchId, BatchKind};
+use crate::model::backup::{BackupBatch, BatchId, BatchKind};
 use crate::model::backup_state::Damage;
 use crate::ports::clock::Clock as _;
 
 /// Lists the target, and verifies the batches whose size has changed.
-pub(super) async fn check_sizes(archiver: &mut Archiver, progress: &Progress) -> Result<(), BackupError> {
+pub(super) async fn check_sizes(archiver: &mut Archiver, progress: &JobProgressTracker) -> Result<(), BackupError> {
     let target = archiver.writer.target.clone();
     let failed = |error| BackupError::access("list", &target.location, &error);
     let mut files = target.store.list(Some(&batch::DIRECTORY.into()));
@@ -51,7 +51,7 @@ pub(super) fn start_verification(manifest: &mut Manifest) {
 pub(super) async fn verify_for(
     archiver: &mut Archiver,
     duration: Duration,
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
     let started = Instant::now();
     let manifest = &archiver.writer.manifest;
@@ -78,7 +78,7 @@ pub(super) async fn verify_for(
 pub(super) async fn verify_batch(
     archiver: &mut Archiver,
     id: BatchId,
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
     let reader = BatchReader::new(&archiver.writer.target, id);
     let reading = async {
@@ -98,7 +98,7 @@ pub(super) async fn verify_batch(
 
 /// Makes the newest restore point independent of all damaged batches. New copies of chunks also
 /// repair the earlier restore points.
-pub(super) async fn repair(archiver: &mut Archiver, progress: &Progress) -> Result<(), BackupError> {
+pub(super) async fn repair(archiver: &mut Archiver, progress: &JobProgressTracker) -> Result<(), BackupError> {
     let writer = &mut archiver.writer;
     archiver.chunks = StoredChunks::load(&writer.target, &mut writer.manifest).await?;
     let mut damaged = writer.manifest.batches.clone();
@@ -128,7 +128,7 @@ pub(super) async fn repair(archiver: &mut Archiver, progress: &Progress) -> Resu
 }
 
 /// Returns whether an earlier snapshot and the log can replace a snapshot.
-fn is_redundant_snapshot(manifest: &Manifest, batch: &Batch) -> bool {
+fn is_redundant_snapshot(manifest: &Manifest, batch: &BackupBatch) -> bool {
     let BatchKind::Snapshot {
         partition,
         follows_gap: false,
@@ -153,7 +153,7 @@ fn is_redundant_snapshot(manifest: &Manifest, batch: &Batch) -> bool {
 /// Removes the damaged batches of chunks whose referenced chunks all have an intact copy.
 pub(super) async fn remove_replaced_chunks(
     archiver: &mut Archiver,
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<(), BackupError> {
     let writer = &mut archiver.writer;
     let mut damaged = writer.manifest.batches.clone();

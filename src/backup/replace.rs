@@ -14,12 +14,12 @@ use crate::ports::blocking::BlockingWork;
 
 /// The state of a file when it was read. Contents never repeat, because every blob has a salt.
 #[derive(Default)]
-pub(super) struct Version {
+pub(super) struct FileVersion {
     bytes: Option<Bytes>,
     e_tag: Option<String>,
 }
 
-impl Version {
+impl FileVersion {
     pub(super) fn exists(&self) -> bool {
         self.bytes.is_some()
     }
@@ -32,15 +32,15 @@ impl Version {
 
 impl Target {
     /// Reads a file that may be missing.
-    pub(super) async fn version(&self, path: &str) -> Result<Version, BackupError> {
+    pub(super) async fn version(&self, path: &str) -> Result<FileVersion, BackupError> {
         let reading = async {
             let file = self.store.get(&path.into()).await?;
             let e_tag = file.meta.e_tag.clone();
             let bytes = Some(file.bytes().await?);
-            Ok(Version { bytes, e_tag })
+            Ok(FileVersion { bytes, e_tag })
         };
         match reading.await {
-            Err(object_store::Error::NotFound { .. }) => Ok(Version::default()),
+            Err(object_store::Error::NotFound { .. }) => Ok(FileVersion::default()),
             read => read.map_err(|error| BackupError::access("read", self.describe(path), &error)),
         }
     }
@@ -49,7 +49,7 @@ impl Target {
     pub(super) fn decode_version<T: DeserializeOwned>(
         &self,
         path: &str,
-        version: &Version,
+        version: &FileVersion,
     ) -> Result<T, BackupError> {
         let missing = || BackupError::Missing(self.describe(path));
         self.decode(path, version.bytes.as_ref().ok_or_else(missing)?)
@@ -60,7 +60,7 @@ impl Target {
     pub(super) async fn replace(
         &self,
         name: &str,
-        expected: &Version,
+        expected: &FileVersion,
         bytes: Bytes,
     ) -> Result<(), BackupError> {
         let is_replaced = if let Some(path) = self.local_path(name) {
@@ -82,7 +82,7 @@ impl Target {
     async fn replace_object(
         &self,
         name: &str,
-        expected: &Version,
+        expected: &FileVersion,
         bytes: Bytes,
     ) -> Result<bool, BackupError> {
         let mode = if expected.exists() {

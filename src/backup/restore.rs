@@ -13,15 +13,15 @@ use tokio::time::{Instant, sleep};
 
 use crate::backup::chunks::ChunkReader;
 use crate::backup::error::BackupError;
-use crate::backup::image::{Contents, END, Image};
-use crate::backup::jobs::{Job, Progress};
+use crate::backup::image::{ImageContents, END, Image};
+use crate::backup::jobs::{BackupJobRecord, JobProgressTracker};
 use crate::backup::lost_objects::ObjectRepair;
 use crate::backup::manifest::Manifest;
 use crate::backup::outdated::check_current;
 use crate::backup::placement::{self, PlacementPlan};
 use crate::backup::reconcile::Reconciler;
 use crate::backup::restore_point::{Cut, find_restore_point};
-use crate::backup::service::Backups;
+use crate::backup::service::BackupService;
 use crate::backup::settings::{SettingsPlan, differences};
 use crate::backup::target::Target;
 use crate::catalog::iam_values;
@@ -29,8 +29,8 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::restore::RestoreState;
 use crate::model::access::Principal;
 use crate::model::bucket::LIFECYCLE;
-use crate::model::erasure::{ErasureId, Part, Scope};
-use crate::model::errors::RegionError;
+use crate::model::erasure::{ErasureId, ErasurePart, ErasureScope};
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::feed::{Event, Selector};
 use crate::model::hlc::{Hlc, WallTime};
@@ -88,11 +88,11 @@ pub(crate) struct RestoreRequest {
 
 impl RestoreRequest {
     /// Checks that the destination can accept this restore.
-    pub(super) async fn check_destination(&self, backups: &Backups) -> Result<(), RegionError> {
+    pub(super) async fn check_destination(&self, backups: &BackupService) -> Result<(), RequestError> {
         if matches!(self.scope, RestoreScope::LostObjects { .. })
             && backups.log.peers.levels.active() < FeatureLevel::V3
         {
-            return Err(RegionError::Conflict(
+            return Err(RequestError::Conflict(
                 "--lost requires feature level 3: run `atoll upgrade finalize`, or restore each bucket \
                  without --lost, which also repairs its objects"
                     .to_owned(),
@@ -109,7 +109,7 @@ impl RestoreRequest {
         }
         match namespaces_with_data(backups).await?.first() {
             None => Ok(()),
-            Some(name) => Err(RegionError::Conflict(format!(
+            Some(name) => Err(RequestError::Conflict(format!(
                 "a whole backup can only be restored into an empty cluster or placement, but there is \
                  data in {name}: nothing was changed; restore single namespaces instead"
             ))),
@@ -146,7 +146,7 @@ impl RestoreRequest {
     }
 
     /// Returns `summary`, or fails if any data is missing.
-    fn conclude(&self, progress: &Progress, summary: String) -> Result<String, BackupError> {
+    fn conclude(&self, progress: &JobProgressTracker, summary: String) -> Result<String, BackupError> {
         let Some(first) = progress.missing(1).pop() else {
             return Ok(summary);
         };
@@ -175,12 +175,12 @@ impl RestoreRequest {
     }
 }
 
-pub(super) async fn namespaces_with_data(backups: &Backups) -> Result<Vec<Namespace>, RegionError> {
+pub(super) async fn namespaces_with_data(backups: &BackupService) -> Result<Vec<Namespace>, RequestError> {
     let action = Action::Read(Query::Namespaces(None));
     let QueryResult::Namespaces(usage) =
         execute(backups, Principal::Store, &Namespace::system(), action).await?
     else {
-        return Err(RegionError::unexpected());
+        return Err(RequestError::unexpected());
     };
     let used = usage
         .into_iter()
@@ -189,11 +189,11 @@ pub(super) async fn namespaces_with_data(backups: &Backups) -> Result<Vec<Namesp
 }
 
 async fn execute(
-    backups: &Backups,
+    backups: &BackupService,
     principal: Principal,
     namespace: &Namespace,
     action: Action,
-) -> Result<QueryResult, RegionError> {
+) -> Result<QueryResult, RequestError> {
     let consistency = Some(Consistency::LocalQuorum);
     let request = Request {
         principal,
@@ -212,7 +212,7 @@ async fn execute(
 /// Repeats an idempotent operation while the cluster is temporarily unable to execute it, and
 /// reports the cause in `progress`.
 pub(super) async fn retry<T, F: Future<Output = Result<T, BackupError>>>(
-    progress: &Progress,
+    progress: &JobProgressTracker,
     operation: impl Fn() -> F,
 ) -> Result<T, BackupError> {
     let deadline = Instant::now() + RETRY_TIME;
@@ -236,13 +236,13 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, BackupError>>>(
 
 /// A running restore.
 pub(super) struct Restore<'a> {
-    pub(super) backups: &'a Backups,
+    pub(super) backups: &'a BackupService,
     pub(super) request: &'a RestoreRequest,
-    pub(super) progress: &'a Progress,
+    pub(super) progress: &'a JobProgressTracker,
     pub(super) image: Arc<Image>,
     pub(super) chunks: ChunkReader,
     /// The erasures since the restore point. Their keys are left unchanged.
-    pub(super) erased: Vec<Scope>,
+    pub(super) erased: Vec<ErasureScope>,
     /// The settings at the restore point.
     pub(super) settings: NamespaceCatalog,
 }
@@ -250,11 +250,11 @@ pub(super) struct Restore<'a> {
 impl<'a> Restore<'a> {
     /// Executes a restore job, and returns its summary.
     pub(super) async fn run(
-        backups: &'a Backups,
-        job: &Job,
+        backups: &'a BackupService,
+        job: &BackupJobRecord,
         request: &'a RestoreRequest,
         target: &Target,
-        progress: &'a Progress,
+        progress: &'a JobProgressTracker,
     ) -> Result<String, BackupError> {
         if let RestoreScope::LostObjects { bucket, prefix } = &request.scope {
             let chunks = &ChunkReader::load(target, &Manifest::load(target).await?).await?;
@@ -318,7 +318,7 @@ impl<'a> Restore<'a> {
         !may_be_empty && self.progress.total("missing") == 0 && self.image.namespaces.lock().is_empty()
     }
 
-    async fn check_and_apply(&self, job: &Job) -> Result<(), BackupError> {
+    async fn check_and_apply(&self, job: &BackupJobRecord) -> Result<(), BackupError> {
         let reconcilers = self.reconcilers().await?;
         let keys = self.access_keys().await?;
         let placements = PlacementPlan::new(self).await?;
@@ -349,11 +349,11 @@ impl<'a> Restore<'a> {
     }
 
     async fn prepare(
-        backups: &'a Backups,
+        backups: &'a BackupService,
         request: &'a RestoreRequest,
         source: (&Target, &Manifest),
         &Cut { at, archived, .. }: &Cut,
-        progress: &'a Progress,
+        progress: &'a JobProgressTracker,
     ) -> Result<Self, BackupError> {
         let scratch = backups.scratch_space();
         let mut erased = Vec::new();
@@ -368,7 +368,7 @@ impl<'a> Restore<'a> {
                     .await??,
             );
         }
-        let latest = Image::build(source, END, Contents::Nothing, scratch, progress).await?;
+        let latest = Image::build(source, END, ImageContents::Nothing, scratch, progress).await?;
         // Damage after the restore point does not make the restore incomplete.
         if let Err(error) = latest.check_intact() {
             progress.warn(&format!(
@@ -385,10 +385,10 @@ impl<'a> Restore<'a> {
             .await?;
         drop(latest);
         let contents = match &request.scope {
-            RestoreScope::Cluster { .. } => Contents::Everything,
-            RestoreScope::LostObjects { .. } => Contents::Nothing,
+            RestoreScope::Cluster { .. } => ImageContents::Everything,
+            RestoreScope::LostObjects { .. } => ImageContents::Nothing,
             RestoreScope::Namespace { source, prefix, .. } => {
-                Contents::Namespace(source.clone(), prefix.clone())
+                ImageContents::Namespace(source.clone(), prefix.clone())
             }
         };
         let image = Image::build(source, at, contents, scratch, progress).await?;
@@ -465,7 +465,7 @@ impl<'a> Restore<'a> {
 
     async fn apply(
         &self,
-        job: &Job,
+        job: &BackupJobRecord,
         reconcilers: &[Reconciler<'_>],
         keys: Vec<Event>,
         placements: &PlacementPlan,
@@ -514,7 +514,7 @@ impl<'a> Restore<'a> {
         Ok(())
     }
 
-    fn settings_plan<'r>(&self, reconciler: &'r Reconciler<'_>, job: &Job) -> SettingsPlan<'r> {
+    fn settings_plan<'r>(&self, reconciler: &'r Reconciler<'_>, job: &BackupJobRecord) -> SettingsPlan<'r> {
         let source = reconciler.source.namespace.without_generation();
         SettingsPlan {
             destination: &reconciler.destination,
@@ -567,7 +567,7 @@ impl<'a> Restore<'a> {
         }
     }
 
-    async fn configure(&self, namespace: &Namespace, change: NamespaceChange) -> Result<(), RegionError> {
+    async fn configure(&self, namespace: &Namespace, change: NamespaceChange) -> Result<(), RequestError> {
         if self.request.is_dry_run || change == NamespaceChange::default() {
             return Ok(());
         }
@@ -611,7 +611,7 @@ impl<'a> Restore<'a> {
     }
 
     /// Waits until all other regions have the writes so far.
-    async fn wait_for_replication(&self) -> Result<(), RegionError> {
+    async fn wait_for_replication(&self) -> Result<(), RequestError> {
         let log = &self.backups.log;
         for (partition, written) in log.partitions.ids().zip(log.frontier().await?.position) {
             while !log
@@ -631,7 +631,7 @@ impl<'a> Restore<'a> {
         &self,
         namespace: &Namespace,
         action: Action,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         // A full restore closes the cluster to every principal except `Store`. A live restore needs
         // `Operator`, because requests from `Store` are never forwarded to a home region.
         let principal = if self.request.is_whole_cluster() {
@@ -644,14 +644,14 @@ impl<'a> Restore<'a> {
 }
 
 /// Returns the scopes of the erasures that had not completed at `at`.
-fn erasures_after(store: &dyn Store, at: Hlc) -> Result<Vec<(ErasureId, Scope)>, BackupError> {
-    let mut parts: Vec<(ErasureId, Part)> = iam_values::all(store, erasure::PENDING_PREFIX)?;
+fn erasures_after(store: &dyn Store, at: Hlc) -> Result<Vec<(ErasureId, ErasureScope)>, BackupError> {
+    let mut parts: Vec<(ErasureId, ErasurePart)> = iam_values::all(store, erasure::PENDING_PREFIX)?;
     parts.extend(iam_values::all(store, erasure::RECEIPT_PREFIX)?);
     let scopes = parts.into_iter().filter_map(|(id, part)| match part {
-        Part::Job(job) if job.is_repeat() => None,
-        Part::Receipt(receipt) if receipt.job.is_repeat() => None,
-        Part::Job(job) => Some((id, job.scope)),
-        Part::Receipt(receipt)
+        ErasurePart::Job(job) if job.is_repeat() => None,
+        ErasurePart::Receipt(receipt) if receipt.job.is_repeat() => None,
+        ErasurePart::Job(job) => Some((id, job.scope)),
+        ErasurePart::Receipt(receipt)
             if receipt
                 .regions
                 .values()
@@ -668,9 +668,9 @@ fn erasures_after(store: &dyn Store, at: Hlc) -> Result<Vec<(ErasureId, Scope)>,
 /// receipt, but the keys in the image were written after the erasure.
 fn not_reflected(
     store: &dyn Store,
-    erasures: Vec<(ErasureId, Scope)>,
+    erasures: Vec<(ErasureId, ErasureScope)>,
     resolved: Hlc,
-) -> Result<Vec<Scope>, BackupError> {
+) -> Result<Vec<ErasureScope>, BackupError> {
     let mut scopes = Vec::new();
     for (id, scope) in erasures {
         let receipt = iam_values::row(store, &format!("{}{id}", erasure::RECEIPT_PREFIX))?;

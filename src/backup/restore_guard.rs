@@ -6,17 +6,17 @@ use std::sync::atomic::Ordering;
 use crate::backup::error::BackupError;
 use crate::backup::manifest::Manifest;
 use crate::backup::placement::check_source;
-use crate::backup::service::Backups;
+use crate::backup::service::BackupService;
 use crate::backup::target::Target;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::BackupName;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementName;
 
-impl Backups {
+impl BackupService {
     /// Fails while this engine is closed because its data has not been restored.
-    pub(crate) fn check_restored(&self) -> Result<(), RegionError> {
+    pub(crate) fn check_restored(&self) -> Result<(), RequestError> {
         self.jobs.iam.executor.check_restored()
     }
 

@@ -9,10 +9,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::backup::error::BackupError;
 use crate::backup::image::END;
-use crate::backup::jobs::{Job, JobKind, JobState, Progress};
+use crate::backup::jobs::{BackupJobRecord, JobKind, JobState, JobProgressTracker};
 use crate::backup::manifest::Manifest;
 use crate::backup::restore::RestorePoint;
-use crate::backup::service::Backups;
+use crate::backup::service::BackupService;
 use crate::backup::target::Target;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::ports::clock::format_wall_time;
@@ -34,11 +34,11 @@ pub(super) struct Cut {
 /// Returns the manifest and the cut. If this cluster writes the backup, first waits for a recent
 /// time to be archived.
 pub(super) async fn find_restore_point(
-    backups: &Backups,
-    job: &Job,
+    backups: &BackupService,
+    job: &BackupJobRecord,
     point: RestorePoint,
     target: &Target,
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<(Manifest, Cut), BackupError> {
     let mut manifest = Manifest::load(target).await?;
     let is_archived = match point {

@@ -13,7 +13,7 @@ use crate::backup::backup_test::{
 use crate::backup::batch;
 use crate::backup::manifest::{Manifest, ROOT, Root};
 use crate::backup::target::Target;
-use crate::model::backup::{Batch, BatchKind};
+use crate::model::backup::{BackupBatch, BatchKind};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::hlc::WallTime;
 use crate::model::object::ObjectBytes;
@@ -284,11 +284,11 @@ async fn open(target: &TempDir) -> Target {
     Target::open(&builder.config().backups[0].target).await.unwrap()
 }
 
-async fn batches(target: &TempDir) -> Vec<Batch> {
+async fn batches(target: &TempDir) -> Vec<BackupBatch> {
     Manifest::load(&open(target).await).await.unwrap().batches
 }
 
-fn index_of(target: &TempDir, batch: &Batch) -> PathBuf {
+fn index_of(target: &TempDir, batch: &BackupBatch) -> PathBuf {
     target.path().join(batch::directory(batch.id)).join(batch::INDEX)
 }
 
@@ -299,7 +299,7 @@ fn flip_bit(file: &Path) {
 }
 
 /// Archives eight keys in each of three rounds, and returns the log batches of the second round.
-async fn archive_three_rounds(target: &TempDir) -> Vec<Batch> {
+async fn archive_three_rounds(target: &TempDir) -> Vec<BackupBatch> {
     let source = region(1, target, WRITER).start().await;
     run(&source[0], "create").await;
     let mut counts = Vec::new();

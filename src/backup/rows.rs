@@ -8,7 +8,7 @@ use futures_util::stream::{self, BoxStream};
 
 use crate::backup::error::BackupError;
 use crate::backup::image::Image;
-use crate::backup::service::Backups;
+use crate::backup::service::BackupService;
 use crate::model::feed::{Event, Selector, Value};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, PartitionCount, PartitionId};
@@ -18,7 +18,7 @@ use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::results::ObjectView;
 use crate::model::rows::ObjectSummary;
 use crate::partition::events;
-use crate::partition::reading::Reader;
+use crate::partition::reading::LiveRowReader;
 use crate::ports::store::Family;
 use crate::storage::partition::scan;
 use crate::wire::keys::row::RowKey;
@@ -29,7 +29,7 @@ pub(super) type Pages<'a> = BoxStream<'a, Result<Vec<Event>, BackupError>>;
 
 /// Reads the visible rows of a live namespace.
 pub(super) fn live_pages<'a>(
-    backups: &'a Backups,
+    backups: &'a BackupService,
     namespace: &Namespace,
     prefix: &str,
     record_type: Option<RecordType>,
@@ -81,8 +81,8 @@ where
     pages.boxed()
 }
 
-pub(super) fn reader_of<'a>(image: &'a Image, record: &RecordId, now: WallTime) -> Reader<'a> {
-    Reader {
+pub(super) fn reader_of<'a>(image: &'a Image, record: &RecordId, now: WallTime) -> LiveRowReader<'a> {
+    LiveRowReader {
         store: &image.store,
         partition: partition_of(&record.namespace, &record.key, image.partitions),
         now,
@@ -91,7 +91,7 @@ pub(super) fn reader_of<'a>(image: &'a Image, record: &RecordId, now: WallTime) 
 
 /// Finds the current version of an object in an image, which has no listing index.
 pub(super) fn current_version(
-    reader: &Reader<'_>,
+    reader: &LiveRowReader<'_>,
     record: &RecordId,
 ) -> Result<Option<ObjectView>, BackupError> {
     let mut newest = None;

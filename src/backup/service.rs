@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::backup::archiver::Archiver;
 use crate::backup::claim::{Claim, Purpose};
 use crate::backup::error::BackupError;
-use crate::backup::jobs::{Job, JobKind, Jobs, Progress};
+use crate::backup::jobs::{BackupJobRecord, JobKind, Jobs, JobProgressTracker};
 use crate::backup::manifest::Manifest;
 use crate::backup::owned_cold::ColdClaim;
 use crate::backup::placement::check_source;
@@ -31,7 +31,7 @@ use crate::coordinator::protection::UnprotectedPlacement;
 use crate::coordinator::region_log::RegionLog;
 use crate::health::conditions::Conditions;
 use crate::model::binding::location_name;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{BackupName, Namespace, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementName;
@@ -49,7 +49,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const GUARD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The configured backups.
-pub(crate) struct Backups {
+pub(crate) struct BackupService {
     /// The backups of all engines.
     pub(crate) configs: Vec<BackupConfig>,
     pub(crate) scope: EngineScope,
@@ -80,7 +80,7 @@ pub(crate) struct Backups {
     pub(crate) raft: Option<RaftHandles>,
 }
 
-impl Backups {
+impl BackupService {
     pub(crate) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         let schedule = Schedule::every(POLL_INTERVAL);
         let is_own = |config: &BackupConfig| config.placement == self.scope.name();
@@ -113,20 +113,20 @@ impl Backups {
         }
     }
 
-    pub(crate) fn config(&self, name: BackupName) -> Result<&BackupConfig, RegionError> {
+    pub(crate) fn config(&self, name: BackupName) -> Result<&BackupConfig, RequestError> {
         let (found, node) = (
             self.configs.iter().find(|config| config.name == name),
             self.log.identity.node,
         );
         let config = found.ok_or_else(|| {
-            RegionError::NotFound(format!(
+            RequestError::NotFound(format!(
                 "the regions.toml of {node} has no backup {name}: see `atoll backup list`"
             ))
         })?;
         if config.placement == self.scope.name() {
             return Ok(config);
         }
-        Err(RegionError::Conflict(
+        Err(RequestError::Conflict(
             self.misconfiguration(config).unwrap_or_else(|| {
                 let placement = location_name(&config.placement);
                 format!("backup {name} belongs to placement {placement}: select that placement, or none")
@@ -181,10 +181,10 @@ impl Backups {
 
     /// Validates and records a job. A job that changes the backup runs in the region that writes the
     /// backup. Any other job runs in this region.
-    pub(crate) async fn submit(&self, name: BackupName, mut kind: JobKind) -> Result<Job, RegionError> {
+    pub(crate) async fn submit(&self, name: BackupName, mut kind: JobKind) -> Result<BackupJobRecord, RequestError> {
         let config = self.config(name)?;
         if let Some(reason) = self.misconfiguration(config).filter(|_| kind.changes_backup()) {
-            return Err(RegionError::Conflict(reason));
+            return Err(RequestError::Conflict(reason));
         }
         self.log
             .replicas
@@ -196,12 +196,12 @@ impl Backups {
             Some(self.log.identity.region)
         };
         let region = region.ok_or_else(|| {
-            RegionError::Conflict(format!(
+            RequestError::Conflict(format!(
                 "backup {name} is configured as read_only, so it cannot be changed"
             ))
         })?;
         if self.log.peers.list().state(&region) != Some(MemberState::Active) {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "the job would run in {region}, which is not an active region: use another region"
             )));
         }
@@ -226,10 +226,10 @@ impl Backups {
     }
 
     /// Makes this cluster the owner of a backup's target, and starts a job that adds a restore point.
-    pub(crate) async fn claim(&self, name: BackupName, is_forced: bool) -> Result<Job, RegionError> {
+    pub(crate) async fn claim(&self, name: BackupName, is_forced: bool) -> Result<BackupJobRecord, RequestError> {
         let config = self.config(name)?;
         if config.region != Some(self.log.identity.region) {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "this region does not write backup {name}: use a node of the region that `atoll backup list` shows"
             )));
         }
@@ -251,7 +251,7 @@ impl Backups {
         &self,
         name: BackupName,
         target: &Target,
-        progress: &Progress,
+        progress: &JobProgressTracker,
     ) -> Result<String, BackupError> {
         let result = verify(target, self.scratch_space(), progress).await;
         if let Err(BackupError::Damaged(problems)) = &result
@@ -325,7 +325,7 @@ impl Backups {
         else {
             return Ok(());
         };
-        let progress = &Progress::default();
+        let progress = &JobProgressTracker::default();
         let operation = Box::pin(async {
             let target = Target::open(&self.config(job.backup)?.target).await?;
             check_source(&self, &Manifest::load(&target).await?)?;

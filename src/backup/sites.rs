@@ -14,12 +14,12 @@ use crate::catalog::iam_values;
 use crate::config::NodeConfig;
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::region_log::RegionLog;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::Namespace;
 use crate::model::ownership::{Mark, Site, SiteId, Tenure};
 use crate::model::region_list::MemberState;
 use crate::ports::entropy::Entropy;
-use crate::storage::Fingerprint;
+use crate::storage::DirectoryFingerprint;
 use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
 
 const PREFIX: &str = "site:";
@@ -57,11 +57,11 @@ impl Sites {
         iam: Arc<IamRecords>,
         entropy: Arc<dyn Entropy>,
         node: &NodeConfig,
-        fingerprint: Fingerprint,
+        fingerprint: DirectoryFingerprint,
         quarantine: Duration,
     ) -> Self {
         let directory = fingerprint.directory.to_be_bytes();
-        let hash = |more: &[u8]| Fingerprint::hash(&[node.id.as_str().as_bytes(), &directory, more]);
+        let hash = |more: &[u8]| DirectoryFingerprint::hash(&[node.id.as_str().as_bytes(), &directory, more]);
         let local = Site {
             id: SiteId(hash(&fingerprint.mount.to_be_bytes())),
             region: log.identity.region,
@@ -115,7 +115,7 @@ impl Sites {
     }
 
     /// Returns the records in the local replica, oldest first.
-    pub(super) async fn stored(&self) -> Result<Vec<Site>, RegionError> {
+    pub(super) async fn stored(&self) -> Result<Vec<Site>, RequestError> {
         let reading = self.log.database.run(|store| iam_values::all(store, PREFIX));
         let mut sites: Vec<Site> = reading.await??;
         sites.sort_by_key(Site::epoch);
@@ -123,7 +123,7 @@ impl Sites {
     }
 
     /// Returns all records that the region has committed, oldest first.
-    pub(super) async fn committed(&self) -> Result<Vec<Site>, RegionError> {
+    pub(super) async fn committed(&self) -> Result<Vec<Site>, RequestError> {
         self.log
             .replicas
             .catch_up_with_configuration(&Namespace::iam())
@@ -132,7 +132,7 @@ impl Sites {
     }
 
     /// Updates the record of this site if necessary, and returns its latest committed mark.
-    pub(super) async fn register(&self) -> Result<Mark, RegionError> {
+    pub(super) async fn register(&self) -> Result<Mark, RequestError> {
         let mut last = self.mark.lock().await;
         let current = last.filter(|(_, at)| at.elapsed() < MARK_INTERVAL);
         if let Some((mark, _)) = current {

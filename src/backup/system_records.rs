@@ -6,8 +6,8 @@ use futures_util::TryStreamExt as _;
 
 use crate::auth::AuthKey;
 use crate::backup::error::BackupError;
-use crate::backup::image::{Contents, END, Image};
-use crate::backup::jobs::Progress;
+use crate::backup::image::{ImageContents, END, Image};
+use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::Manifest;
 use crate::backup::reconcile::Reconciler;
 use crate::backup::restore::{Restore, RestoreScope};
@@ -47,11 +47,11 @@ pub(crate) async fn find_unusable_key(
 ) -> Result<Option<String>, BackupError> {
     let manifest = Manifest::load(target).await?;
     let scratch = std::env::temp_dir();
-    let progress = Progress::default();
+    let progress = JobProgressTracker::default();
     let image = Image::build(
         (target, &manifest),
         END,
-        Contents::Nothing,
+        ImageContents::Nothing,
         (scratch.as_path(), 0),
         &progress,
     )

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::backup::envelope::{Envelope, OpenError};
+use crate::backup::envelope::{BlobCipher, BlobOpenError};
 use crate::backup::error::BackupError;
 use crate::config::{BackupLocation, BackupTarget};
 use crate::ports::error_chain;
@@ -39,13 +39,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) struct Target {
     pub(super) store: Arc<dyn ObjectStore>,
     pub(super) location: Arc<BackupLocation>,
-    pub(super) envelope: Envelope,
+    pub(super) envelope: BlobCipher,
 }
 
 impl Target {
     /// Reads the key and the credentials. Does not contact an S3 service yet.
     pub(crate) async fn open(config: &BackupTarget) -> Result<Self, BackupError> {
-        let (location, mut envelope) = (&config.location, Envelope::default());
+        let (location, mut envelope) = (&config.location, BlobCipher::default());
         if let Some(path) = &config.key_file {
             let secret = read_secret(path).await?;
             if secret.len() < KEY_BYTES_MIN {
@@ -54,7 +54,7 @@ impl Target {
                     path.display()
                 )));
             }
-            envelope = Envelope::encrypting(&secret);
+            envelope = BlobCipher::encrypting(&secret);
         }
         let failed = |error| BackupError::access("open", location, &error);
         let store: Arc<dyn ObjectStore> = match location {
@@ -169,15 +169,15 @@ impl Target {
         self.envelope
             .open(&format!("{path}@{offset}"), stored)
             .map_err(|error| match error {
-                OpenError::Corrupt(reason) => {
+                BlobOpenError::Corrupt(reason) => {
                     self.corrupt(path, format!("{reason} in the block at byte {offset}"))
                 }
-                OpenError::UnknownFormat(format) => BackupError::Rejected(format!(
+                BlobOpenError::UnknownFormat(format) => BackupError::Rejected(format!(
                     "the backup file {} has format {format}, which this version of Atoll cannot \
                      read: use the version that wrote the backup, or a newer one",
                     self.describe(path)
                 )),
-                OpenError::WrongKey(state) => BackupError::WrongKey {
+                BlobOpenError::WrongKey(state) => BackupError::WrongKey {
                     file: self.describe(path),
                     state,
                 },

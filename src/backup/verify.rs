@@ -7,11 +7,11 @@ use crate::backup::batch::{self, BatchReader, Blob, INDEX, LocalBatchCopy, merkl
 use crate::backup::chunks::hash_of;
 use crate::backup::error::BackupError;
 use crate::backup::image::Image;
-use crate::backup::jobs::Progress;
+use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::Manifest;
 use crate::backup::target::Target;
-use crate::model::backup::{Batch, BatchKind, bases_at};
-use crate::model::errors::RegionError;
+use crate::model::backup::{BackupBatch, BatchKind, bases_at};
+use crate::model::errors::RequestError;
 
 /// Maximum number of problems in the error message.
 const PROBLEMS_SHOWN_MAX: usize = 20;
@@ -24,7 +24,7 @@ const PROBLEMS_SHOWN_MAX: usize = 20;
 pub(crate) async fn verify(
     target: &Target,
     scratch: (&Path, u64),
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<String, BackupError> {
     let manifest = Manifest::load(target).await?;
     progress.start("verifying", manifest.size_bytes());
@@ -40,7 +40,7 @@ pub(crate) async fn verify(
     }
     let current = Manifest::load(target).await?;
     if corrupt.iter().any(|(batch, _)| !current.batches.contains(batch)) {
-        let changed = RegionError::unavailable("the backup was pruned or repaired during the verification");
+        let changed = RequestError::unavailable("the backup was pruned or repaired during the verification");
         return Err(changed.into());
     }
     let count = corrupt.len();
@@ -82,7 +82,7 @@ async fn replay(
     target: &Target,
     manifest: &Manifest,
     scratch: (&Path, u64),
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<Vec<String>, BackupError> {
     let mut ranges = manifest.intact_ranges();
     if let Some(&(from, newest)) = ranges.last()
@@ -103,9 +103,9 @@ async fn replay(
 /// Opens every blob of a batch, checks the batch's root, and returns its index.
 async fn verify_batch(
     reader: &BatchReader,
-    batch: &Batch,
+    batch: &BackupBatch,
     scratch: &Path,
-    progress: &Progress,
+    progress: &JobProgressTracker,
 ) -> Result<Vec<Blob>, BackupError> {
     let (target, directory, index) = (&reader.target, batch::directory(batch.id), reader.index().await?);
     let local = target.local_path(&directory);

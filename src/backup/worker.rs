@@ -9,11 +9,11 @@ use tokio::time::{Instant, sleep};
 use crate::backup::archiver::{Archiver, Snapshots};
 use crate::backup::claim::Claim;
 use crate::backup::error::BackupError;
-use crate::backup::jobs::{Job, JobKind, Progress};
+use crate::backup::jobs::{BackupJobRecord, JobKind, JobProgressTracker};
 use crate::backup::manifest::Manifest;
 use crate::backup::prune::prune;
 use crate::backup::repair;
-use crate::backup::service::{Backups, POLL_INTERVAL};
+use crate::backup::service::{BackupService, POLL_INTERVAL};
 use crate::config::BackupConfig;
 use crate::model::backup::BatchKind;
 use crate::model::health::{Condition, Severity, Subject};
@@ -36,7 +36,7 @@ const FAILURES_REPORTED: u32 = 2;
 
 /// Performs all changes to one backup, so that they never overlap.
 pub(super) struct ArchiveWorker {
-    backups: Arc<Backups>,
+    backups: Arc<BackupService>,
     config: BackupConfig,
     claim: Arc<Claim>,
     /// `None` until the backup is opened, and after an operation has failed or was canceled.
@@ -70,7 +70,7 @@ impl Worker for ArchiveWorker {
             activity.set_retry_pending(false);
             return Ok(Next::Scheduled);
         }
-        let progress = &Progress::default();
+        let progress = &JobProgressTracker::default();
         let pending = self.pending_jobs()?;
         if let Some(job) = pending
             .iter()
@@ -121,7 +121,7 @@ impl Worker for ArchiveWorker {
 }
 
 /// A prune could delete files that a restore or a verification is about to read.
-fn may_prune(pending: &[Job]) -> bool {
+fn may_prune(pending: &[BackupJobRecord]) -> bool {
     pending.iter().all(|job| job.kind.changes_backup())
 }
 
@@ -131,7 +131,7 @@ fn has_restore_point(manifest: &Manifest) -> bool {
 }
 
 impl ArchiveWorker {
-    pub(super) fn new(backups: &Arc<Backups>, config: &BackupConfig) -> Self {
+    pub(super) fn new(backups: &Arc<BackupService>, config: &BackupConfig) -> Self {
         let now = Instant::now();
         Self {
             backups: Arc::clone(backups),
@@ -146,7 +146,7 @@ impl ArchiveWorker {
         }
     }
 
-    fn pending_jobs(&self) -> Result<Vec<Job>, Failure> {
+    fn pending_jobs(&self) -> Result<Vec<BackupJobRecord>, Failure> {
         let mut pending = self.backups.jobs.pending().map_err(external)?;
         let regions = self.backups.log.peers.list();
         pending.retain(|job| job.backup == self.config.name && regions.is_voter(&job.region));
@@ -211,7 +211,7 @@ impl ArchiveWorker {
     }
 
     /// Executes a step, and returns the number of bytes by which it changed the size of the backup.
-    async fn step(&mut self, step: Step, progress: &Progress) -> Result<u64, BackupError> {
+    async fn step(&mut self, step: Step, progress: &JobProgressTracker) -> Result<u64, BackupError> {
         let mut archiver = match self.archiver.take() {
             Some(archiver) if archiver.writer.is_owner().await? => archiver,
             _ => Box::pin(Archiver::open(&self.backups, &self.config, &self.claim)).await?,
@@ -235,7 +235,7 @@ impl ArchiveWorker {
         &self,
         archiver: &mut Archiver,
         step: Step,
-        progress: &Progress,
+        progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         let manifest = &mut archiver.writer.manifest;
         match step {
@@ -269,7 +269,7 @@ impl ArchiveWorker {
         }
     }
 
-    async fn run_job(&mut self, job: &Job, progress: &Progress) -> Result<String, BackupError> {
+    async fn run_job(&mut self, job: &BackupJobRecord, progress: &JobProgressTracker) -> Result<String, BackupError> {
         if let JobKind::Prune { repack } = job.kind {
             progress.start("removing expired restore points", 0);
             let mut removed = self.step(Step::Prune { repack }, progress).await?;
@@ -307,12 +307,12 @@ impl ArchiveWorker {
     }
 
     /// Verifies all batches. Archives the log in between, because a verification can take hours.
-    async fn verify(&mut self, progress: &Progress) -> Result<(), BackupError> {
+    async fn verify(&mut self, progress: &JobProgressTracker) -> Result<(), BackupError> {
         self.step(Step::Verify { restart: true }, progress).await?;
         while self.is_verifying() {
             if Instant::now() >= self.archive_at {
                 self.archive_at = Instant::now() + self.config.interval;
-                self.step(Step::Archive(Snapshots::Required), &Progress::default())
+                self.step(Step::Archive(Snapshots::Required), &JobProgressTracker::default())
                     .await?;
             }
             self.step(Step::Verify { restart: false }, progress).await?;
@@ -323,7 +323,7 @@ impl ArchiveWorker {
 
     /// Archives until `needed` is a restore point with all its object data. Waits for the writes of
     /// all regions, unless a region is disconnected or [`RESOLVE_TIMEOUT`] passes.
-    async fn archive_through(&mut self, mut needed: Hlc, progress: &Progress) -> Result<u64, BackupError> {
+    async fn archive_through(&mut self, mut needed: Hlc, progress: &JobProgressTracker) -> Result<u64, BackupError> {
         let mut added = self.step(Step::Archive(Snapshots::Required), progress).await?;
         let deadline = Instant::now() + RESOLVE_TIMEOUT;
         let peers = &Arc::clone(&self.backups.log.peers);

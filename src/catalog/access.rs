@@ -16,7 +16,7 @@ use crate::catalog::key_usage::{KeyUsage, TenantUsage};
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::revocations::RevocationCatalog;
 use crate::catalog::system_records::{Catalog, read_all};
-use crate::model::access::{AccessKey, AccessKeyId, Grant, Principal, Role, RuleId};
+use crate::model::access::{AccessKeyRecord, AccessKeyId, Grant, Principal, Role, RuleId};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::rate_limit::RateLimit;
@@ -76,7 +76,7 @@ impl AccessRules {
 /// An access key in a node's catalog.
 #[derive(Clone)]
 pub struct KnownKey {
-    pub key: AccessKey,
+    pub key: AccessKeyRecord,
     /// IDs (dots) of the changes that wrote the key's current versions. A region that has applied
     /// these changes is up to date for this key.
     pub changes: Vec<Dot>,
@@ -290,7 +290,7 @@ impl AccessCatalog {
     ///
     /// # Errors
     /// Fails if this node cannot read a version of the record, which might be a revocation.
-    pub fn read(&self, id: AccessKeyId, row: &RegisterRow) -> Result<(Option<AccessKey>, bool), RecordError> {
+    pub fn read(&self, id: AccessKeyId, row: &RegisterRow) -> Result<(Option<AccessKeyRecord>, bool), RecordError> {
         let Some(auth_key) = &self.rules.auth_key else {
             return Ok((None, false));
         };
@@ -305,7 +305,7 @@ impl AccessCatalog {
             }
         }
         let known = self.keys.read().get(&id).map(|known| known.key.clone());
-        Ok(match (AccessKey::merge_versions(recorded), known) {
+        Ok(match (AccessKeyRecord::merge_versions(recorded), known) {
             (Some(recorded), Some(known)) if !recorded.may_replace(&known) => (Some(known), true),
             (None, known) => (known, true),
             (recorded, _) => (recorded, needs_rewrite),
@@ -317,7 +317,7 @@ impl AccessCatalog {
         &self,
         auth_key: &AuthKey,
         id: AccessKeyId,
-        key: &AccessKey,
+        key: &AccessKeyRecord,
     ) -> Vec<(SecretFingerprint, Option<WallTime>)> {
         let mut secrets = Vec::new();
         for secret in &key.secrets {

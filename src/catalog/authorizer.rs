@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::catalog::access::AccessCatalog;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::model::access::{Grant, Principal, Resource};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::limits;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::policy::{AccessRequest, RequestContext, Requester};
@@ -43,7 +43,7 @@ impl Authorizer {
     /// only a bucket policy can allow access.
     ///
     /// # Errors
-    /// [`RegionError::Overloaded`] if the checks are expensive and the client has used up its share
+    /// [`RequestError::Overloaded`] if the checks are expensive and the client has used up its share
     /// of CPU time for policies.
     pub fn evaluate<T>(
         &self,
@@ -51,7 +51,7 @@ impl Authorizer {
         (principal, grant): (Principal, Option<&Grant>),
         context: &RequestContext,
         check: impl Fn(&Requester<'_>) -> T,
-    ) -> Result<T, RegionError> {
+    ) -> Result<T, RequestError> {
         let used = budget.0.load(Ordering::Relaxed);
         let run = |limit: u32| {
             let allowed = limit.saturating_sub(used);
@@ -77,7 +77,7 @@ impl Authorizer {
         let usage = self.access.usage(principal);
         let share = usage.as_ref().and_then(|usage| usage.share());
         if share.is_some_and(|share| !share.has_policy_credit(self.clock.tick())) {
-            return Err(RegionError::Overloaded(
+            return Err(RequestError::Overloaded(
                 "your requests have used up their share of CPU time for policies; retry in a second, \
                  or simplify the policies"
                     .to_owned(),
@@ -118,22 +118,22 @@ impl Authorizer {
     /// In contrast, a user whose rule is missing from this node's configuration is denied.
     ///
     /// # Errors
-    /// Returns [`RegionError::NotAllowed`] or [`RegionError::KeyRequired`] if the request is
+    /// Returns [`RequestError::NotAllowed`] or [`RequestError::KeyRequired`] if the request is
     /// denied. Also propagates errors from [`Self::evaluate`].
-    pub fn authorize(&self, request: &Request, budget: &PolicyBudget) -> Result<(), RegionError> {
+    pub fn authorize(&self, request: &Request, budget: &PolicyBudget) -> Result<(), RequestError> {
         let principal = request.principal;
         let grant = match principal {
             Principal::Store | Principal::Operator => return Ok(()),
             Principal::Anonymous => self.access.anonymous_role().map(Grant::for_role),
             Principal::User(user) => Some(self.access.rules.providers.grant_of(user).ok_or_else(|| {
-                RegionError::NotAllowed(format!(
+                RequestError::NotAllowed(format!(
                     "the node that executes this request has no [[oidc.rule]] for user {}: apply \
                      the same regions.toml on all nodes",
                     user.id
                 ))
             })?),
             Principal::Key(id) if self.access.is_revoked(id) => {
-                return Err(RegionError::NotAllowed(format!(
+                return Err(RequestError::NotAllowed(format!(
                     "access key {id} was revoked: use another key"
                 )));
             }
@@ -154,16 +154,16 @@ impl Authorizer {
         };
         let role = permission.role().name();
         Err(match principal {
-            Principal::Key(id) => RegionError::NotAllowed(format!(
+            Principal::Key(id) => RequestError::NotAllowed(format!(
                 "access key {id} does not allow {permission} on this resource: it requires the \
                  role {role} and, if the key has a policy, a statement that allows it"
             )),
-            Principal::User(user) => RegionError::NotAllowed(format!(
+            Principal::User(user) => RequestError::NotAllowed(format!(
                 "user {} is not allowed {permission} on this resource: it requires the role {role} \
                  and, if the user has a policy, a statement that allows it",
                 user.id
             )),
-            _ => RegionError::KeyRequired(format!(
+            _ => RequestError::KeyRequired(format!(
                 "this request requires the role {role}, which anonymous clients do not have"
             )),
         })

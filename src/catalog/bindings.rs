@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::RwLock;
 
 use crate::model::binding::{Assignment, Binding, BindingState, Location, format_locations, location_name};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
@@ -154,11 +154,11 @@ impl BindingCatalog {
     }
 
     /// Checks that a namespace is stored in `location`.
-    pub(crate) fn check_read(&self, location: Location, namespace: &Namespace) -> Result<(), RegionError> {
+    pub(crate) fn check_read(&self, location: Location, namespace: &Namespace) -> Result<(), RequestError> {
         match self.read(namespace, BindingState::binding) {
             binding if binding.location() == location => Ok(()),
             Binding::Changing { .. } => Err(changing_error()),
-            binding => Err(RegionError::unavailable(format!(
+            binding => Err(RequestError::unavailable(format!(
                 "the namespace has the placement {}, but the request was routed to {}: nothing was \
                  changed; try again",
                 location_name(&binding.location()),
@@ -168,7 +168,7 @@ impl BindingCatalog {
     }
 
     /// Checks that a namespace is stored in `location`, and that its binding is not changing.
-    pub(crate) fn check_settled(&self, location: Location, namespace: &Namespace) -> Result<(), RegionError> {
+    pub(crate) fn check_settled(&self, location: Location, namespace: &Namespace) -> Result<(), RequestError> {
         if self.read(namespace, |state| state.pending.is_some()) {
             return Err(changing_error());
         }
@@ -176,12 +176,12 @@ impl BindingCatalog {
     }
 
     /// Checks that a namespace's tenant may write to `location`.
-    pub(crate) fn check_allowed(&self, location: Location, namespace: &Namespace) -> Result<(), RegionError> {
+    pub(crate) fn check_allowed(&self, location: Location, namespace: &Namespace) -> Result<(), RequestError> {
         let Some(tenant) = namespace.whole_tenant() else {
             return Ok(());
         };
         self.read(&tenant, |state| match &state.pending {
-            _ if !state.current.allows(location) => Err(RegionError::Conflict(format!(
+            _ if !state.current.allows(location) => Err(RequestError::Conflict(format!(
                 "the tenant may store data only in these placements: {}; nothing was changed; \
                  create the namespace in one of them with `atoll namespace put`, or with PUT \
                  /v1/data/NAMESPACE and {{\"placement\": \"{}\"}}",
@@ -224,8 +224,8 @@ impl BindingCatalog {
     }
 }
 
-pub(super) fn changing_error() -> RegionError {
-    RegionError::unavailable(
+pub(super) fn changing_error() -> RequestError {
+    RequestError::unavailable(
         "the placement of the namespace or of its tenant is being changed: nothing was changed; try \
          again in a few seconds",
     )

@@ -17,7 +17,7 @@ use crate::model::vector::VersionVector;
 use crate::ports::store::{Family, Store};
 use crate::storage::partition::{LogTail, NextEntry, ReadError, scan};
 use crate::topology::partition_table::{PartitionTable, PartitionView};
-use crate::wire::consumer::{self, Consumer, ConsumerId, FeedUser};
+use crate::wire::consumer::{self, ConsumerRecord, ConsumerId, FeedUser};
 use crate::wire::keys::log::LogKey;
 use crate::wire::values::{decode_commit, is_redacted_commit};
 
@@ -44,7 +44,7 @@ pub struct ConsumerCatalog {
     store: Arc<dyn Store>,
     partitions: Arc<PartitionTable>,
     /// The consumers, and the digest of the system partition at which they were read.
-    cache: Mutex<(DigestSum, Arc<[Consumer]>)>,
+    cache: Mutex<(DigestSum, Arc<[ConsumerRecord]>)>,
     /// The result of the last [`Self::refresh_statuses`].
     statuses: Mutex<Vec<ConsumerStatus>>,
     /// Derived from the logs, and updated when a status is computed.
@@ -121,7 +121,7 @@ impl ConsumerCatalog {
     }
 
     /// Returns all consumers, sorted by ID.
-    pub(crate) fn all(&self) -> Result<Arc<[Consumer]>, ReadError> {
+    pub(crate) fn all(&self) -> Result<Arc<[ConsumerRecord]>, ReadError> {
         let digest = self.partitions.read(SYSTEM_PARTITION, |view| view.digest_root);
         let (cached_at, mut consumers) = self.cache.lock().clone();
         if cached_at != digest {
@@ -131,8 +131,8 @@ impl ConsumerCatalog {
         Ok(consumers)
     }
 
-    pub(crate) fn get(&self, id: &ConsumerId) -> Result<Option<Consumer>, ReadError> {
-        let found = iam_values::get::<Consumer>(self.store.as_ref(), &id.key())?;
+    pub(crate) fn get(&self, id: &ConsumerId) -> Result<Option<ConsumerRecord>, ReadError> {
+        let found = iam_values::get::<ConsumerRecord>(self.store.as_ref(), &id.key())?;
         Ok(found.filter(|found| found.cursor.position.len() == self.partitions.ids().count()))
     }
 
@@ -159,7 +159,7 @@ impl ConsumerCatalog {
     /// Returns whether a consumer needs a redacted change. A sink stores a gap notice instead.
     fn needs_redacted(
         &self,
-        consumer: &Consumer,
+        consumer: &ConsumerRecord,
         partition: PartitionId,
         view: &PartitionView,
     ) -> Result<bool, ReadError> {
@@ -214,7 +214,7 @@ impl ConsumerCatalog {
     /// Returns the first entry of a partition's log that a consumer has not read.
     pub(crate) fn next_entry(
         &self,
-        consumer: &Consumer,
+        consumer: &ConsumerRecord,
         partition: PartitionId,
         view: &PartitionView,
     ) -> Result<NextEntry, ReadError> {
@@ -230,7 +230,7 @@ impl ConsumerCatalog {
         .next_entry(&view.lineage.expand(position))
     }
 
-    pub(crate) fn status(&self, consumer: &Consumer) -> Result<ConsumerStatus, ReadError> {
+    pub(crate) fn status(&self, consumer: &ConsumerRecord) -> Result<ConsumerStatus, ReadError> {
         let (mut retained_bytes, mut is_invalidated) = (0, false);
         for partition in self.partitions.ids() {
             let view = self.partitions.view(partition);

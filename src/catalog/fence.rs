@@ -5,7 +5,7 @@ use crate::catalog::bindings::{BindingCatalog, changing_error};
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::scope::EngineScope;
 use crate::model::access::Principal;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::Namespace;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::{Action, Operation, Query, Request, Transaction, WriteRequest};
@@ -25,13 +25,13 @@ impl EngineScope {
     }
 
     /// Checks that this engine stores a namespace.
-    pub fn check_read(&self, namespace: &Namespace) -> Result<(), RegionError> {
+    pub fn check_read(&self, namespace: &Namespace) -> Result<(), RequestError> {
         self.bindings_for(namespace)
             .map_or(Ok(()), |bindings| bindings.check_read(self.name(), namespace))
     }
 
     /// Checks that this engine may store new data in a namespace.
-    pub fn check_write(&self, namespace: &Namespace) -> Result<(), RegionError> {
+    pub fn check_write(&self, namespace: &Namespace) -> Result<(), RequestError> {
         self.bindings_for(namespace).map_or(Ok(()), |bindings| {
             bindings.check_settled(self.name(), namespace)?;
             bindings.check_allowed(self.name(), namespace)
@@ -43,7 +43,7 @@ impl EngineScope {
         &self,
         request: &Request,
         level: Option<Consistency>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let (namespace, location) = (&request.namespace, self.name());
         let Some(bindings) = self.bindings_for(namespace) else {
             return Ok(());
@@ -70,7 +70,7 @@ impl EngineScope {
         &self,
         local: &NamespaceCatalog,
         transaction: &Transaction,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let writes = &transaction.writes;
         let Some(first) = writes.first().filter(|_| self.is_fenced()) else {
             return Ok(());

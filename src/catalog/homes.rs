@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::catalog::namespaces::NamespaceCatalog;
-use crate::model::consensus::{Epoch, HomeWrite, HomeWrites};
+use crate::model::consensus::{LeaderEpoch, HomeWrite, HomeWrites};
 use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
@@ -178,13 +178,13 @@ impl Homes {
     }
 
     /// Registers an in-flight write until the returned guard is dropped. See [`HomeWrites::start`].
-    pub(crate) fn start_write(&self, partition: PartitionId, epoch: Epoch) -> HomeWriteGuard<'_> {
+    pub(crate) fn start_write(&self, partition: PartitionId, epoch: LeaderEpoch) -> HomeWriteGuard<'_> {
         let write = self.writes.lock().start(partition, epoch);
         HomeWriteGuard { homes: self, write }
     }
 
     /// Waits for all writes in the partition and epoch that started before this call.
-    pub(crate) async fn wait_for_writes(&self, partition: PartitionId, epoch: Epoch) {
+    pub(crate) async fn wait_for_writes(&self, partition: PartitionId, epoch: LeaderEpoch) {
         let mark = self.writes.lock().mark();
         while self.writes.lock().is_in_flight(partition, epoch, mark) {
             tokio::time::sleep(DRAIN_POLL).await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-use crate::admission::pools::{Share, ShareKind};
+use crate::admission::pools::{PoolShare, ShareKind};
 use crate::admission::{Admissions, NotAdmitted};
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::model::ids::{Namespace, Tenant};
@@ -30,7 +30,7 @@ pub struct KeyUsage {
     full_at: AtomicU64,
     /// The share of the node's resource pools that requests are charged to. All access keys of a
     /// tenant use the same share.
-    share: Option<Arc<Share>>,
+    share: Option<Arc<PoolShare>>,
     /// Further rejections are not logged until this time.
     log_suppressed_until_ms: AtomicU64,
 }
@@ -56,7 +56,7 @@ impl TenantUsage {
         let namespace = Namespace::for_tenant(tenant);
         let usage = KeyUsage {
             key: Some(namespace.to_string()),
-            share: Some(Arc::new(Share::new(ShareKind::Tenant))),
+            share: Some(Arc::new(PoolShare::new(ShareKind::Tenant))),
             ..KeyUsage::default()
         };
         Self {
@@ -103,7 +103,7 @@ impl KeyUsage {
     pub fn for_client(label: String, tenant: Option<Arc<TenantUsage>>) -> Self {
         let share = match &tenant {
             Some(tenant) => tenant.usage.share.clone(),
-            None => Some(Arc::new(Share::new(ShareKind::Key))),
+            None => Some(Arc::new(PoolShare::new(ShareKind::Key))),
         };
         Self {
             key: Some(label),
@@ -117,13 +117,13 @@ impl KeyUsage {
     /// all clients are anonymous and may use the node's full capacity.
     pub fn for_anonymous(node_has_keys: bool) -> Self {
         Self {
-            share: node_has_keys.then(|| Arc::new(Share::new(ShareKind::Anonymous))),
+            share: node_has_keys.then(|| Arc::new(PoolShare::new(ShareKind::Anonymous))),
             ..Self::default()
         }
     }
 
     /// Returns the share of the node's resource pools that this client's requests are charged to.
-    pub fn share(&self) -> Option<&Arc<Share>> {
+    pub fn share(&self) -> Option<&Arc<PoolShare>> {
         self.share.as_ref()
     }
 

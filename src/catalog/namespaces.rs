@@ -20,7 +20,7 @@ use crate::model::binding::{Binding, BindingState};
 use crate::model::bucket::{self, Bucket};
 use crate::model::change::ConflictPolicy;
 use crate::model::chunk::ChunkOwner;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::generations::Generations;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{HandlerName, Incarnation, Namespace, PartitionId, ReplicaId, Tenant};
@@ -225,7 +225,7 @@ impl NamespaceCatalog {
     }
 
     /// Checks that the tenant of `bucket` may use Object Lock with a retention of `days`.
-    pub(crate) fn check_retention(&self, bucket: &Namespace, days: u64) -> Result<(), RegionError> {
+    pub(crate) fn check_retention(&self, bucket: &Namespace, days: u64) -> Result<(), RequestError> {
         let Some(tenant) = bucket.tenant() else {
             return Ok(());
         };
@@ -235,12 +235,12 @@ impl NamespaceCatalog {
         };
         match self.max_retention_days(tenant) {
             None if uses_locks() => Ok(()),
-            None | Some(0) => Err(RegionError::NotAllowed(
+            None | Some(0) => Err(RequestError::NotAllowed(
                 "the bucket's tenant may not use Object Lock: have a cluster admin run \
                  `atoll namespace put TENANT/ --max-retention-days DAYS`"
                     .to_owned(),
             )),
-            Some(max) if days > u64::from(max) => Err(RegionError::NotAllowed(format!(
+            Some(max) if days > u64::from(max) => Err(RequestError::NotAllowed(format!(
                 "a retention of {days} days exceeds the tenant's limit of {max}: shorten the requested \
                  or default retention, or have a cluster admin raise max_retention_days"
             ))),
@@ -375,7 +375,7 @@ impl NamespaceCatalog {
     ///
     /// # Errors
     /// Returns a conflict that names such a bucket.
-    pub fn check_no_object_lock(&self, scope: &Namespace) -> Result<(), RegionError> {
+    pub fn check_no_object_lock(&self, scope: &Namespace) -> Result<(), RequestError> {
         let mut buckets = self.buckets().into_iter();
         match buckets.find(|(name, bucket)| scope.covers(name) && bucket.has_object_lock()) {
             None => Ok(()),
@@ -718,8 +718,8 @@ fn to_stored_takeover(takeover: &Takeover) -> StoredTakeover {
 }
 
 /// Returns the error for an operation that would destroy the versions of a bucket with Object Lock.
-pub(crate) fn object_lock_error(bucket: &Namespace) -> RegionError {
-    RegionError::Conflict(format!(
+pub(crate) fn object_lock_error(bucket: &Namespace) -> RequestError {
+    RequestError::Conflict(format!(
         "the request was rejected because the bucket {} has Object Lock enabled: delete its versions \
          once their locks have ended, and then delete the bucket",
         bucket.unqualified_name()

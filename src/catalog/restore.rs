@@ -7,7 +7,7 @@ use parking_lot::RwLock;
 
 use crate::catalog::iam_values;
 use crate::catalog::system_records::Catalog;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::Namespace;
 use crate::model::placement::PlacementId;
 use crate::model::record::RecordId;
@@ -76,9 +76,9 @@ impl RestoreState {
     }
 
     /// Fails if a restore is required, and none has started.
-    pub(crate) fn check_started(&self) -> Result<(), RegionError> {
+    pub(crate) fn check_started(&self) -> Result<(), RequestError> {
         if self.is_required.load(Ordering::Acquire) && self.id() == 0 {
-            return Err(RegionError::unavailable(
+            return Err(RequestError::unavailable(
                 "this cluster has not been restored from its backup: run `atoll backup restore --all`, \
                  or remove restore_required from regions.toml to use it without that data",
             ));
@@ -87,10 +87,10 @@ impl RestoreState {
     }
 
     /// Fails while the cluster has only part of its data.
-    pub fn check_complete(&self) -> Result<(), RegionError> {
+    pub fn check_complete(&self) -> Result<(), RequestError> {
         match self.is_incomplete.load(Ordering::Acquire) {
             false => Ok(()),
-            true => Err(RegionError::unavailable(
+            true => Err(RequestError::unavailable(
                 "the restore of this cluster from a backup has not finished: see `atoll backup jobs`",
             )),
         }

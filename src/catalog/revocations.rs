@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::auth::AuthKey;
 use crate::auth::revocation::SignedRevocations;
-use crate::auth::session::Origin;
+use crate::auth::session::SessionOrigin;
 use crate::model::access::{Revocation, RevocationScope, RevokedSessions, SessionOwner, SessionSelector};
 use crate::model::hlc::WallTime;
 use crate::model::ids::Tenant;
@@ -41,7 +41,7 @@ struct CachedList {
 pub(crate) struct RevocationCatalog(RwLock<BTreeMap<RevocationScope, CachedList>>);
 
 impl RevocationCatalog {
-    pub(crate) fn contains(&self, tenant: Option<Tenant>, owner: SessionOwner, origin: Origin) -> bool {
+    pub(crate) fn contains(&self, tenant: Option<Tenant>, owner: SessionOwner, origin: SessionOrigin) -> bool {
         let lists = self.0.read();
         let scopes = [RevocationScope::Cluster, RevocationScope::Tenant(tenant)];
         let mut applicable = scopes.iter().filter_map(|scope| lists.get(scope));

@@ -6,10 +6,10 @@ use std::time::SystemTime;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::auth::audit::{AuditError, AuditReport, Line, read_files, verify};
+use crate::auth::audit::{AuditError, AuditReport, AuditLine, read_files, verify};
 use crate::cli::client::credentials;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::text;
 use crate::ports::clock::format_time;
 use crate::ports::error_chain;
@@ -57,7 +57,7 @@ pub(crate) struct LogArgs {
 }
 
 /// Runs `audit`.
-pub(crate) async fn run(command: AuditCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: AuditCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         AuditCommand::Show {
             log,
@@ -78,11 +78,11 @@ fn show(
     since: Option<&str>,
     principal: Option<&str>,
     context: &mut Context,
-) -> Result<Outcome, CliError> {
+) -> Result<CommandOutcome, CliError> {
     for bytes in read_files(&log.data).map_err(|error| input_error(&error))? {
         let bytes = bytes.map_err(|error| input_error(&error))?;
         for text in String::from_utf8_lossy(&bytes).lines() {
-            let Ok(line) = serde_json::from_str::<Line>(text) else {
+            let Ok(line) = serde_json::from_str::<AuditLine>(text) else {
                 note("skipped a malformed line: run `atoll audit verify` to locate it");
                 continue;
             };
@@ -105,11 +105,11 @@ fn show(
             }
         }
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Formats an event as a single line, escaping untrusted input.
-fn describe(line: &Line) -> String {
+fn describe(line: &AuditLine) -> String {
     let call = &line.call;
     let principal = match (&call.name, call.tenant) {
         (Some(name), Some(tenant)) => format!("{name} of {tenant} ({})", call.who),
@@ -134,7 +134,7 @@ fn describe(line: &Line) -> String {
         .join("  ")
 }
 
-async fn check(log: &LogArgs, context: &mut Context) -> Result<Outcome, CliError> {
+async fn check(log: &LogArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     // Fetch the published heads before reading the files. Otherwise, a head could be newer than the
     // lines that were read, and the log would appear truncated.
     let heads = match context.connection.client() {
@@ -166,7 +166,7 @@ async fn check(log: &LogArgs, context: &mut Context) -> Result<Outcome, CliError
         "findings": report.findings, "notes": report.notes,
     });
     context.show(&json, &summary(&report))?;
-    Ok(Outcome::from(is_intact))
+    Ok(CommandOutcome::from(is_intact))
 }
 
 fn summary(report: &AuditReport) -> String {
@@ -200,15 +200,15 @@ fn parse_since(text: &str) -> Result<SystemTime, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::audit::Call;
+    use crate::auth::audit::AuditCall;
 
     #[test]
     fn untrusted_input_is_escaped_to_one_line() {
-        let line = Line {
+        let line = AuditLine {
             sequence: 1,
             time: "2026-11-21T10:08:01.000Z".to_owned(),
             node: "us-east-1".parse().unwrap(),
-            call: Call {
+            call: AuditCall {
                 who: "0123456789abcdef0123".to_owned(),
                 name: Some("ada".to_owned()),
                 tenant: Some("acme".parse().unwrap()),
@@ -218,7 +218,7 @@ mod tests {
                 parameters: [("name", "a\nb"), ("role", "reader")]
                     .map(|(name, value)| (name.to_owned(), value.to_owned()))
                     .into(),
-                ..Call::default()
+                ..AuditCall::default()
             },
             outcome: "201".to_owned(),
             previous: String::new(),

@@ -9,11 +9,11 @@ use indicatif::{HumanBytes, HumanDuration, ProgressBar};
 use tokio::time::{Instant, sleep};
 
 use crate::api::v1::cluster::backups::{Backup, BackupJob, BackupJobs, Backups, ColdStoreOwner, JobProgress};
-use crate::backup::{self, Progress, Target};
+use crate::backup::{self, JobProgressTracker, Target};
 use crate::cli::client::{Client, Request, RequestPath};
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::recovery_secrets::SecretsCommand;
 use crate::cli::restore::{self, RestoreArgs};
 use crate::cli::text;
@@ -110,7 +110,7 @@ pub(super) fn flag(name: &'static str, is_set: bool) -> (&'static str, Option<&'
 }
 
 /// Runs `backup`.
-pub(crate) async fn run(command: BackupCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: BackupCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         BackupCommand::List { config } => list(config.as_deref(), context).await,
         BackupCommand::Create { job, snapshot } => {
@@ -137,12 +137,12 @@ pub(crate) async fn run(command: BackupCommand, context: &mut Context) -> Result
                 .send_json(request, "cancel the job")
                 .await?;
             context.show(&job, &format!("{}: {}", job.state, job.message))?;
-            Ok(Outcome::from(job.state == "canceled"))
+            Ok(CommandOutcome::from(job.state == "canceled"))
         }
     }
 }
 
-async fn list_jobs(context: &mut Context) -> Result<Outcome, CliError> {
+async fn list_jobs(context: &mut Context) -> Result<CommandOutcome, CliError> {
     let list: BackupJobs = context
         .connection
         .client()?
@@ -172,11 +172,11 @@ async fn list_jobs(context: &mut Context) -> Result<Outcome, CliError> {
             "no recent jobs",
         ),
     )?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Runs `storage claim`.
-pub(super) async fn claim_cold_store(force: bool, context: &mut Context) -> Result<Outcome, CliError> {
+pub(super) async fn claim_cold_store(force: bool, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let path = RequestPath::new("/v1/cluster/storage/claim").query_optional("force", force.then_some("true"));
     let request = Request::new(Method::POST, path).with_timeout(LIST_TIMEOUT);
     let owner: ColdStoreOwner = context
@@ -188,7 +188,7 @@ pub(super) async fn claim_cold_store(force: bool, context: &mut Context) -> Resu
         &owner,
         &format!("this cluster owns the cold store of {}", owner.region),
     )?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Returns the index of the backup that the arguments select.
@@ -208,14 +208,14 @@ pub(super) async fn start(
     action: &str,
     query: &[(&'static str, Option<&str>)],
     context: &mut Context,
-) -> Result<Outcome, CliError> {
+) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let list = configured(&client).await?.backups;
     let names: Vec<&str> = list.iter().map(|backup| backup.name.as_str()).collect();
     let job = submit(&client, names[select(args, &names)?], action, query).await?;
     if args.no_wait {
         context.show(&job, &format!("started job {}", job.id))?;
-        return Ok(Outcome::Success);
+        return Ok(CommandOutcome::Success);
     }
     note(&format!(
         "started job {}, which continues if this command is interrupted",
@@ -293,7 +293,7 @@ fn describe_running(job: &BackupJob) -> String {
 }
 
 /// Shows the progress of a job until it has finished, and then its result.
-async fn wait(id: &str, context: &mut Context) -> Result<Outcome, CliError> {
+async fn wait(id: &str, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let job = follow(id, &context.connection).await?;
     ignore_closed_output(context.show_if_json(&job))?;
     show_report(&job, context)?;
@@ -301,7 +301,7 @@ async fn wait(id: &str, context: &mut Context) -> Result<Outcome, CliError> {
         return Err(CliError::Input(job.message));
     }
     // Version 1.0.0 reports an incomplete restore as a success.
-    Ok(Outcome::from(!job.rows.contains_key("skipped_corrupt")))
+    Ok(CommandOutcome::from(!job.rows.contains_key("skipped_corrupt")))
 }
 
 /// Prints the changes and the missing data of a finished job, unless `--json` is set.
@@ -348,7 +348,7 @@ pub(super) fn ignore_closed_output(printed: Result<(), CliError>) -> Result<(), 
     }
 }
 
-async fn verify_offline(args: &JobArgs, config: &Path, context: &mut Context) -> Result<Outcome, CliError> {
+async fn verify_offline(args: &JobArgs, config: &Path, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let backups = ClusterConfig::load(config)?.backups;
     let config = &backups[select(
         args,
@@ -357,7 +357,7 @@ async fn verify_offline(args: &JobArgs, config: &Path, context: &mut Context) ->
             .map(|backup| backup.name.as_str())
             .collect::<Vec<_>>(),
     )?];
-    let (progress, mut status) = (Progress::default(), StatusLine::new());
+    let (progress, mut status) = (JobProgressTracker::default(), StatusLine::new());
     let mut verifying = Box::pin(async {
         backup::verify(
             &Target::open(&config.target).await?,
@@ -377,10 +377,10 @@ async fn verify_offline(args: &JobArgs, config: &Path, context: &mut Context) ->
         &serde_json::json!({ "state": "succeeded", "message": message }),
         &message,
     )?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
-async fn list(config: Option<&Path>, context: &mut Context) -> Result<Outcome, CliError> {
+async fn list(config: Option<&Path>, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let list = match config {
         Some(config) => Backups::read(&ClusterConfig::load(config)?.backups, |_| false).await,
         None => {
@@ -400,7 +400,7 @@ async fn list(config: Option<&Path>, context: &mut Context) -> Result<Outcome, C
     }
     text.extend(list.warnings.iter().map(|warning| format!("warning: {warning}")));
     context.show(&list, &text.join("\n\n"))?;
-    Ok(Outcome::from(
+    Ok(CommandOutcome::from(
         list.backups.iter().all(|backup| backup.error.is_none()),
     ))
 }

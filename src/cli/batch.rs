@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::cli::args::{self, IdempotencyArgs, ValueSource};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::model::ids::Namespace;
 use crate::model::limits;
 
@@ -29,7 +29,7 @@ pub(crate) struct BatchArgs {
 }
 
 /// Runs `batch` and prints the response as JSON.
-pub(crate) async fn run(args: BatchArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: BatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let source = if args.file.as_os_str() == "-" {
         ValueSource::Stdin
     } else {
@@ -41,5 +41,5 @@ pub(crate) async fn run(args: BatchArgs, context: &mut Context) -> Result<Outcom
     let response = client.batch(args.namespace.as_str(), operations, &key).await;
     let response = response.map_err(|error| args::with_retry_hint(error, &key))?;
     context.output.json(&response)?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

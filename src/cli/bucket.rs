@@ -5,9 +5,9 @@ use serde_json::{Map, json};
 
 use crate::cli::bucket_logging::{self, LoggingArgs};
 use crate::cli::client::options::Consistency;
-use crate::cli::client::s3::{Bucket, parse_bucket};
+use crate::cli::client::s3::{BucketXml, parse_bucket};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::cli::lock::BucketLockArgs;
 use crate::cli::object::S3Args;
 use crate::cli::placement::{is_selected, reject_option};
@@ -95,7 +95,7 @@ enum VersioningChange {
 }
 
 /// Runs `bucket`.
-pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let placement = context.connection.options.placement.take();
     if !matches!(
         args.command,
@@ -137,7 +137,7 @@ pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<Outco
                 .await?;
         }
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Returns the `LocationConstraint` of a new bucket.
@@ -164,7 +164,7 @@ async fn location(
 }
 
 async fn list(
-    mut buckets: Vec<Bucket>,
+    mut buckets: Vec<BucketXml>,
     filter: Option<PlacementName>,
     context: &mut Context,
 ) -> Result<(), CliError> {
@@ -193,7 +193,7 @@ async fn consistency(
     level: Option<Consistency>,
     read_after_create: Option<bool>,
     context: &mut Context,
-) -> Result<Outcome, CliError> {
+) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let mut settings = client.namespace_get(name).await?;
     // Every version of the server reports this setting for buckets, and only for buckets.
@@ -217,7 +217,7 @@ async fn consistency(
         &json!({ "consistency": level, "read_after_create": is_enabled }),
         &text,
     )?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 fn no_such_bucket(name: &str) -> CliError {
@@ -228,17 +228,17 @@ async fn search_index(
     name: &str,
     change: Option<IndexChange>,
     context: &mut Context,
-) -> Result<Outcome, CliError> {
+) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     if let Some(change) = change {
         let setting = ("search_index".to_owned(), json!(change == IndexChange::Enable));
         client.namespace_put(name, &Map::from_iter([setting])).await?;
-        return Ok(Outcome::Success);
+        return Ok(CommandOutcome::Success);
     }
     let Some(setting) = client.namespace_get(name).await?.remove("search_index") else {
         return Err(no_such_bucket(name));
     };
     let label = if setting == true { "enabled" } else { "disabled" };
     context.show(&json!({ "search_index": setting }), label)?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

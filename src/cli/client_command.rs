@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use serde::Serialize;
 
 use crate::cli::connection::ConnectionArgs;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::cli::output::Output;
 
 /// Connection settings and output shared by client commands.
@@ -37,7 +37,7 @@ impl Context {
 /// Runs a command and returns its exit code.
 pub(crate) fn run(
     connection: ConnectionArgs,
-    command: impl AsyncFnOnce(&mut Context) -> Result<Outcome, CliError>,
+    command: impl AsyncFnOnce(&mut Context) -> Result<CommandOutcome, CliError>,
 ) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -61,8 +61,8 @@ pub(crate) fn run(
     // A pending stdin read must not block the exit.
     runtime.shutdown_background();
     match result {
-        Ok(Outcome::Success) => ExitCode::SUCCESS,
-        Ok(Outcome::Negative) => ExitCode::from(1),
+        Ok(CommandOutcome::Success) => ExitCode::SUCCESS,
+        Ok(CommandOutcome::Negative) => ExitCode::from(1),
         Err(error) => error.report(),
     }
 }

@@ -6,7 +6,7 @@ use clap::Subcommand;
 
 use crate::api::v1::cluster::configuration::Configuration;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 
 /// Interval between checks for whether a reload has taken effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,7 +32,7 @@ data are rejected. Reload one node at a time:
 }
 
 /// Runs `config`.
-pub(crate) async fn run(command: ConfigCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: ConfigCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (mut raw, mut current) = match command {
         ConfigCommand::Show => client.configuration().await?,
@@ -48,7 +48,7 @@ pub(crate) async fn run(command: ConfigCommand, context: &mut Context) -> Result
     }
     context.show(&raw, &text(&current))?;
     let is_complete = matches!(command, ConfigCommand::Show) || current.next.is_none();
-    Ok(Outcome::from(is_complete && current.error.is_none()))
+    Ok(CommandOutcome::from(is_complete && current.error.is_none()))
 }
 
 fn text(configuration: &Configuration) -> String {

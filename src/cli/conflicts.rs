@@ -6,8 +6,8 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
-use crate::cli::pages::Pages;
+use crate::cli::error::{CliError, CommandOutcome};
+use crate::cli::pages::Paginator;
 use crate::cli::text;
 use crate::model::ids::Namespace;
 
@@ -44,13 +44,13 @@ enum ConflictsCommand {
 }
 
 /// Runs `conflicts`.
-pub(crate) async fn run(args: ConflictsArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: ConflictsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     if let Some(ConflictsCommand::Restore { id }) = &args.command {
         client.restore_conflict(id).await?;
-        return Ok(Outcome::Success);
+        return Ok(CommandOutcome::Success);
     }
-    let mut pages = Pages::new(None, args.limit);
+    let mut pages = Paginator::new(None, args.limit);
     while let Some(query) = pages.query() {
         let page = client.conflicts_page(args.namespace.as_ref(), &query).await?;
         for entry in &page.conflicts {
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: ConflictsArgs, context: &mut Context) -> Result<Ou
         context.output.flush()?;
         pages.advance(page.conflicts.len(), page.next)?;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Formats a conflict log entry as one line, with placeholders for missing fields.

@@ -6,7 +6,7 @@ use indicatif::HumanBytes;
 use crate::api::v1::cluster::consumers::Consumers;
 use crate::cli::client::{Request, RequestPath};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::cli::text;
 use crate::model::ids::Namespace;
 
@@ -30,7 +30,7 @@ pub(crate) enum ConsumerCommand {
 }
 
 /// Runs `consumer`.
-pub(crate) async fn run(command: ConsumerCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: ConsumerCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (ConsumerCommand::List { namespace } | ConsumerCommand::Delete { namespace, .. }) = &command;
     let path = match namespace {
@@ -45,7 +45,7 @@ pub(crate) async fn run(command: ConsumerCommand, context: &mut Context) -> Resu
             &serde_json::json!({ "deleted": name }),
             &format!("deleted consumer {name}"),
         )?;
-        return Ok(Outcome::Success);
+        return Ok(CommandOutcome::Success);
     }
     let list: Consumers = client.send_json(Request::get(path), "list the consumers").await?;
     let rows = list.consumers.iter().map(|consumer| {
@@ -67,5 +67,5 @@ pub(crate) async fn run(command: ConsumerCommand, context: &mut Context) -> Resu
             "no consumers",
         ),
     )?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

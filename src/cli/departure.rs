@@ -8,7 +8,7 @@ use clap::Args;
 use crate::api::v1::cluster::departures::RegionDetail;
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::{durability, text};
 use crate::model::ids::RegionId;
 
@@ -60,7 +60,7 @@ pub(crate) struct EvictArgs {
     abandon_objects: bool,
 }
 
-pub(crate) async fn decommission(args: DecommissionArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn decommission(args: DecommissionArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let DepartureArgs {
         region, successor, ..
@@ -68,7 +68,7 @@ pub(crate) async fn decommission(args: DecommissionArgs, context: &mut Context) 
     if args.cancel {
         let (raw, _) = client.cancel_decommission(region, args.force).await?;
         context.show(&raw, &format!("region {region} is active again"))?;
-        return Ok(Outcome::Success);
+        return Ok(CommandOutcome::Success);
     }
     let regions = client.regions().await?.1.regions;
     let mut active = regions.iter().filter(|found| found.state == "active");
@@ -89,7 +89,7 @@ pub(crate) async fn decommission(args: DecommissionArgs, context: &mut Context) 
     follow(&client, &args.departure, context).await
 }
 
-pub(crate) async fn evict(args: EvictArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn evict(args: EvictArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = durability::survey_client(context)?;
     let DepartureArgs {
         region, successor, ..
@@ -162,7 +162,7 @@ fn confirm(region: RegionId) -> Result<(), CliError> {
 }
 
 /// Prints the progress until the region has been removed and all its homes have moved.
-async fn follow(client: &Client, args: &DepartureArgs, context: &mut Context) -> Result<Outcome, CliError> {
+async fn follow(client: &Client, args: &DepartureArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (region, mut last_reported) = (args.region, String::new());
     loop {
         let (raw, detail) = client.region(region).await?;
@@ -171,19 +171,19 @@ async fn follow(client: &Client, args: &DepartureArgs, context: &mut Context) ->
             let done =
                 format!("region {region} was removed: shut down its nodes and delete it from regions.toml");
             context.show(&raw, &done)?;
-            return Ok(Outcome::Success);
+            return Ok(CommandOutcome::Success);
         }
         if matches!(state, "active" | "joining") {
             context.show(
                 &raw,
                 &format!("region {region} is {state}: its departure was canceled"),
             )?;
-            return Ok(Outcome::Negative);
+            return Ok(CommandOutcome::Negative);
         }
         let mut progress = format!("region {region} is {state}, with {homes} left to move");
         if args.no_wait {
             context.show(&raw, &progress)?;
-            return Ok(Outcome::Success);
+            return Ok(CommandOutcome::Success);
         }
         if let Some(obstacle) = &detail.waiting_for {
             progress = format!("{progress}: {}", text::escape(obstacle));

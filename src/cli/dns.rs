@@ -13,9 +13,9 @@ use crate::api::v1::cluster::dns::DnsStatus;
 use crate::cli::client::{Request, RequestPath};
 use crate::cli::client_command::{self, Context};
 use crate::cli::connection::ConnectionArgs;
-use crate::cli::error::{CliError, Outcome};
-use crate::cli::node::signals::{ServerSignal, Signals};
-use crate::cli::node::telemetry::Format;
+use crate::cli::error::{CliError, CommandOutcome};
+use crate::cli::node::signals::{ServerSignal, ProcessSignals};
+use crate::cli::node::telemetry::LogFormat;
 use crate::cli::{node, text};
 use crate::config::ClusterConfig;
 use crate::dns::{DnsServer, Zone};
@@ -62,15 +62,15 @@ pub(crate) struct DnsServeArgs {
     #[arg(long)]
     check: bool,
     /// Format of the logs, which are written to standard error
-    #[arg(long, value_enum, value_name = "FORMAT", default_value_t = Format::Text)]
-    log_format: Format,
+    #[arg(long, value_enum, value_name = "FORMAT", default_value_t = LogFormat::Text)]
+    log_format: LogFormat,
 }
 
 impl DnsCommand {
     pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
         match self {
             Self::Serve(args) => {
-                let is_json = args.log_format == Format::Json;
+                let is_json = args.log_format == LogFormat::Json;
                 node::run(|| init_telemetry(is_json), |signals| args.serve(signals))
             }
             Self::Status => client_command::run(connection, status),
@@ -89,7 +89,7 @@ impl DnsServeArgs {
         Ok(Zone::load(&ClusterConfig::load(&self.config)?)?)
     }
 
-    async fn serve(self, mut signals: Signals) -> Result<(), Box<dyn Error>> {
+    async fn serve(self, mut signals: ProcessSignals) -> Result<(), Box<dyn Error>> {
         let zone = self.load()?;
         if self.check {
             tracing::info!("the configuration is valid");
@@ -113,7 +113,7 @@ impl DnsServeArgs {
     }
 }
 
-async fn status(context: &mut Context) -> Result<Outcome, CliError> {
+async fn status(context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (client, request) = (context.connection.client()?, Request::get(RequestPath::new(PATH)));
     let status: DnsStatus = client.send_json(request, "read the DNS status").await?;
     let rows = status.servers.iter().flat_map(|server| {
@@ -163,10 +163,10 @@ async fn status(context: &mut Context) -> Result<Outcome, CliError> {
         drained.map(|region| format!("{0} is drained: undo with `atoll dns resume {0}`", region.region)),
     );
     context.show(&status, &lines.join("\n"))?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
-async fn set_drained(context: &mut Context, region: RegionId, drained: bool) -> Result<Outcome, CliError> {
+async fn set_drained(context: &mut Context, region: RegionId, drained: bool) -> Result<CommandOutcome, CliError> {
     let (action, done) = if drained {
         ("drain", "drained")
     } else {
@@ -179,5 +179,5 @@ async fn set_drained(context: &mut Context, region: RegionId, drained: bool) -> 
         .await?;
     let text = format!("{done} {region}; clients move when they resolve the global name again");
     context.show(&json!({"region": region, "drained": drained}), &text)?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::client::{Client, ClientError};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::nodes::POLL_INTERVAL;
 use crate::cli::text;
 use crate::health::durability::{DataDurability, DurabilityReport};
@@ -100,7 +100,7 @@ impl Progress {
 }
 
 /// Runs `node check`.
-pub(super) async fn check(args: CheckArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(super) async fn check(args: CheckArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = survey_client(context)?;
     let action = args.action.to_string();
     let operation = format!("{action} {}", args.targets.join(", "));
@@ -119,7 +119,7 @@ pub(super) async fn check(args: CheckArgs, context: &mut Context) -> Result<Outc
         responded_at = Instant::now();
         if verdict.safe {
             context.show(&raw, &format!("it is safe to {operation}"))?;
-            return Ok(Outcome::Success);
+            return Ok(CommandOutcome::Success);
         }
         let advice = match remaining_work(&verdict.durability) {
             Some(work) if args.wait => work,
@@ -133,7 +133,7 @@ pub(super) async fn check(args: CheckArgs, context: &mut Context) -> Result<Outc
         );
         if !args.wait {
             context.show(&raw, &message)?;
-            return Ok(Outcome::Negative);
+            return Ok(CommandOutcome::Negative);
         }
         progress.pause(message).await;
     }

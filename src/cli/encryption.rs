@@ -10,8 +10,8 @@ use crate::api::v1::cluster::encryption::NodeEncryption;
 use crate::cli::client::{Client, WithRawJson};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::survey::{self, RegionInfo, SurveyResult};
+use crate::cli::error::{CliError, CommandOutcome, note};
+use crate::cli::survey::{self, RegionInfo, NodeQueryResult};
 use crate::cli::text;
 use crate::node::add_root_key;
 use crate::ports::error_chain;
@@ -49,10 +49,10 @@ impl RegionInfo for WithRawJson<NodeEncryption> {
     }
 }
 
-type Report = SurveyResult<WithRawJson<NodeEncryption>>;
+type Report = NodeQueryResult<WithRawJson<NodeEncryption>>;
 
 /// Runs `encryption`.
-pub(crate) async fn run(command: EncryptionCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: EncryptionCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (args, rewrap) = match command {
         EncryptionCommand::Status(args) => (args, None),
         EncryptionCommand::Rewrap { survey, force } => (survey, Some(force)),
@@ -65,7 +65,7 @@ pub(crate) async fn run(command: EncryptionCommand, context: &mut Context) -> Re
                 file.display()
             );
             context.show(&json!({ "root_key": name }), &message)?;
-            return Ok(Outcome::from(true));
+            return Ok(CommandOutcome::from(true));
         }
     };
     let nodes = survey::prepare(&args, context).await?;
@@ -91,10 +91,10 @@ pub(crate) async fn run(command: EncryptionCommand, context: &mut Context) -> Re
                 "keep the old root key, because these nodes may still need it: {}\nPass --config to include all nodes.",
                 text::escape(&skipped.join(", "))
             ));
-            return Ok(Outcome::Negative);
+            return Ok(CommandOutcome::Negative);
         }
     }
-    Ok(Outcome::from(reports.iter().all(is_done)))
+    Ok(CommandOutcome::from(reports.iter().all(is_done)))
 }
 
 /// Returns the nodes of the cluster that have no report.

@@ -133,13 +133,13 @@ impl fmt::Display for BaseUrl {
 
 /// A node to contact and its configured region.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Endpoint {
+pub(crate) struct NodeEndpoint {
     /// The region from `regions.toml`, or `None` if it is unknown until the node responds.
     pub(crate) region: Option<String>,
     pub(crate) url: BaseUrl,
 }
 
-impl Endpoint {
+impl NodeEndpoint {
     /// Returns a display name for the endpoint: its configured region, or else its URL. Used until
     /// the node reports its region.
     pub(crate) fn name(&self) -> String {
@@ -162,25 +162,25 @@ impl SurveyArgs {
     ///
     /// If endpoints are given, `./regions.toml` is not used implicitly. It may describe another
     /// cluster, and mixing clusters would make `digest` report a false difference.
-    pub(crate) fn endpoints(&self, given: &[BaseUrl]) -> Result<Vec<Endpoint>, ConfigError> {
+    pub(crate) fn endpoints(&self, given: &[BaseUrl]) -> Result<Vec<NodeEndpoint>, ConfigError> {
         let default = Path::new(DEFAULT_CONFIG);
         let is_default = given.is_empty() && default.is_file();
         let mut endpoints = Vec::new();
         if let Some(path) = self.config.as_deref().or(is_default.then_some(default)) {
             let config = ClusterConfig::load(path)?;
-            endpoints.extend(config.nodes().map(|(region, node)| Endpoint {
+            endpoints.extend(config.nodes().map(|(region, node)| NodeEndpoint {
                 region: Some(region.id.to_string()),
                 url: BaseUrl::for_node(&config, node, node.http.clone()),
             }));
         }
-        endpoints.extend(given.iter().map(|url| Endpoint {
+        endpoints.extend(given.iter().map(|url| NodeEndpoint {
             region: None,
             url: url.clone(),
         }));
         let mut seen = BTreeSet::new();
         endpoints.retain(|endpoint| seen.insert(endpoint.url.clone()));
         if endpoints.is_empty() {
-            endpoints.push(Endpoint {
+            endpoints.push(NodeEndpoint {
                 region: None,
                 url: BaseUrl::default_node(),
             });
@@ -243,7 +243,7 @@ mod tests {
             let args = SurveyArgs { config: Some(config) };
             args.endpoints(&[url("http://a/"), url("127.0.0.1:8102")])
         };
-        let names: Vec<String> = resolve(path).unwrap().iter().map(Endpoint::name).collect();
+        let names: Vec<String> = resolve(path).unwrap().iter().map(NodeEndpoint::name).collect();
         assert_eq!(names, ["us", "http://127.0.0.1:8102"]);
         let missing = resolve(dir.path().join("none.toml")).unwrap_err();
         assert!(missing.to_string().contains("none.toml"), "{missing}");

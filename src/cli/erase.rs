@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use crate::api::v1::cluster::erasures::Erasure;
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::pages::Pages;
+use crate::cli::error::{CliError, CommandOutcome, note};
+use crate::cli::pages::Paginator;
 use crate::cli::{args, text};
 use crate::model::erasure::{ErasureId, ErasureIdError};
 use crate::model::ids::{Key, Namespace, Tenant};
@@ -94,7 +94,7 @@ fn parse_id(text: &str) -> Result<String, ErasureIdError> {
 }
 
 /// Runs `erase`.
-pub(crate) async fn run(command: EraseCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: EraseCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (namespace, key, prefix, options) = match command {
         EraseCommand::Key {
@@ -114,7 +114,7 @@ pub(crate) async fn run(command: EraseCommand, context: &mut Context) -> Result<
         }
         EraseCommand::Status { id, wait } => {
             let erasure = client.erasure(&id).await?;
-            return show(&client, erasure, wait, context).await.map(Outcome::from);
+            return show(&client, erasure, wait, context).await.map(CommandOutcome::from);
         }
         EraseCommand::List => return list(&client, context).await,
     };
@@ -131,7 +131,7 @@ pub(crate) async fn run(command: EraseCommand, context: &mut Context) -> Result<
         erasure.id
     ));
     show(&client, erasure, !options.no_wait, context).await?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Prints an erasure, after waiting for its completion if `wait` is set. Returns whether the
@@ -162,8 +162,8 @@ async fn show(
     Ok(erasure.state == "complete")
 }
 
-async fn list(client: &Client, context: &mut Context) -> Result<Outcome, CliError> {
-    let mut pages = Pages::new(None, None);
+async fn list(client: &Client, context: &mut Context) -> Result<CommandOutcome, CliError> {
+    let mut pages = Paginator::new(None, None);
     while let Some(query) = pages.query() {
         let page = client.erasures_page(&query).await?;
         for erasure in &page.erasures {
@@ -175,7 +175,7 @@ async fn list(client: &Client, context: &mut Context) -> Result<Outcome, CliErro
         }
         pages.advance(page.erasures.len(), page.next)?;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 fn summary(erasure: &Erasure) -> String {

@@ -14,7 +14,7 @@ use crate::config::ConfigError;
 
 /// The result of a command that completed without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum CommandOutcome {
     /// The command succeeded (exit code 0).
     Success,
     /// The command completed with a negative result, such as "not found" or "not equal" (exit code
@@ -22,7 +22,7 @@ pub(crate) enum Outcome {
     Negative,
 }
 
-impl From<bool> for Outcome {
+impl From<bool> for CommandOutcome {
     fn from(positive: bool) -> Self {
         if positive { Self::Success } else { Self::Negative }
     }

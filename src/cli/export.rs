@@ -13,9 +13,9 @@ use serde_json::value::RawValue;
 use crate::cli::client::types::{PageQuery, RecordKind, RecordName, RegisterResponse};
 use crate::cli::client::{Client, ClientError};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::load::line::{Line, LineType};
-use crate::cli::pages::Pages;
+use crate::cli::error::{CliError, CommandOutcome, note};
+use crate::cli::load::line::{RecordLine, LineType};
+use crate::cli::pages::Paginator;
 use crate::cli::{backoff, limits, text};
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits::OPERATIONS_PER_REQUEST_MAX;
@@ -65,10 +65,10 @@ struct Body {
 }
 
 /// The lines for one page of a record, and the cursor of its next page.
-type LinePage = (Vec<Line>, Option<String>);
+type LinePage = (Vec<RecordLine>, Option<String>);
 
 /// Runs `export`.
-pub(crate) async fn run(args: ExportArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: ExportArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let shows_progress = std::io::stderr().is_terminal() && !context.output.is_terminal();
     let (mut exported, mut skipped) = (0, 0);
@@ -81,7 +81,7 @@ pub(crate) async fn run(args: ExportArgs, context: &mut Context) -> Result<Outco
             namespace: &args.namespace,
             kind,
         };
-        let mut pages = Pages::new(None, None);
+        let mut pages = Paginator::new(None, None);
         while let Some(query) = pages.query() {
             let query = PageQuery {
                 prefix: args.prefix.as_deref(),
@@ -114,14 +114,14 @@ pub(crate) async fn run(args: ExportArgs, context: &mut Context) -> Result<Outco
             "atoll: found no records to export in {}: check the namespace, --prefix and --type",
             args.namespace
         ));
-        return Ok(Outcome::Negative);
+        return Ok(CommandOutcome::Negative);
     }
     note(&format!(
         "exported {} from {}",
         text::plural(exported, "record"),
         args.namespace
     ));
-    Ok(Outcome::from(skipped == 0))
+    Ok(CommandOutcome::from(skipped == 0))
 }
 
 /// The records of one type in a namespace.
@@ -140,7 +140,7 @@ impl Source<'_> {
             let reads = stream::iter(keys).map(|key| self.read(key, None));
             let first_pages: Vec<_> = reads.buffered(READS_IN_FLIGHT).collect().await;
             for (key, page) in keys.iter().zip(first_pages) {
-                let ((mut lines, mut next), mut pages) = (page?, Pages::new(None, None));
+                let ((mut lines, mut next), mut pages) = (page?, Paginator::new(None, None));
                 exported += u64::from(!lines.is_empty());
                 loop {
                     lines.iter().try_for_each(|line| context.output.json(line))?;
@@ -174,11 +174,11 @@ impl Source<'_> {
                     } else {
                         LineType::Counter
                     };
-                    Line {
+                    RecordLine {
                         value: body.enabled.or(body.value),
                         floor: body.floor,
                         expires_at,
-                        ..Line::new(r#type, name)
+                        ..RecordLine::new(r#type, name)
                     }
                 };
                 Ok((with_retries(read).await?.map(line).into_iter().collect(), None))
@@ -200,13 +200,13 @@ impl Source<'_> {
 
 /// Returns one line per version, oldest first, so that the newest version wins if the lines are
 /// loaded into a last-writer-wins namespace.
-fn register_lines(key: &str, response: Option<RegisterResponse>) -> Result<Vec<Line>, CliError> {
+fn register_lines(key: &str, response: Option<RegisterResponse>) -> Result<Vec<RecordLine>, CliError> {
     let siblings = match response {
         None => Vec::new(),
         Some(RegisterResponse::Siblings(response)) => response.siblings,
         Some(RegisterResponse::Value(value)) => {
-            let line = Line::register(key, &value.bytes, value.content_type);
-            return Ok(vec![Line {
+            let line = RecordLine::register(key, &value.bytes, value.content_type);
+            return Ok(vec![RecordLine {
                 expires_at: value.expires_at,
                 ..line
             }]);
@@ -216,20 +216,20 @@ fn register_lines(key: &str, response: Option<RegisterResponse>) -> Result<Vec<L
     for sibling in siblings.into_iter().rev() {
         let body: Body = serde_json::from_value(sibling).map_err(invalid)?;
         let value = STANDARD.decode(&body.value_base64).map_err(invalid)?;
-        lines.push(Line {
+        lines.push(RecordLine {
             sibling: !lines.is_empty(),
             expires_at: body.expires_at,
-            ..Line::register(key, &value, body.content_type)
+            ..RecordLine::register(key, &value, body.content_type)
         });
     }
     Ok(lines)
 }
 
 /// Splits a page of members or fields into lines of bounded size with one expiration time each.
-fn part_lines(key: &str, body: Body) -> Vec<Line> {
+fn part_lines(key: &str, body: Body) -> Vec<RecordLine> {
     let members = body.members.into_iter().map(|member| (member, None));
     let fields = body.fields.into_iter().map(|(name, value)| (name, Some(value)));
-    let (mut lines, mut bytes) = (Vec::<Line>::new(), 0);
+    let (mut lines, mut bytes) = (Vec::<RecordLine>::new(), 0);
     for (name, value) in members.chain(fields) {
         let expires_at = body.expirations.get(&name).cloned();
         if bytes >= LINE_PARTS_BYTES || lines.last().is_none_or(|line| line.expires_at != expires_at) {
@@ -238,9 +238,9 @@ fn part_lines(key: &str, body: Body) -> Vec<Line> {
             } else {
                 LineType::Set
             };
-            lines.push(Line {
+            lines.push(RecordLine {
                 expires_at,
-                ..Line::new(r#type, key)
+                ..RecordLine::new(r#type, key)
             });
             bytes = 0;
         }

@@ -13,7 +13,7 @@ use crate::api::v1::cluster::merge_handlers::{HandlerList, HandlerModule, Handle
 use crate::cli::args::ValueSource;
 use crate::cli::client::{Request, RequestPath};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::text;
 use crate::merge::{Module, Program};
 use crate::model::ids::{HandlerName, Tenant};
@@ -59,7 +59,7 @@ enum HandlerCommand {
 }
 
 /// Runs `handler`.
-pub(crate) async fn run(args: HandlerArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: HandlerArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let tenant = args.tenant;
     match args.command {
         HandlerCommand::Add { name, file } => {
@@ -92,7 +92,7 @@ pub(crate) async fn run(args: HandlerArgs, context: &mut Context) -> Result<Outc
             )?;
         }
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 fn path(tenant: Option<Tenant>, segments: &[&str]) -> Result<RequestPath, CliError> {
@@ -123,7 +123,7 @@ async fn test(
     handler: &str,
     values: Vec<OsString>,
     context: &mut Context,
-) -> Result<Outcome, CliError> {
+) -> Result<CommandOutcome, CliError> {
     let values = values.into_iter().map(|value| ValueSource::parse(value).read());
     let values = values.collect::<Result<Vec<_>, _>>()?;
     let report = if let Some(file) = handler.strip_prefix('@') {
@@ -149,7 +149,7 @@ async fn test(
             "atoll: handler {handler} failed, because {}",
             text::escape(&error.detail)
         ));
-        return Ok(Outcome::Negative);
+        return Ok(CommandOutcome::Negative);
     }
     let value = STANDARD
         .decode(report.value_base64.as_deref().unwrap_or_default())
@@ -162,5 +162,5 @@ async fn test(
         String::from_utf8_lossy(&value)
     );
     context.show(&report, &summary)?;
-    Ok(Outcome::from(report.deterministic))
+    Ok(CommandOutcome::from(report.deterministic))
 }

@@ -11,7 +11,7 @@ use crate::cli::client::Client;
 use crate::cli::client::cluster::{Health, Probe};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::cli::limits;
 use crate::config::{ClusterConfig, ConfigError, HostPort};
 use crate::model::ids::NodeId;
@@ -37,7 +37,7 @@ pub(crate) struct HealthArgs {
 }
 
 /// Runs `health`.
-pub(crate) async fn run(args: HealthArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: HealthArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let options = &context.connection.options;
     let endpoint = match (context.connection.endpoints.first(), &args.node) {
         (Some(given), _) => given.clone(),
@@ -48,7 +48,7 @@ pub(crate) async fn run(args: HealthArgs, context: &mut Context) -> Result<Outco
     let client = Client::without_key(endpoint, options, timeout)?;
     let (passes, (raw, health)) = client.health(args.probe).await?;
     context.show(&raw, &line(args.probe, passes, &health))?;
-    Ok(Outcome::from(passes))
+    Ok(CommandOutcome::from(passes))
 }
 
 fn line(probe: Probe, passes: bool, health: &Health) -> String {

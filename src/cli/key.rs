@@ -13,7 +13,7 @@ use crate::auth::{self, AuthKey};
 use crate::cli::client::Client;
 use crate::cli::client::cluster::{ChangedKey, KeyLimit};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::text;
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
@@ -145,7 +145,7 @@ fn rate_parser() -> RangedI64ValueParser<u32> {
 
 /// Runs `key`.
 #[expect(clippy::too_many_lines, reason = "one match arm per subcommand")]
-pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     // This does not open a connection yet.
     let client = context.connection.client();
     let (client, changed, wait) = match command {
@@ -153,7 +153,7 @@ pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Ou
         KeyCommand::List => {
             let (raw, keys) = client?.access_keys(None).await?;
             context.show(&raw, &table(&keys.keys))?;
-            return Ok(Outcome::Success);
+            return Ok(CommandOutcome::Success);
         }
         KeyCommand::Create {
             name,
@@ -217,7 +217,7 @@ pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Ou
                 };
                 let line = format!("recorded a revocation for {id}: it covers {covered}");
                 context.show(&serde_json::json!({"id": id, "scope": scope}), &line)?;
-                return Ok(Outcome::Success);
+                return Ok(CommandOutcome::Success);
             }
             let (_, revoked) = client.revoke_access_key(&id).await?;
             (client, revoked, wait)
@@ -228,10 +228,10 @@ pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Ou
         context.output.flush()?;
         wait_for_regions(&client, &changed).await?;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
-fn init(path: &Path, add: bool, context: &mut Context) -> Result<Outcome, CliError> {
+fn init(path: &Path, add: bool, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let display_path = path.display();
     let written = if add {
         AuthKey::add_version(path).map(|number| format!("added version {number} to {display_path}"))
@@ -244,7 +244,7 @@ fn init(path: &Path, add: bool, context: &mut Context) -> Result<Outcome, CliErr
          next: copy it to the certificate directory of every node in every region, and start each \
          node or run `atoll config reload` on it; then run atoll login --auth-key {display_path}"
     ))?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Reads a policy file as raw JSON. The node validates the policy itself.

@@ -5,8 +5,8 @@ use serde::Deserialize;
 
 use crate::cli::client::types::{PageQuery, RecordKind};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
-use crate::cli::pages::Pages;
+use crate::cli::error::{CliError, CommandOutcome};
+use crate::cli::pages::Paginator;
 use crate::cli::text;
 use crate::model::ids::Namespace;
 
@@ -47,9 +47,9 @@ struct KeyEntry {
 }
 
 /// Runs `keys`.
-pub(crate) async fn run(args: KeysArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: KeysArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
-    let mut pages = Pages::new(args.after.clone(), args.limit);
+    let mut pages = Paginator::new(args.after.clone(), args.limit);
     while let Some(query) = pages.query() {
         let query = PageQuery {
             prefix: args.prefix.as_deref(),
@@ -66,7 +66,7 @@ pub(crate) async fn run(args: KeysArgs, context: &mut Context) -> Result<Outcome
         context.output.flush()?;
         pages.advance(page.keys.len(), page.next)?;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 fn print_entry(entry: &str, args: &KeysArgs, context: &mut Context) -> Result<(), CliError> {

@@ -7,7 +7,7 @@ use crate::api::v1::cluster::kms::{KmsKey, KmsKeyList, KmsResealed};
 use crate::cli::args::confirm;
 use crate::cli::client::{Request, RequestPath};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::cli::text;
 use crate::model::ids::{KmsKeyName, Tenant};
 
@@ -57,7 +57,7 @@ enum KmsCommand {
 }
 
 /// Runs `kms`.
-pub(crate) async fn run(args: KmsArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: KmsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let request = |method, segments: &[&str]| -> Result<Request, CliError> {
         let root = RequestPath::new("/v1/cluster/kms/keys");
         let path = segments.iter().copied().try_fold(root, RequestPath::segment)?;
@@ -74,7 +74,7 @@ pub(crate) async fn run(args: KmsArgs, context: &mut Context) -> Result<Outcome,
                 .send_json(request, &format!("create KMS key {name}"))
                 .await?;
             context.show(&key, &format!("KMS key {name} is {}", key.state))?;
-            return Ok(Outcome::Success);
+            return Ok(CommandOutcome::Success);
         }
         KmsCommand::List => return list(request(Method::GET, &[])?, context).await,
         KmsCommand::Reseal => return reseal(context).await,
@@ -99,10 +99,10 @@ pub(crate) async fn run(args: KmsArgs, context: &mut Context) -> Result<Outcome,
     client.send(request, &|| format!("change KMS key {name}")).await?;
     let result = serde_json::json!({ "name": name, "state": state });
     context.show(&result, &format!("KMS key {name} is {state}"))?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
-async fn list(request: Request, context: &mut Context) -> Result<Outcome, CliError> {
+async fn list(request: Request, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let list: KmsKeyList = client.send_json(request, "list the KMS keys").await?;
     let rows = list.keys.iter();
@@ -111,10 +111,10 @@ async fn list(request: Request, context: &mut Context) -> Result<Outcome, CliErr
         &list,
         &text::columns(["name", "state", "created", "id"], rows, "no KMS keys"),
     )?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
-async fn reseal(context: &mut Context) -> Result<Outcome, CliError> {
+async fn reseal(context: &mut Context) -> Result<CommandOutcome, CliError> {
     let request = Request::new(Method::POST, RequestPath::new("/v1/cluster/kms/reseal"));
     let client = context.connection.client()?;
     let result: KmsResealed = client.send_json(request, "reseal the KMS keys").await?;
@@ -123,5 +123,5 @@ async fn reseal(context: &mut Context) -> Result<Outcome, CliError> {
         result.resealed
     );
     context.show(&result, &summary)?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

@@ -3,7 +3,7 @@
 use clap::Subcommand;
 
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::model::ids::RegionId;
 
 /// Subcommands of `link`.
@@ -49,7 +49,7 @@ fn parse_mbit(text: &str) -> Result<u32, &'static str> {
 }
 
 /// Runs `link`.
-pub(crate) async fn run(command: LinkCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: LinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     match command {
         LinkCommand::Pause { region } => client.link(region, "pause").await?,
@@ -57,5 +57,5 @@ pub(crate) async fn run(command: LinkCommand, context: &mut Context) -> Result<O
         LinkCommand::Cap { region, mbit } => client.cap_link(region, Some(mbit)).await?,
         LinkCommand::Uncap { region } => client.cap_link(region, None).await?,
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

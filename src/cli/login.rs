@@ -11,7 +11,7 @@ use crate::cli::client::options::BearerKey;
 use crate::cli::client::{Client, sso};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::{BaseUrl, SurveyArgs};
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::text;
 
 /// Maximum input length, larger than any access key or JWT.
@@ -39,7 +39,7 @@ pub(crate) struct LoginArgs {
 }
 
 /// Runs `login`.
-pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = args.nodes.endpoints(&context.connection.endpoints)?.into_iter();
     let nodes: Vec<BaseUrl> = nodes.map(|node| node.url).collect();
     let options = &mut context.connection.options;
@@ -83,11 +83,11 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Outcom
              to {default_endpoint}"
         ));
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Runs `logout`. Keeps the login if the revocation fails, so that the command can be repeated.
-pub(crate) async fn log_out(context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn log_out(context: &mut Context) -> Result<CommandOutcome, CliError> {
     for node in context.connection.nodes() {
         let Some(key) = credentials::saved_key(&node)? else {
             note(&format!("no login is saved for {node}"));
@@ -98,7 +98,7 @@ pub(crate) async fn log_out(context: &mut Context) -> Result<Outcome, CliError> 
         client.sign_out().await?;
         credentials::remove_login(&key).map_err(|source| CliError::io("remove the saved login", source))?;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Saves a key and a copy of the CA file for each node, and returns the path of the login file.

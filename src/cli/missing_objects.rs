@@ -7,8 +7,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::api::v1::cluster::missing_objects::MissingVersion;
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::pages::Pages;
+use crate::cli::error::{CliError, CommandOutcome, note};
+use crate::cli::pages::Paginator;
 use crate::cli::text;
 use crate::objects::ScanDepth;
 
@@ -19,7 +19,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(600);
 const READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Prints one line or JSON object per affected version, and a summary on stderr.
-pub(super) async fn run(depth: ScanDepth, context: &mut Context) -> Result<Outcome, CliError> {
+pub(super) async fn run(depth: ScanDepth, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let endpoint = context.connection.nodes().swap_remove(0);
     let timeout = match depth {
         ScanDepth::Locate => PAGE_TIMEOUT,
@@ -40,7 +40,7 @@ pub(super) async fn run(depth: ScanDepth, context: &mut Context) -> Result<Outco
             }
         }
     }
-    Ok(Outcome::from(is_complete))
+    Ok(CommandOutcome::from(is_complete))
 }
 
 /// Checks the objects of one engine, and returns whether all their data exists.
@@ -49,7 +49,7 @@ async fn check(client: &Client, depth: ScanDepth, context: &mut Context) -> Resu
     if let Ok(style) = ProgressStyle::with_template("{spinner} {human_pos} versions checked, {elapsed}") {
         bar.set_style(style);
     }
-    let (mut pages, mut checked, mut lost, mut unknown) = (Pages::new(None, None), 0, 0, 0);
+    let (mut pages, mut checked, mut lost, mut unknown) = (Paginator::new(None, None), 0, 0, 0);
     while let Some(query) = pages.query() {
         let page = client.missing_objects(query.after, depth).await?;
         for object in &page.objects {

@@ -79,7 +79,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::cli::records::RecordCommand;
 
 /// Atoll: an active-active, multi-region store
@@ -226,7 +226,7 @@ pub(crate) enum ClientCommand {
 }
 
 impl ClientCommand {
-    async fn run(self, context: &mut Context) -> Result<Outcome, CliError> {
+    async fn run(self, context: &mut Context) -> Result<CommandOutcome, CliError> {
         if matches!(
             self,
             Self::Record(_)

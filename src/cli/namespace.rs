@@ -7,7 +7,7 @@ use crate::cli::args::{self, IdempotencyArgs};
 use crate::cli::client::options::Consistency;
 use crate::cli::client::types::NamespaceUse;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::placement::{is_selected, reject_option};
 use crate::cli::text;
 use crate::model::ids::{NameError, Namespace, RegionId};
@@ -176,7 +176,7 @@ fn parse_limit(text: &str) -> Result<Value, String> {
 }
 
 /// Runs `namespace`.
-pub(crate) async fn run(command: NamespaceCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: NamespaceCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let placement = context.connection.options.placement.take();
     if !matches!(command, NamespaceCommand::Put(_) | NamespaceCommand::List) {
         reject_option(placement)?;
@@ -208,7 +208,7 @@ pub(crate) async fn run(command: NamespaceCommand, context: &mut Context) -> Res
             }
         }
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 async fn drop_namespace(args: NamespaceDropArgs, context: &mut Context) -> Result<(), CliError> {

@@ -9,7 +9,7 @@ use crate::api::v1::cluster::nodes::{Nodes, RegionGroup, RegionNode};
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::durability::{self, CheckArgs};
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::recover::{self, RecoverArgs};
 use crate::cli::text;
 use crate::health::durability::DataDurability;
@@ -33,12 +33,12 @@ pub(crate) enum NodeCommand {
 Example: add a second node to a single-node region
   atoll node add us-east-2 --endpoint http://127.0.0.1:8101"
     )]
-    Add(ChangeArgs),
+    Add(MembershipChangeArgs),
     /// Move leadership off a node before maintenance; it remains a voter only if there are too few
     /// other nodes
     Drain {
         #[command(flatten)]
-        change: ChangeArgs,
+        change: MembershipChangeArgs,
         /// Drain the node even if the region depends on its data
         #[arg(long)]
         force: bool,
@@ -50,7 +50,7 @@ Example: add a second node to a single-node region
     )]
     Remove {
         #[command(flatten)]
-        change: ChangeArgs,
+        change: MembershipChangeArgs,
         /// Remove the node even if this leaves partitions under-replicated
         #[arg(long)]
         fewer_replicas: bool,
@@ -64,7 +64,7 @@ Example: add a second node to a single-node region
 
 /// Arguments common to all membership changes.
 #[derive(Debug, Args)]
-pub(crate) struct ChangeArgs {
+pub(crate) struct MembershipChangeArgs {
     /// Name of the node
     node: NodeId,
     /// Return once the change is committed, without waiting for it to complete
@@ -73,12 +73,12 @@ pub(crate) struct ChangeArgs {
 }
 
 /// Runs `node`.
-pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let mut client = match command {
         NodeCommand::List => context.connection.client()?,
         _ => durability::survey_client(context)?,
     };
-    let mut outcome = Outcome::Success;
+    let mut outcome = CommandOutcome::Success;
     match command {
         NodeCommand::List => {
             // Settled partitions do not imply that the object data has arrived.
@@ -100,7 +100,7 @@ pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<O
             // If several nodes are being added, only the last addition can complete the data.
             let is_waiting = |node: &RegionNode| node.state == "not_added" && node.reached;
             let is_last = !client.nodes().await?.1.nodes.iter().any(is_waiting);
-            outcome = Outcome::from(!(is_last && data.iter().any(is_at_risk)));
+            outcome = CommandOutcome::from(!(is_last && data.iter().any(is_at_risk)));
         }
         NodeCommand::Drain { change, force } => {
             let is_drained = |node: &RegionNode| node.state == "drained" && node.leads == 0;
@@ -152,7 +152,7 @@ async fn avoiding(client: Client, node: NodeId) -> Result<Client, CliError> {
 /// the resulting redundancy, or nothing with `--no-wait`.
 async fn apply(
     client: &Client,
-    change: &ChangeArgs,
+    change: &MembershipChangeArgs,
     action: &str,
     flags: &[&'static str],
     is_done: impl Fn(Option<&RegionNode>) -> bool,
@@ -170,7 +170,7 @@ async fn apply(
 /// progress while waiting.
 async fn wait(
     client: &Client,
-    change: &ChangeArgs,
+    change: &MembershipChangeArgs,
     is_done: impl Fn(Option<&RegionNode>) -> bool,
 ) -> Result<(), CliError> {
     let (name, mut last_reported) = (change.node.as_str(), None);

@@ -9,13 +9,13 @@ use crate::model::limits;
 
 /// Position in a paginated listing.
 #[derive(Debug)]
-pub(crate) struct Pages {
+pub(crate) struct Paginator {
     after: Option<String>,
     /// Number of entries still to fetch: `None` if unlimited, and 0 once the listing has ended.
     remaining: Option<u64>,
 }
 
-impl Pages {
+impl Paginator {
     /// Creates the pagination state for a listing. `after` is an optional cursor to start after,
     /// and `limit` is an optional maximum number of entries.
     pub(crate) fn new(after: Option<String>, limit: Option<u64>) -> Self {
@@ -71,13 +71,13 @@ mod tests {
 
     #[test]
     fn listing_ends_at_last_page_or_limit() {
-        let mut pages = Pages::new(None, None);
+        let mut pages = Paginator::new(None, None);
         pages.advance(1000, Some("k".to_owned())).unwrap();
         assert_eq!(pages.query().unwrap().after, Some("k"));
         pages.advance(3, None).unwrap();
         assert!(pages.query().is_none());
 
-        let mut pages = Pages::new(None, Some(1500));
+        let mut pages = Paginator::new(None, Some(1500));
         assert_eq!(pages.query().unwrap().limit, 1000);
         pages.advance(1000, Some("k".to_owned())).unwrap();
         assert_eq!(pages.query().unwrap().limit, 500);
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn stalled_cursor_is_an_error() {
-        let mut pages = Pages::new(Some("k".to_owned()), None);
+        let mut pages = Paginator::new(Some("k".to_owned()), None);
         assert!(pages.advance(1, Some("k".to_owned())).is_err());
     }
 }

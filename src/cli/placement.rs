@@ -10,7 +10,7 @@ use crate::api::v1::cluster::placements::Placement;
 use crate::cli::client::placements::PLACEMENTS;
 use crate::cli::client::{Request, RequestPath};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::{args, text};
 use crate::model::ids::RegionId;
 use crate::model::placement::{PlacementName, Transit};
@@ -99,7 +99,7 @@ fn parse_transit(text: &str) -> Result<Transit, &'static str> {
 }
 
 /// Runs `placement`.
-pub(crate) async fn run(command: PlacementCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: PlacementCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     match command {
         PlacementCommand::Create {
@@ -147,7 +147,7 @@ pub(crate) async fn run(command: PlacementCommand, context: &mut Context) -> Res
             context.show(&json!({ "deleted": name }), &format!("deleted placement {name}"))?;
         }
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Rejects `--placement` for a command that would ignore it, and could thus write to all regions.
@@ -209,7 +209,7 @@ async fn change(
     method: Method,
     is_forced: bool,
     context: &mut Context,
-) -> Result<Outcome, CliError> {
+) -> Result<CommandOutcome, CliError> {
     let (client, name, region) = (context.connection.client()?, args.name, args.region);
     let goal = if method == Method::PUT {
         "active"
@@ -229,7 +229,7 @@ async fn change(
         let progress = format!("placement {name}: region {region} is {}", text::escape(state));
         if args.no_wait || matches!(state, "active" | "removed") {
             context.show(&raw, &progress)?;
-            return Ok(Outcome::from(args.no_wait || state == goal));
+            return Ok(CommandOutcome::from(args.no_wait || state == goal));
         }
         if progress != last_reported {
             note(&format!(

@@ -7,7 +7,7 @@ use indicatif::{HumanBytes, ProgressBar};
 use crate::api::v1::cluster::quarantine::Quarantine;
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::{missing_objects, text};
 use crate::objects::ScanDepth;
 
@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const FAILED_SCANS_MAX: u32 = 3;
 
 /// Scans until nothing more is adopted, and then reads the data of every object.
-pub(super) async fn rebuild(context: &mut Context) -> Result<Outcome, CliError> {
+pub(super) async fn rebuild(context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let mut failures = 0;
     // An adopted chunk list can show that further packs are needed.
@@ -35,11 +35,11 @@ pub(super) async fn rebuild(context: &mut Context) -> Result<Outcome, CliError> 
     Ok(if is_complete {
         verified
     } else {
-        Outcome::from(false)
+        CommandOutcome::from(false)
     })
 }
 
-pub(super) async fn purge(force: bool, context: &mut Context) -> Result<Outcome, CliError> {
+pub(super) async fn purge(force: bool, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     client.purge_quarantine(force).await?;
     let quarantine = wait_for_scan(&client).await?;
@@ -48,7 +48,7 @@ pub(super) async fn purge(force: bool, context: &mut Context) -> Result<Outcome,
             "packs and chunks are deleted by the next garbage collection; data that objects may need is kept",
         );
     }
-    show(&quarantine, context).map(Outcome::from)
+    show(&quarantine, context).map(CommandOutcome::from)
 }
 
 async fn wait_for_scan(client: &Client) -> Result<Quarantine, CliError> {

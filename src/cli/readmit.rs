@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::text;
 use crate::model::ids::RegionId;
 use crate::wire::manifest;
@@ -50,7 +50,7 @@ struct Exported {
     unreachable: BTreeSet<String>,
 }
 
-pub(crate) async fn run(args: ReadmitArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: ReadmitArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (region, client) = (args.region, context.connection.client()?);
     let (_, detail) = client.region(region).await?;
     let mut exported = None;
@@ -74,7 +74,7 @@ pub(crate) async fn run(args: ReadmitArgs, context: &mut Context) -> Result<Outc
                 &json!({"region": region, "state": detail.state, "export": summary}),
                 &advice,
             )?;
-            return Ok(Outcome::Negative);
+            return Ok(CommandOutcome::Negative);
         }
         exported = Some(summary);
     }
@@ -92,7 +92,7 @@ pub(crate) async fn run(args: ReadmitArgs, context: &mut Context) -> Result<Outc
         &json!({"region": region, "state": state, "export": exported}),
         &message,
     )?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 impl Exported {

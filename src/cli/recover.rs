@@ -9,7 +9,7 @@ use crate::api::v1::cluster::recovery::{RecoveredGroup, Recovery};
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::durability;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::nodes::POLL_INTERVAL;
 use crate::cli::text;
 use crate::model::ids::NodeId;
@@ -44,12 +44,12 @@ pub(crate) struct RecoverArgs {
 }
 
 /// Runs `node recover`.
-pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = durability::survey_client(context)?;
     let (raw, plan) = client.recover_nodes(&args.lost, &[]).await?;
     if args.dry_run {
         context.show(&raw, &describe(&plan))?;
-        return Ok(Outcome::Success);
+        return Ok(CommandOutcome::Success);
     }
     // With `--json`, stdout carries only the result.
     match context.connection.json {
@@ -78,7 +78,7 @@ pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<Outc
         executed.region
     );
     context.show(&raw, &summary)?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Fails unless the operator types the name of the region.

@@ -10,7 +10,7 @@ use crate::api::v1::cluster::regions::{Region, Regions};
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::departure::{self, DecommissionArgs, EvictArgs};
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::readmit::{self, ReadmitArgs};
 use crate::cli::text;
 use crate::config::ClusterConfig;
@@ -137,14 +137,14 @@ impl JoinArgs {
 }
 
 /// Runs `region`.
-pub(crate) async fn run(command: RegionCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: RegionCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     match command {
         RegionCommand::List => {}
         RegionCommand::ResumeHomes { force: _confirmed } => {
             client.resume_homes().await?;
             note("The region serves strong requests again.");
-            return Ok(Outcome::Success);
+            return Ok(CommandOutcome::Success);
         }
         RegionCommand::Promote { region, force } => {
             client
@@ -176,7 +176,7 @@ pub(crate) async fn run(command: RegionCommand, context: &mut Context) -> Result
     }
     let (raw, regions) = client.regions().await?;
     context.show(&raw, &table(&regions))?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Waits until a joining region is active. Prints progress while waiting.

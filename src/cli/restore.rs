@@ -14,7 +14,7 @@ use crate::cli::client::{Request, RequestPath};
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
 use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::{args, placement, text};
 use crate::model::ids::Namespace;
 use crate::model::placement::{GLOBAL, PlacementName};
@@ -138,7 +138,7 @@ impl RestoreArgs {
 }
 
 /// Runs `backup restore`.
-pub(super) async fn run(args: &RestoreArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(super) async fn run(args: &RestoreArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     if args.at.as_ref().is_some_and(|at| at.is_relative) {
         Box::pin(check_clock(&context.connection)).await?;
     }
@@ -156,7 +156,7 @@ pub(super) async fn run(args: &RestoreArgs, context: &mut Context) -> Result<Out
         note("only one backup is restored; each placement needs a separate command");
         return backup::start(&args.job, "restore", &args.query(), context).await;
     }
-    let global = Engine::connect(&context.connection).await?;
+    let global = RestoreEngine::connect(&context.connection).await?;
     let backups = backup::configured(&global.connection.client()?).await?.backups;
     for (name, regions) in &args.place {
         create_placement(*name, regions, global.connection.clone()).await?;
@@ -171,7 +171,7 @@ pub(super) async fn run(args: &RestoreArgs, context: &mut Context) -> Result<Out
     let report = restore.report;
     backup::ignore_closed_output(context.show_if_json(&report))?;
     if report.problems.is_empty() {
-        return Ok(Outcome::Success);
+        return Ok(CommandOutcome::Success);
     }
     Err(CliError::Input(report.problems.join("\n")))
 }
@@ -212,12 +212,12 @@ async fn until_started<T>(mut request: impl AsyncFnMut() -> Result<T, CliError>)
 }
 
 /// The global data or a placement, with a connection to a node that accepts its jobs.
-struct Engine {
+struct RestoreEngine {
     connection: ConnectionArgs,
     status: RestoreStatus,
 }
 
-impl Engine {
+impl RestoreEngine {
     /// Connects to the first endpoint that responds.
     async fn connect(connection: &ConnectionArgs) -> Result<Self, CliError> {
         let mut endpoints = connection.nodes();
@@ -283,7 +283,7 @@ struct ClusterRestore<'a> {
 }
 
 impl ClusterRestore<'_> {
-    async fn run(&mut self, global: Engine) -> Result<(), CliError> {
+    async fn run(&mut self, global: RestoreEngine) -> Result<(), CliError> {
         let args = self.args;
         let named = args.job.backup.map(|name| name.to_string());
         let table = self
@@ -302,7 +302,7 @@ impl ClusterRestore<'_> {
         if args.all && !resumes && self.report.first.as_ref().is_none_or(has_stopped) {
             return Ok(());
         }
-        let global = Engine::connect(&global.connection).await?;
+        let global = RestoreEngine::connect(&global.connection).await?;
         let mut names: Vec<String> = global.status.placements.keys().cloned().collect();
         names.extend(self.backups.iter().filter_map(|backup| backup.placement.clone()));
         names.sort();
@@ -316,7 +316,7 @@ impl ClusterRestore<'_> {
     }
 
     /// Returns whether the global data is in place, and a placement still needs its restore.
-    async fn only_placements_remain(global: &Engine) -> bool {
+    async fn only_placements_remain(global: &RestoreEngine) -> bool {
         let status = &global.status;
         if needs_restore(status) {
             return false;
@@ -333,7 +333,7 @@ impl ClusterRestore<'_> {
         false
     }
 
-    async fn restore_placement(&mut self, global: &Engine, name: &str) -> Result<(), CliError> {
+    async fn restore_placement(&mut self, global: &RestoreEngine, name: &str) -> Result<(), CliError> {
         if self.args.dry_run && !global.status.placements.contains_key(name) {
             return Err(CliError::Input(
                 "a dry run does not create the placement, so its backup was not checked: run `atoll \
@@ -349,7 +349,7 @@ impl ClusterRestore<'_> {
     }
 
     /// Chooses the backup of an engine.
-    fn source(&self, engine: &Engine) -> Option<String> {
+    fn source(&self, engine: &RestoreEngine) -> Option<String> {
         let mut tables = self
             .backups
             .iter()
@@ -367,7 +367,7 @@ impl ClusterRestore<'_> {
             .or(only.map(|backup| backup.name.clone()))
     }
 
-    async fn restore(&mut self, engine: &Engine, named: Option<String>) -> Result<(), CliError> {
+    async fn restore(&mut self, engine: &RestoreEngine, named: Option<String>) -> Result<(), CliError> {
         let subject = engine
             .name()
             .map_or("global data".to_owned(), |name| format!("placement {name}"));

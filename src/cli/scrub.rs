@@ -11,8 +11,8 @@ use crate::api::v1::cluster::scrub::Scrub;
 use crate::cli::client::{Client, WithRawJson};
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::survey::{self, SurveyResult, SurveyTarget};
+use crate::cli::error::{CliError, CommandOutcome, note};
+use crate::cli::survey::{self, NodeQueryResult, SurveyTarget};
 use crate::cli::text;
 
 /// Interval between progress checks with `--now`.
@@ -52,10 +52,10 @@ pub(crate) struct RepairArgs {
     from: String,
 }
 
-type Report = SurveyResult<WithRawJson<Scrub>>;
+type Report = NodeQueryResult<WithRawJson<Scrub>>;
 
 /// Runs `scrub`.
-pub(crate) async fn run(args: ScrubArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: ScrubArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     if context.connection.options.placement.is_none() {
         for placement in survey::placements(&nodes).await.unwrap_or_default() {
@@ -73,7 +73,7 @@ pub(crate) async fn run(args: ScrubArgs, context: &mut Context) -> Result<Outcom
 }
 
 /// Runs `repair`.
-pub(crate) async fn repair(args: RepairArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn repair(args: RepairArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     show(&scrub_now(&nodes, Some(&args.from)).await, true, context)
 }
@@ -99,7 +99,7 @@ async fn scrub_now(nodes: &[SurveyTarget], trusted: Option<&str>) -> Vec<Report>
 
 /// Prints the scrub reports. If `require_completed` is set, a node without a completed scrub counts
 /// as a failure. This happens if the node restarted during the scrub.
-fn show(reports: &[Report], require_completed: bool, context: &mut Context) -> Result<Outcome, CliError> {
+fn show(reports: &[Report], require_completed: bool, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let json: Vec<Value> = reports.iter().map(|report| report.to_json("scrub")).collect();
     let lines: Vec<String> = reports.iter().map(format_report).collect();
     context.show(&json, &lines.join("\n"))?;
@@ -111,7 +111,7 @@ fn show(reports: &[Report], require_completed: bool, context: &mut Context) -> R
             && (scrub.ended.is_some() || !require_completed)
     };
     let is_healthy = |report: &Report| report.result.as_ref().is_ok_and(|(_, scrub)| is_healthy(scrub));
-    Ok(Outcome::from(reports.iter().all(is_healthy)))
+    Ok(CommandOutcome::from(reports.iter().all(is_healthy)))
 }
 
 async fn fetch_reports(nodes: &[SurveyTarget]) -> Vec<Report> {

@@ -8,7 +8,7 @@ use hyper::Method;
 use crate::api::v1::cluster::sinks::{DeadLetters, Sinks};
 use crate::cli::client::{Client, Request, RequestPath};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::{args, text};
 use crate::model::ids::SinkName;
 
@@ -22,13 +22,13 @@ pub(crate) enum SinkCommand {
     /// List the sinks with their ARNs
     List,
     /// List the events that a sink has rejected
-    DeadLetters(Selection),
+    DeadLetters(DeadLetterSelection),
     /// Send dead letters again; exits with 1 if any is rejected again
-    Replay(Selection),
+    Replay(DeadLetterSelection),
     /// Delete dead letters without sending them
     Discard {
         #[command(flatten)]
-        selection: Selection,
+        selection: DeadLetterSelection,
         /// Skip the confirmation prompt
         #[arg(long, short)]
         yes: bool,
@@ -37,7 +37,7 @@ pub(crate) enum SinkCommand {
 
 /// Selects dead letters.
 #[derive(Debug, Args)]
-pub(crate) struct Selection {
+pub(crate) struct DeadLetterSelection {
     /// Name of the sink
     sink: SinkName,
     /// ID of one dead letter [default: all]
@@ -45,7 +45,7 @@ pub(crate) struct Selection {
 }
 
 /// Runs `sink`.
-pub(crate) async fn run(command: SinkCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: SinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (selection, method, verb) = match command {
         SinkCommand::List => return list(&client, context).await,
@@ -94,7 +94,7 @@ pub(crate) async fn run(command: SinkCommand, context: &mut Context) -> Result<O
         true => context.show_if_json(&all)?,
         false => context.show(&all, &table(&all))?,
     }
-    Ok(Outcome::from(
+    Ok(CommandOutcome::from(
         method == Method::GET || all.dead_letters.is_empty(),
     ))
 }
@@ -116,7 +116,7 @@ fn table(all: &DeadLetters) -> String {
     text::columns(["id", "failed", "key", "reason"], rows, "no dead letters")
 }
 
-async fn list(client: &Client, context: &mut Context) -> Result<Outcome, CliError> {
+async fn list(client: &Client, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let list: Sinks = client
         .send_json(Request::get(RequestPath::new(PATH)), "list the sinks")
         .await?;
@@ -136,5 +136,5 @@ async fn list(client: &Client, context: &mut Context) -> Result<Outcome, CliErro
             "regions.toml has no [[sink]]",
         ),
     )?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

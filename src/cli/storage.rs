@@ -8,7 +8,7 @@ use indicatif::HumanBytes;
 use crate::api::v1::cluster::storage::{RegionStorage, TierBytes};
 use crate::cli::backup::claim_cold_store;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::{quarantine, text};
 use crate::storage::permit_adoption;
 
@@ -55,7 +55,7 @@ pub(crate) enum StorageCommand {
 }
 
 /// Runs `storage`.
-pub(crate) async fn run(command: StorageCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: StorageCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         StorageCommand::Status => status(context).await,
         StorageCommand::Claim { force } => claim_cold_store(force, context).await,
@@ -65,7 +65,7 @@ pub(crate) async fn run(command: StorageCommand, context: &mut Context) -> Resul
     }
 }
 
-fn adopt(disks: &[PathBuf], force: bool) -> Result<Outcome, CliError> {
+fn adopt(disks: &[PathBuf], force: bool) -> Result<CommandOutcome, CliError> {
     for disk in disks {
         permit_adoption(disk, force).map_err(|error| CliError::Input(error.to_string()))?;
         note(&format!(
@@ -73,16 +73,16 @@ fn adopt(disks: &[PathBuf], force: bool) -> Result<Outcome, CliError> {
             disk.display()
         ));
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
-async fn status(context: &mut Context) -> Result<Outcome, CliError> {
+async fn status(context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (json, storage) = context.connection.client()?.storage().await?;
     let problems = problems(&storage);
     let mut sections = vec![summary(&storage), tiers(&storage.tiers), disks(&storage)];
     sections.extend((!problems.is_empty()).then(|| text::escape_lines(&problems.join("\n")).into_owned()));
     context.show(&json, &sections.join("\n\n"))?;
-    Ok(Outcome::from(problems.is_empty()))
+    Ok(CommandOutcome::from(problems.is_empty()))
 }
 
 fn summary(storage: &RegionStorage) -> String {

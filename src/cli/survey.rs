@@ -17,20 +17,20 @@ use crate::cli::client::cluster::NodeStatus;
 use crate::cli::client::options::RequestOptions;
 use crate::cli::client::{Client, ClientError, WithRawJson, credentials};
 use crate::cli::client_command::Context;
-use crate::cli::endpoints::{Endpoint, SurveyArgs};
+use crate::cli::endpoints::{NodeEndpoint, SurveyArgs};
 use crate::cli::error::CliError;
 use crate::cli::{limits, text};
 use crate::model::placement::PlacementError;
 
 /// A node to query, with an HTTP client that is reused for repeated queries.
 pub(crate) struct SurveyTarget {
-    pub(crate) endpoint: Endpoint,
+    pub(crate) endpoint: NodeEndpoint,
     pub(crate) client: Client,
 }
 
 /// Response or error from one node.
-pub(crate) struct SurveyResult<T> {
-    pub(crate) endpoint: Endpoint,
+pub(crate) struct NodeQueryResult<T> {
+    pub(crate) endpoint: NodeEndpoint,
     /// Whether the result is for a query that the contacted node forwarded to another region,
     /// `endpoint.region`.
     pub(crate) is_forwarded: bool,
@@ -48,7 +48,7 @@ pub(crate) trait RegionInfo {
     }
 }
 
-impl<T> SurveyResult<WithRawJson<T>>
+impl<T> NodeQueryResult<WithRawJson<T>>
 where
     WithRawJson<T>: RegionInfo,
 {
@@ -145,7 +145,7 @@ pub(crate) fn within(nodes: &[SurveyTarget], placement: &Placement) -> Vec<Surve
     let has_member = nodes.iter().any(may_serve);
     let selected = nodes.iter().filter(|node| !has_member || may_serve(node));
     let target = |node: &SurveyTarget| SurveyTarget {
-        endpoint: Endpoint {
+        endpoint: NodeEndpoint {
             region: node.endpoint.region.clone().filter(is_serving),
             url: node.endpoint.url.clone(),
         },
@@ -164,10 +164,10 @@ fn connect(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, Cl
     let endpoints = args.endpoints(&context.connection.endpoints)?;
     // All nodes in a configuration file share a CA, so a CA saved with the login for one node also
     // applies to the other nodes.
-    let ca_of = |endpoint: &Endpoint| credentials::ca_for(&endpoint.url, &options);
+    let ca_of = |endpoint: &NodeEndpoint| credentials::ca_for(&endpoint.url, &options);
     let configured = endpoints.iter().filter(|endpoint| endpoint.region.is_some());
     let cluster_ca = configured.map(ca_of).find(Option::is_some).flatten();
-    let prepare = |endpoint: Endpoint| {
+    let prepare = |endpoint: NodeEndpoint| {
         let ca = ca_of(&endpoint).or_else(|| endpoint.region.as_ref().and(cluster_ca.clone()));
         let options = RequestOptions {
             ca: ca.map(Into::into),
@@ -188,7 +188,7 @@ fn connect(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, Cl
 pub(crate) async fn query_all<T: RegionInfo>(
     nodes: &[SurveyTarget],
     query: impl AsyncFn(&Client, Option<&str>) -> Result<T, ClientError>,
-) -> Vec<SurveyResult<T>> {
+) -> Vec<NodeQueryResult<T>> {
     let results = join_all(nodes.iter().map(|node| query(&node.client, None))).await;
     let mut queried: BTreeSet<&str> = BTreeSet::new();
     let mut known: BTreeMap<&str, &SurveyTarget> = BTreeMap::new();
@@ -206,8 +206,8 @@ pub(crate) async fn query_all<T: RegionInfo>(
         .iter()
         .map(|(region, node)| query(&node.client, Some(*region)));
     let forwarded = known.iter().zip(join_all(queries).await);
-    let forwarded = forwarded.map(|((region, node), result)| SurveyResult {
-        endpoint: Endpoint {
+    let forwarded = forwarded.map(|((region, node), result)| NodeQueryResult {
+        endpoint: NodeEndpoint {
             region: Some((*region).to_owned()),
             url: node.endpoint.url.clone(),
         },
@@ -215,7 +215,7 @@ pub(crate) async fn query_all<T: RegionInfo>(
         result,
     });
     let forwarded: Vec<_> = forwarded.collect();
-    let direct = nodes.iter().zip(results).map(|(node, result)| SurveyResult {
+    let direct = nodes.iter().zip(results).map(|(node, result)| NodeQueryResult {
         endpoint: node.endpoint.clone(),
         is_forwarded: false,
         result,

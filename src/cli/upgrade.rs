@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use crate::api::v1::cluster::upgrade::{Upgrade, UpgradeState};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::cli::text;
 
 /// Subcommands of `upgrade`.
@@ -20,14 +20,14 @@ pub(crate) enum UpgradeCommand {
 }
 
 /// Runs `upgrade`.
-pub(crate) async fn run(command: UpgradeCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: UpgradeCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (raw, upgrade) = match command {
         UpgradeCommand::Status => client.upgrade().await?,
         UpgradeCommand::Finalize => client.finalize_upgrade().await?,
     };
     context.show(&raw, &format!("{}\n\n{}", table(&upgrade), summary(&upgrade)))?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 fn table(upgrade: &Upgrade) -> String {

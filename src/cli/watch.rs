@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cli::client::{Client, RequestPath};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::{args, backoff, text};
 use crate::model::ids::{ConsumerName, Namespace};
 
@@ -59,7 +59,7 @@ struct Line {
 }
 
 /// Runs `watch`.
-pub(crate) async fn run(mut args: WatchArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(mut args: WatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (nodes, mut has_connected, mut failures) = (context.connection.nodes(), false, 0);
     for node in nodes.iter().cycle() {
         let (client, cursor) = (
@@ -80,7 +80,7 @@ pub(crate) async fn run(mut args: WatchArgs, context: &mut Context) -> Result<Ou
         }
         sleep(backoff::delay(failures + 1, None, backoff::jitter())).await;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Prints one response, and keeps `args.cursor` at its last checkpoint.

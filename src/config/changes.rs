@@ -5,7 +5,7 @@ use crate::model::ids::{NodeId, RegionId};
 
 /// Reason why a running node cannot apply a new configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeError {
+pub enum ConfigChangeError {
     /// The cluster name or partition count differs.
     #[error(
         "{0} cannot change: the cluster's data directories, certificates and links depend on it; \
@@ -40,18 +40,18 @@ impl ClusterConfig {
         region: RegionId,
         node: NodeId,
         members: &[String],
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), ConfigChangeError> {
         if self.cluster != next.cluster {
-            return Err(ChangeError::Immutable("the name of the cluster"));
+            return Err(ConfigChangeError::Immutable("the name of the cluster"));
         }
         if self.partitions != next.partitions {
-            return Err(ChangeError::Immutable("the number of partitions"));
+            return Err(ConfigChangeError::Immutable("the number of partitions"));
         }
         let (Ok((_, before)), Ok((found, after))) = (self.node(&node), next.node(&node)) else {
-            return Err(ChangeError::LocalNodeRemoved { node, region });
+            return Err(ConfigChangeError::LocalNodeRemoved { node, region });
         };
         if found.id != region {
-            return Err(ChangeError::LocalNodeRemoved { node, region });
+            return Err(ConfigChangeError::LocalNodeRemoved { node, region });
         }
         for (setting, is_changed) in [
             ("the HTTP address", before.http_listen != after.http_listen),
@@ -62,7 +62,7 @@ impl ClusterConfig {
             ("[encryption]", self.encryption != next.encryption),
         ] {
             if is_changed {
-                return Err(ChangeError::NeedsRestart(setting));
+                return Err(ConfigChangeError::NeedsRestart(setting));
             }
         }
         let is_removed = |member: &&String| {
@@ -75,7 +75,7 @@ impl ClusterConfig {
         if nodes.is_empty() {
             Ok(())
         } else {
-            Err(ChangeError::MembersRemoved { region, nodes })
+            Err(ConfigChangeError::MembersRemoved { region, nodes })
         }
     }
 }
@@ -95,7 +95,7 @@ id = 'us'
 node = [{ id = 'u1', http = 'u:1', quic = 'u:2' }]
 ";
 
-    fn change(from: &str, to: &str) -> Result<(), ChangeError> {
+    fn change(from: &str, to: &str) -> Result<(), ConfigChangeError> {
         assert!(TEXT.contains(from));
         let parse = |text: &str| ClusterConfig::parse("regions.toml", text).unwrap();
         let next = parse(&TEXT.replace(from, to));

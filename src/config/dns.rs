@@ -60,7 +60,7 @@ pub struct DnsRegionConfig {
     /// Client-facing addresses of the native API. Never empty.
     pub endpoints: Vec<HostPort>,
     pub networks: Vec<IpNetwork>,
-    pub location: Option<Location>,
+    pub location: Option<GeoLocation>,
     /// Share among equally near regions. 0 makes the region a standby.
     pub weight: u32,
 }
@@ -68,15 +68,15 @@ pub struct DnsRegionConfig {
 /// A position on Earth, in radians.
 #[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
 #[serde(try_from = "Vec<f64>")]
-pub struct Location {
+pub struct GeoLocation {
     latitude: f64,
     longitude: f64,
 }
 
 // The range checks exclude NaN.
-impl Eq for Location {}
+impl Eq for GeoLocation {}
 
-impl Location {
+impl GeoLocation {
     /// Returns `None` if a coordinate is out of range.
     #[must_use]
     pub fn from_degrees(latitude: f64, longitude: f64) -> Option<Self> {
@@ -96,7 +96,7 @@ impl Location {
     }
 }
 
-impl TryFrom<Vec<f64>> for Location {
+impl TryFrom<Vec<f64>> for GeoLocation {
     type Error = &'static str;
 
     fn try_from(degrees: Vec<f64>) -> Result<Self, Self::Error> {
@@ -154,7 +154,7 @@ struct RawRegion {
     endpoints: Vec<Spanned<String>>,
     #[serde(default)]
     networks: Vec<IpNetwork>,
-    location: Option<Location>,
+    location: Option<GeoLocation>,
     weight: Option<Spanned<i64>>,
 }
 

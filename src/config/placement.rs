@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{ClusterConfig, StorageOptions};
 use crate::model::hubs::HubLayout;
-use crate::model::placement::Placement;
+use crate::model::placement::PlacementRecord;
 
 /// An engine receives a quarter of each memory budget. With the defaults, the maximum number of
 /// placements then adds 768 MiB.
@@ -19,7 +19,7 @@ impl ClusterConfig {
     /// All regions are kept for their addresses, because any region can join while the engine runs.
     /// Only the engine's region list determines the members.
     #[must_use]
-    pub fn for_placement(&self, placement: &Placement) -> Self {
+    pub fn for_placement(&self, placement: &PlacementRecord) -> Self {
         let share = |bytes: u64| (bytes / MEMORY_DIVISOR).max(MEMORY_BYTES_MIN);
         Self {
             storage: StorageOptions {

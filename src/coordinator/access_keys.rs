@@ -18,9 +18,9 @@ use crate::coordinator::replicas::Replicas;
 use crate::coordinator::sessions::Sessions;
 use crate::health::conditions::Conditions;
 use crate::model::access::{
-    AccessKey, AccessKeyId, Grant, KeySecret, LimitLocked, Revocation, RevocationScope, Role, SessionSelector,
+    AccessKeyRecord, AccessKeyId, Grant, KeySecret, LimitLocked, Revocation, RevocationScope, Role, SessionSelector,
 };
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::{Namespace, RegionId, Tenant};
@@ -52,14 +52,14 @@ const SESSION_TIMEOUT: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(crate) struct AccessKeyView {
     pub(crate) id: AccessKeyId,
-    pub(crate) key: AccessKey,
+    pub(crate) key: AccessKeyRecord,
     /// Regions that are not known to have the key's current state.
-    pub(crate) unconfirmed: Vec<UnconfirmedRegion>,
+    pub(crate) unconfirmed: Vec<UnconfirmedKeyRegion>,
 }
 
 /// A region that may not have the current state of an access key.
 #[derive(Debug)]
-pub(crate) struct UnconfirmedRegion {
+pub(crate) struct UnconfirmedKeyRegion {
     pub(crate) region: RegionId,
     pub(crate) is_reachable: bool,
     /// Whether the region has a different `auth.key`, in which case it may never accept the key.
@@ -78,7 +78,7 @@ pub(crate) struct ChangedAccessKey {
 }
 
 /// Manages the access keys of the cluster.
-pub(crate) struct AccessKeys {
+pub(crate) struct AccessKeyAdmin {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) peers: Arc<PeerRegions>,
@@ -91,12 +91,12 @@ pub(crate) struct AccessKeys {
     pub(crate) iam: Arc<IamRecords>,
 }
 
-impl AccessKeys {
+impl AccessKeyAdmin {
     /// Builds the result for a key that was just written.
     fn key_change_result(
         &self,
         id: AccessKeyId,
-        key: &AccessKey,
+        key: &AccessKeyRecord,
         secret: Option<String>,
     ) -> ChangedAccessKey {
         let session = self
@@ -138,7 +138,7 @@ impl AccessKeys {
         let keys = self.access.keys(admin).into_iter();
         keys.map(|(id, cached)| {
             let unconfirmed = peers.iter().map(|(peer, watermark)| {
-                let region = UnconfirmedRegion {
+                let region = UnconfirmedKeyRegion {
                     region: peer.region(),
                     is_reachable: peer.is_reachable(now, timeout_ms),
                     has_auth_key_mismatch: peer.has_auth_key_mismatch(),
@@ -146,7 +146,7 @@ impl AccessKeys {
                 let has_all = cached.changes.iter().all(|change| watermark.covers(change));
                 (!has_all || region.has_auth_key_mismatch).then_some(region)
             });
-            let local = (!is_caught_up).then_some(UnconfirmedRegion {
+            let local = (!is_caught_up).then_some(UnconfirmedKeyRegion {
                 region: self.identity.region,
                 is_reachable: true,
                 has_auth_key_mismatch: false,
@@ -168,7 +168,7 @@ impl AccessKeys {
         name: String,
         grant: Grant,
         limit: Option<RateLimit>,
-    ) -> Result<ChangedAccessKey, RegionError> {
+    ) -> Result<ChangedAccessKey, RequestError> {
         let auth_key = self.auth_key()?;
         let totals = self.access.key_totals(grant.tenant);
         check_key_limits(admin, totals.all, totals.active)?;
@@ -177,7 +177,7 @@ impl AccessKeys {
             until: None,
             sealed: auth_key.seal(id, &secret),
         };
-        let key = AccessKey {
+        let key = AccessKeyRecord {
             name,
             grant,
             limit,
@@ -197,7 +197,7 @@ impl AccessKeys {
         admin: &Grant,
         id: AccessKeyId,
         overlap: Duration,
-    ) -> Result<ChangedAccessKey, RegionError> {
+    ) -> Result<ChangedAccessKey, RequestError> {
         let auth_key = self.auth_key()?;
         let (mut key, row) = self.read_active(admin, id).await?;
         let secret = new_secret();
@@ -212,18 +212,18 @@ impl AccessKeys {
         &self,
         admin: &Grant,
         id: AccessKeyId,
-        change: impl FnOnce(&mut AccessKey) -> Result<(), LimitLocked>,
-    ) -> Result<ChangedAccessKey, RegionError> {
+        change: impl FnOnce(&mut AccessKeyRecord) -> Result<(), LimitLocked>,
+    ) -> Result<ChangedAccessKey, RequestError> {
         let (mut key, row) = self.read_active(admin, id).await?;
         let before = key.size_bytes();
-        change(&mut key).map_err(|error| RegionError::NotAllowed(error.to_string()))?;
+        change(&mut key).map_err(|error| RequestError::NotAllowed(error.to_string()))?;
         self.check_growth(admin, key.size_bytes().saturating_sub(before))?;
         self.write(id, &key, &row).await?;
         Ok(self.key_change_result(id, &key, None))
     }
 
     /// Checks that the keys of `admin`'s tenant may grow by `bytes`. Cluster admins are exempt.
-    fn check_growth(&self, admin: &Grant, bytes: usize) -> Result<(), RegionError> {
+    fn check_growth(&self, admin: &Grant, bytes: usize) -> Result<(), RequestError> {
         let Some(tenant) = admin.tenant.filter(|_| bytes > 0) else {
             return Ok(());
         };
@@ -233,7 +233,7 @@ impl AccessKeys {
             .metadata_bytes_max(&Namespace::for_tenant(tenant));
         let after = self.access.key_totals(Some(tenant)).bytes + bytes;
         if after > bytes_max {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "the tenant's access keys and their policies would take {after} of {bytes_max} bytes, so \
                  nothing was changed: shorten policies, revoke keys that have policies, or have a \
                  cluster admin make this change"
@@ -247,7 +247,7 @@ impl AccessKeys {
         &self,
         admin: &Grant,
         id: AccessKeyId,
-    ) -> Result<ChangedAccessKey, RegionError> {
+    ) -> Result<ChangedAccessKey, RequestError> {
         let (mut key, row) = self.read(admin, id).await?;
         if !key.is_revoked {
             key.revoke();
@@ -267,10 +267,10 @@ impl AccessKeys {
         scope: RevocationScope,
         selector: SessionSelector,
         revocation: Revocation,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if !self.can_revoke_sessions() {
             let detail = "revoking sessions requires feature level 3: run `atoll upgrade finalize`";
-            return Err(RegionError::Conflict(detail.to_owned()));
+            return Err(RequestError::Conflict(detail.to_owned()));
         }
         self.write_revocations(scope, Some((selector, revocation))).await
     }
@@ -281,7 +281,7 @@ impl AccessKeys {
         &self,
         scope: RevocationScope,
         added: Option<(SessionSelector, Revocation)>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let auth_key = self.auth_key()?;
         let catalog = &self.access.revocations;
         let own = added.map(|(selector, revocation)| catalog.enqueue(scope, selector, revocation));
@@ -321,7 +321,7 @@ impl AccessKeys {
     }
 
     /// Revokes every access key of a tenant that this region has received, and retires its name.
-    pub(crate) async fn revoke_tenant(&self, tenant: Tenant) -> Result<(), RegionError> {
+    pub(crate) async fn revoke_tenant(&self, tenant: Tenant) -> Result<(), RequestError> {
         let scope = PartitionScope::Partition(SYSTEM_PARTITION);
         self.replicas.catch_up_with_region(scope).await?;
         let admin = Grant {
@@ -392,9 +392,9 @@ impl AccessKeys {
         result.map_err(external)
     }
 
-    fn auth_key(&self) -> Result<&AuthKey, RegionError> {
+    fn auth_key(&self) -> Result<&AuthKey, RequestError> {
         self.access.rules.auth_key.as_deref().ok_or_else(|| {
-            RegionError::Conflict(
+            RequestError::Conflict(
                 "this cluster has no auth.key, which access keys require: run `atoll key init \
                  --dir DIR`, where DIR is the node's certificate directory, copy the resulting \
                  auth.key to all nodes in all regions, and restart them"
@@ -404,7 +404,7 @@ impl AccessKeys {
     }
 
     /// Reads a key and its stored row. A key that `admin` does not manage is reported as not found.
-    async fn read(&self, admin: &Grant, id: AccessKeyId) -> Result<(AccessKey, RegisterRow), RegionError> {
+    async fn read(&self, admin: &Grant, id: AccessKeyId) -> Result<(AccessKeyRecord, RegisterRow), RequestError> {
         self.auth_key()?;
         let row = self.iam.read(access_key::record_of(id)).await?;
         let key = match self.access.read(id, &row) {
@@ -412,7 +412,7 @@ impl AccessKeys {
             // The owner of an unreadable record is unknown, so hide the record from tenants.
             Err(_) if admin.tenant.is_some() => None,
             Err(error) => {
-                return Err(RegionError::Conflict(format!(
+                return Err(RequestError::Conflict(format!(
                     "failed to read the record of access key {id}, so nothing was changed: {error}"
                 )));
             }
@@ -420,7 +420,7 @@ impl AccessKeys {
         let is_dropped = self.access.is_dropped(id) == Some(true);
         let key = key.filter(|_| admin.tenant.is_none() || !is_dropped);
         let mut key = key.ok_or_else(|| {
-            RegionError::NotFound(format!(
+            RequestError::NotFound(format!(
                 "access key {id} does not exist: run `atoll key list` to see the existing keys"
             ))
         })?;
@@ -434,11 +434,11 @@ impl AccessKeys {
         &self,
         admin: &Grant,
         id: AccessKeyId,
-    ) -> Result<(AccessKey, RegisterRow), RegionError> {
+    ) -> Result<(AccessKeyRecord, RegisterRow), RequestError> {
         let (key, row) = self.read(admin, id).await?;
         if key.is_revoked {
             let detail = format!("access key {id} was revoked permanently: create a new key");
-            return Err(RegionError::Conflict(detail));
+            return Err(RequestError::Conflict(detail));
         }
         Ok((key, row))
     }
@@ -447,9 +447,9 @@ impl AccessKeys {
     async fn write(
         &self,
         id: AccessKeyId,
-        key: &AccessKey,
+        key: &AccessKeyRecord,
         expected: &RegisterRow,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let payload = self.auth_key()?.sign(id, key).into();
         self.iam.write(access_key::record_of(id), payload, expected).await
     }
@@ -457,18 +457,18 @@ impl AccessKeys {
 
 /// Checks that `admin` may create another key. `managed` counts the keys of the new key's owner, and
 /// `active` counts the unrevoked keys among them. The keys of other tenants never count.
-fn check_key_limits(admin: &Grant, managed: usize, active: usize) -> Result<(), RegionError> {
+fn check_key_limits(admin: &Grant, managed: usize, active: usize) -> Result<(), RequestError> {
     let is_tenant_admin = admin.tenant.is_some();
     // Both checks use `>=` because the counts exclude the new key.
     if is_tenant_admin && managed >= limits::TENANT_KEYS_MAX {
-        return Err(RegionError::Conflict(format!(
+        return Err(RequestError::Conflict(format!(
             "your tenant has reached its limit of {} access keys, including revoked ones: \
              contact a cluster admin to create more",
             limits::TENANT_KEYS_MAX
         )));
     }
     if active >= limits::ACCESS_KEYS_MAX {
-        return Err(RegionError::Conflict(format!(
+        return Err(RequestError::Conflict(format!(
             "the limit on access keys has been reached ({active} active): revoke some keys first"
         )));
     }

@@ -6,7 +6,7 @@ use crate::admission::pools::Budget;
 use crate::admission::{Admission, Admissions, NotAdmitted};
 use crate::catalog::key_usage::KeyUsage;
 use crate::health::monitor::HealthMonitor;
-use crate::model::errors::{RegionError, Shedding};
+use crate::model::errors::{RequestError, Shedding};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::topology::group_table::GroupTable;
 
@@ -25,7 +25,7 @@ impl Admitter {
         &self,
         body_bytes: usize,
         usage: Option<&Arc<KeyUsage>>,
-    ) -> Result<Admission, RegionError> {
+    ) -> Result<Admission, RequestError> {
         let (share, expelled) = (usage.and_then(|usage| usage.share()), self.groups.expelled());
         let admitted = self.admissions.admit_to_share(share, body_bytes, expelled);
         if admitted.is_err()
@@ -44,7 +44,7 @@ impl Admitter {
     }
 
     /// Admits a request regardless of load. Fails only if this node was removed from its region.
-    pub(crate) fn admit_unlimited(&self) -> Result<Admission, RegionError> {
+    pub(crate) fn admit_unlimited(&self) -> Result<Admission, RequestError> {
         Admissions::default().admit(0, self.groups.expelled())
     }
 }

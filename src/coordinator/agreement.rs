@@ -16,7 +16,7 @@ use crate::coordinator::admitter::Admitter;
 use crate::coordinator::execution::{Execute, POLL_INTERVAL, Subrequests};
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::settings_store::{SettingsStore, StoredRecord, binary_write, store_settings};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::RegionId;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::paxos::{Acceptor, Ballot, Proposal, Vote};
@@ -51,7 +51,7 @@ pub(crate) struct Decision<'a> {
 
 /// The result of [`Agreement::decide`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum AgreementOutcome {
     /// The chosen value, which may have been proposed by another caller.
     Chosen(Bytes),
     /// A voter has moved on to this later instance, so the caller's state is outdated.
@@ -81,7 +81,7 @@ impl Agreement {
         value: Bytes,
         executor: &dyn Execute,
         deadline: Instant,
-    ) -> Result<Outcome, RegionError> {
+    ) -> Result<AgreementOutcome, RequestError> {
         // Fail early, so that hopeless attempts store nothing.
         let is_down = |region: &&RegionId| {
             **region != self.identity.region && self.peers.connections(region).is_empty()
@@ -109,11 +109,11 @@ impl Agreement {
                     .collect_votes(decision, &proposal, executor, deadline)
                     .await?;
                 if matches!(vote, Vote::Granted(_)) {
-                    return Ok(Outcome::Chosen(value));
+                    return Ok(AgreementOutcome::Chosen(value));
                 }
             }
             match vote {
-                Vote::Superseded(instance) => return Ok(Outcome::Superseded(instance)),
+                Vote::Superseded(instance) => return Ok(AgreementOutcome::Superseded(instance)),
                 Vote::Outranked(promised) => ballot = promised,
                 Vote::Granted(_) => {}
             }
@@ -131,7 +131,7 @@ impl Agreement {
         proposal: &Proposal,
         executor: &dyn Execute,
         deadline: Instant,
-    ) -> Result<Vote, RegionError> {
+    ) -> Result<Vote, RequestError> {
         let mut votes = FuturesUnordered::new();
         for &region in decision.voters {
             // A region may be unable to vote for a moment, for example after a restart.
@@ -182,7 +182,7 @@ impl Agreement {
                 timeout = timeout.min(NODE_TIMEOUT);
             }
             if let Ok(response) = query::send_request(connection.as_ref(), request.clone(), timeout).await
-                && let Ok(Ok(vote)) = decode_response::<Result<Vote, RegionError>>(&response)
+                && let Ok(Ok(vote)) = decode_response::<Result<Vote, RequestError>>(&response)
             {
                 return Some(vote);
             }
@@ -197,9 +197,9 @@ impl Agreement {
         subject: &str,
         proposal: &Proposal,
         executor: &dyn Execute,
-    ) -> Result<Vote, RegionError> {
+    ) -> Result<Vote, RequestError> {
         if !self.peers.list().is_voter(&proposer) {
-            return Err(RegionError::unavailable(format!(
+            return Err(RequestError::unavailable(format!(
                 "{proposer} is not a voting region"
             )));
         }
@@ -212,18 +212,18 @@ impl Agreement {
         subject: &str,
         proposal: &Proposal,
         executor: &dyn Execute,
-    ) -> Result<Vote, RegionError> {
+    ) -> Result<Vote, RequestError> {
         let voting = async {
             loop {
                 match self.try_vote(subject, proposal, executor).await {
                     // Another vote was cast concurrently.
-                    Err(RegionError::Conflict(_)) => {}
+                    Err(RequestError::Conflict(_)) => {}
                     result => return result,
                 }
             }
         };
         let voted = tokio::time::timeout(VOTE_TIMEOUT, Box::pin(voting)).await;
-        voted.map_err(|_| RegionError::unavailable("this region could not store its vote: try again"))?
+        voted.map_err(|_| RequestError::unavailable("this region could not store its vote: try again"))?
     }
 
     /// Fetches the votes of other regions once per incarnation, because they replace any vote that
@@ -263,11 +263,11 @@ impl Agreement {
         subject: &str,
         proposal: &Proposal,
         executor: &dyn Execute,
-    ) -> Result<Vote, RegionError> {
+    ) -> Result<Vote, RequestError> {
         let (local, store) = (self.identity.region, &self.settings_store);
         store.catch_up().await?;
         if !self.recover_votes(subject).await {
-            return Err(RegionError::unavailable(
+            return Err(RequestError::unavailable(
                 "this region is recovering its earlier votes from other regions: try again",
             ));
         }
@@ -300,9 +300,9 @@ impl Decision<'_> {
         self.voters.len() / 2 + 1
     }
 
-    fn no_majority(&self, missing: &[RegionId]) -> RegionError {
+    fn no_majority(&self, missing: &[RegionId]) -> RequestError {
         let missing: Vec<&str> = missing.iter().map(RegionId::as_str).collect();
-        RegionError::unavailable(format!(
+        RequestError::unavailable(format!(
             "this change needs {} of the {} regions, but {} did not respond",
             self.majority(),
             self.voters.len(),
@@ -311,10 +311,10 @@ impl Decision<'_> {
     }
 }
 
-fn decode(stored: Option<&StoredRecord>) -> Result<Acceptor, RegionError> {
+fn decode(stored: Option<&StoredRecord>) -> Result<Acceptor, RequestError> {
     let decoded = stored
         .map(|stored| agreement::decode(&stored.payload))
         .transpose();
-    let decoded = decoded.map_err(|error| RegionError::Internal(error.to_string()))?;
+    let decoded = decoded.map_err(|error| RequestError::Internal(error.to_string()))?;
     Ok(decoded.unwrap_or_default())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::auth::audit::AuditLog;
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::replicas::Replicas;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
@@ -27,7 +27,7 @@ use crate::wire::keys::names::Listing;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(limits::AUDIT_HEAD_INTERVAL_MS);
 
 /// Publishes this node's audit log head and lists the heads of all nodes.
-pub(crate) struct AuditHeads {
+pub(crate) struct AuditHeadPublisher {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) database: Database,
@@ -35,9 +35,9 @@ pub(crate) struct AuditHeads {
     pub(crate) iam: Arc<IamRecords>,
 }
 
-impl AuditHeads {
+impl AuditHeadPublisher {
     /// Returns the last published audit log head of every node, as replicated to this node.
-    pub(crate) async fn list(&self) -> Result<Vec<String>, RegionError> {
+    pub(crate) async fn list(&self) -> Result<Vec<String>, RequestError> {
         let partition = SYSTEM_PARTITION;
         // On failure, fall back to the local state.
         let _ = self
@@ -61,7 +61,7 @@ impl AuditHeads {
         )?;
         let mut heads = Vec::new();
         for listed in listed.keys {
-            let key = Key::new(&listed.key).map_err(|error| RegionError::Internal(error.to_string()))?;
+            let key = Key::new(&listed.key).map_err(|error| RequestError::Internal(error.to_string()))?;
             let record = RecordId::new(namespace.clone(), RecordType::Register, key);
             if let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.row())? {
                 heads.extend(lines_in(&row));
@@ -108,7 +108,7 @@ impl AuditHeads {
 
 /// Publishes the audit log head once a minute if it has changed.
 struct Publisher {
-    heads: Arc<AuditHeads>,
+    heads: Arc<AuditHeadPublisher>,
     log: Arc<AuditLog>,
     published: Option<String>,
 }

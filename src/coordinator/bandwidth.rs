@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::catalog::namespaces::NamespaceCatalog;
-use crate::model::bandwidth::{BYTES_PER_MBIT, LinkUsage, Share};
+use crate::model::bandwidth::{BYTES_PER_MBIT, LinkUsage, BandwidthShare};
 use crate::model::ids::{NodeId, RegionId};
 use crate::peers::query;
 use crate::ports::link::{BandwidthCaps, Network};
@@ -30,16 +30,16 @@ type UsageReport = BTreeMap<RegionId, LinkUsage>;
 
 /// Shares the caps with the other nodes of the region. Runs only in the global engine, whose
 /// transport also carries the traffic of placements.
-pub(crate) struct Bandwidth {
+pub(crate) struct BandwidthAllocator {
     pub(crate) identity: NodeIdentity,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     /// `None` in a single-node region.
     pub(crate) raft: Option<RaftHandles>,
-    pub(crate) shares: Arc<Mutex<BTreeMap<RegionId, Share>>>,
+    pub(crate) shares: Arc<Mutex<BTreeMap<RegionId, BandwidthShare>>>,
 }
 
-impl Bandwidth {
+impl BandwidthAllocator {
     pub(crate) fn start(self: Arc<Self>, network: Arc<dyn Network>, supervisor: &Supervisor) {
         let schedule = Schedule::every(UPDATE_INTERVAL).first_after(Duration::ZERO);
         supervisor.spawn_worker(Spec::new("bandwidth"), schedule, move || ShareWorker {
@@ -96,7 +96,7 @@ async fn query_usage(raft: &RaftHandles, node: NodeId) -> Option<UsageReport> {
 }
 
 struct ShareWorker {
-    bandwidth: Arc<Bandwidth>,
+    bandwidth: Arc<BandwidthAllocator>,
     network: Arc<dyn Network>,
     /// The values of [`Network::sent_bytes`] at `measured_at`.
     sent_bytes: BTreeMap<RegionId, u64>,

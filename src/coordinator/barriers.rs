@@ -22,7 +22,7 @@ use crate::coordinator::global_quorum::query_region_vectors;
 use crate::coordinator::release_gate::ReleaseGate;
 use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
 use crate::coordinator::response::Response;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::frontier::Frontier;
 use crate::model::health::{Condition, Severity, Subject};
@@ -70,7 +70,7 @@ impl Barriers {
         executor: &Executor,
         request: &mut Request,
         admission: &Admission,
-    ) -> Result<Response, RegionError> {
+    ) -> Result<Response, RequestError> {
         let deadline = Instant::now() + request.timeout;
         if is_conditional(request) && Box::pin(self.is_enabled(request.timeout)).await {
             return Box::pin(self.release(executor, request, admission, deadline)).await;
@@ -115,10 +115,10 @@ impl Barriers {
         request: &mut Request,
         admission: &Admission,
         deadline: Instant,
-    ) -> Result<Response, RegionError> {
+    ) -> Result<Response, RequestError> {
         let is_acquire = is_conditional(request);
         if is_acquire && timeout_at(deadline, self.recover()).await.is_err() {
-            return Err(RegionError::unavailable(
+            return Err(RequestError::unavailable(
                 "this region is catching up after a restart or resync, so nothing was changed: try \
                  again, or use another region",
             ));
@@ -128,7 +128,7 @@ impl Barriers {
         }
         let captured = timeout_at(deadline, self.capture()).await;
         let frontier = captured.map_err(|_| {
-            RegionError::unavailable(
+            RequestError::unavailable(
                 "a partition of this region did not confirm its earlier writes, so nothing was \
                  changed: try again",
             )
@@ -142,7 +142,7 @@ impl Barriers {
         if is_acquire && response.result.is_ok() && self.gate.check_key(request, deadline).await.is_err() {
             let reason = "this region is catching up after a resync: the write may have been applied; \
                           read the data to check";
-            return Err(RegionError::Unavailable {
+            return Err(RequestError::Unavailable {
                 reason: reason.to_owned(),
                 outcome_unknown: true,
             });
@@ -151,7 +151,7 @@ impl Barriers {
     }
 
     /// Returns this region's frontier. Concurrent calls share a capture that started after them.
-    async fn capture(&self) -> Result<Arc<Frontier>, RegionError> {
+    async fn capture(&self) -> Result<Arc<Frontier>, RequestError> {
         if self.peers.is_empty() || mutation::is_on(Mutation::ReleaseWithoutDependencies) {
             return Ok(Arc::default());
         }
@@ -246,7 +246,7 @@ impl Barriers {
         &self,
         execution: &Execution<'_>,
         frontier: &Frontier,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let origin = &execution.request.origin;
         let sender = origin
             .region
@@ -270,7 +270,7 @@ impl Barriers {
         holder: RegionId,
         session: &SessionToken,
         timeout: Duration,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let key = request.partition_key().map(|(_, key)| key);
         let mut local = barrier(&request.namespace, key, timeout);
         local.session.merge(session);

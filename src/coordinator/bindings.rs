@@ -16,15 +16,15 @@ use tokio::time::{Instant, timeout};
 
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::confirmations::Confirmations;
-use crate::coordinator::elections::Elections;
+use crate::coordinator::elections::ArbiterElections;
 use crate::coordinator::execution::{Execution, Subrequests};
 use crate::coordinator::placements::{PlacementRouter, unknown_placement};
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::ClusterRegions;
 use crate::coordinator::settings::{Configured, fraction_of};
 use crate::coordinator::settings_store::{SettingsStore, store_settings, system_write};
 use crate::model::binding::{Assignment, BindingChange, BindingState, Location};
 use crate::model::decider::Decider;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
@@ -49,10 +49,10 @@ pub(crate) struct Bindings {
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) placements: Arc<PlacementRouter>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) settings_store: Arc<SettingsStore>,
     pub(crate) confirmations: Arc<Confirmations>,
-    pub(crate) elections: Arc<Elections>,
+    pub(crate) elections: Arc<ArbiterElections>,
 }
 
 /// One version of a binding record.
@@ -69,16 +69,16 @@ impl StoredBinding {
         next: &BindingState,
         claim: Option<WriteRequest>,
         subrequests: Subrequests<'_>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let write = system_write(self.record.clone(), binding::encode(next), self.tag.clone(), None);
         let writes = std::iter::once(write).chain(claim).collect();
         match store_settings(writes, None, subrequests).await {
-            Err(RegionError::Conflict(_)) => Ok(()),
+            Err(RequestError::Conflict(_)) => Ok(()),
             stored => stored,
         }
     }
 
-    async fn roll_back(&self, subrequests: Subrequests<'_>) -> Result<(), RegionError> {
+    async fn roll_back(&self, subrequests: Subrequests<'_>) -> Result<(), RequestError> {
         let previous = BindingState::settled(self.state.current.clone());
         self.replace(&previous, None, subrequests).await
     }
@@ -90,7 +90,7 @@ impl Bindings {
         &self,
         execution: &Execution<'_>,
         change: &BindingChange,
-    ) -> Result<Configured, RegionError> {
+    ) -> Result<Configured, RequestError> {
         match change {
             BindingChange::CheckEmpty => {
                 self.check_empty(execution, fraction_of(execution.deadline, 0.9))
@@ -109,7 +109,7 @@ impl Bindings {
 
     /// Returns the oldest member of the cluster. Adding a region never changes the result, and a
     /// successor takes over only once it has its predecessor's last changes.
-    fn decider(&self) -> Result<RegionId, RegionError> {
+    fn decider(&self) -> Result<RegionId, RequestError> {
         let list = self.regions.peers.list();
         let members = list
             .entries()
@@ -122,14 +122,14 @@ impl Bindings {
         oldest
             .filter(|_| self.partitions.read(SYSTEM_PARTITION, is_current))
             .ok_or_else(|| {
-                RegionError::unavailable(
+                RequestError::unavailable(
                     "this region has not received the last changes of a removed region: nothing was \
                  changed; try again",
                 )
             })
     }
 
-    async fn load(&self, namespace: &Namespace) -> Result<StoredBinding, RegionError> {
+    async fn load(&self, namespace: &Namespace) -> Result<StoredBinding, RequestError> {
         self.settings_store.catch_up().await?;
         let tenant = namespace
             .whole_tenant()
@@ -145,7 +145,7 @@ impl Bindings {
             .map(|stored| binding::decode(&stored.payload));
         let state = state
             .transpose()
-            .map_err(|error| RegionError::Internal(error.to_string()))?;
+            .map_err(|error| RequestError::Internal(error.to_string()))?;
         Ok(StoredBinding {
             record,
             tag,
@@ -159,7 +159,7 @@ impl Bindings {
         execution: &Execution<'_>,
         from: &[Location],
         to: &Assignment,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let subrequests = execution.subrequests();
         // Leaves time for a rollback and for the response.
         let until = fraction_of(execution.deadline, 0.8);
@@ -205,7 +205,7 @@ impl Bindings {
                 _ => {
                     let reason = "another request changed the placement concurrently: nothing was \
                                   changed; check the settings, then try again";
-                    return Err(RegionError::Conflict(reason.to_owned()));
+                    return Err(RequestError::Conflict(reason.to_owned()));
                 }
             }
         };
@@ -224,7 +224,7 @@ impl Bindings {
         stored: &StoredBinding,
         to: &Assignment,
         until: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let (namespace, mut claim) = (&execution.request.namespace, None);
         if matches!(&execution.request.action, Action::Configure(change, _) if change.claims_global_name)
             && to.bucket.is_some()
@@ -240,7 +240,7 @@ impl Bindings {
         stored.replace(&next, claim, execution.subrequests()).await
     }
 
-    fn validate(&self, execution: &Execution<'_>, to: &Assignment) -> Result<(), RegionError> {
+    fn validate(&self, execution: &Execution<'_>, to: &Assignment) -> Result<(), RequestError> {
         let (namespace, bindings) = (&execution.request.namespace, &self.namespaces.bindings);
         let is_well_formed = match to.locations.as_slice() {
             all if namespace.is_whole_tenant() => {
@@ -251,7 +251,7 @@ impl Bindings {
         };
         if !is_well_formed {
             let reason = "specify one placement for a namespace, or distinct placements for a tenant";
-            return Err(RegionError::Invalid(reason.to_owned()));
+            return Err(RequestError::Invalid(reason.to_owned()));
         }
         // Releasing a bucket name must work even if the placement is no longer usable.
         if to.bucket.is_none() && bindings.read(namespace, |state| state.current.locations == to.locations) {
@@ -266,7 +266,7 @@ impl Bindings {
             return Err(unknown_placement(*unknown));
         }
         if execution.admission.is_tenant_request() && !bindings.has_room_for(namespace) {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "the tenant has reached the limit of {} placed names: reuse names, or have a cluster \
                  admin make this change",
                 limits::TENANT_BINDINGS_MAX
@@ -286,7 +286,7 @@ impl Bindings {
         from: &Assignment,
         to: &Assignment,
         until: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let namespace = &execution.request.namespace;
         let sources: Vec<Location> = match namespace.as_tenant() {
             Some(tenant) => {
@@ -318,20 +318,20 @@ impl Bindings {
 
     /// Waits until every region of this engine has this region's settings and has finished the
     /// writes that it accepted earlier.
-    async fn confirm(&self, execution: &Execution<'_>, until: Instant) -> Result<(), RegionError> {
+    async fn confirm(&self, execution: &Execution<'_>, until: Instant) -> Result<(), RequestError> {
         let confirmed = self
             .confirmations
             .confirm_settings(until, execution.admission)
             .await;
         confirmed.map_err(|regions| {
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "a placement can be assigned only while every region is reachable, but {regions} did \
                  not respond: nothing was changed; try again, or evict a region that is permanently lost"
             ))
         })
     }
 
-    async fn check_empty(&self, execution: &Execution<'_>, until: Instant) -> Result<(), RegionError> {
+    async fn check_empty(&self, execution: &Execution<'_>, until: Instant) -> Result<(), RequestError> {
         // Existing data is reported as such, even if other regions are unreachable.
         let confirmed = self.confirm(execution, fraction_of(until, 0.8)).await;
         let (namespace, subrequests) = (&execution.request.namespace, execution.subrequests());
@@ -349,14 +349,14 @@ impl Bindings {
             ..Request::new(namespace.clone(), Action::Read(query))
         };
         let QueryResult::Namespaces(mut found) = subrequests.execute(request).await? else {
-            return Err(RegionError::unexpected());
+            return Err(RequestError::unexpected());
         };
         found.entry(namespace.clone()).or_default();
         let used = found.iter().find(|(name, usage)| {
             let is_bucket = || self.namespaces.read(name, |config| config.bucket.is_some());
             namespace.covers(name) && !name.is_whole_tenant() && (usage.has_data() || is_bucket())
         });
-        Err(RegionError::Conflict(match used {
+        Err(RequestError::Conflict(match used {
             None => return confirmed,
             Some((name, _)) if namespace.is_whole_tenant() => format!(
                 "{name} has data or a bucket outside these placements: nothing was changed; allow its \
@@ -369,17 +369,17 @@ impl Bindings {
     }
 
     /// Rolls back the changes that a crash or a disconnected client left unfinished.
-    pub(super) async fn roll_back_abandoned(&self, subrequests: Subrequests<'_>) -> Result<(), RegionError> {
+    pub(super) async fn roll_back_abandoned(&self, subrequests: Subrequests<'_>) -> Result<(), RequestError> {
         for namespace in self.namespaces.bindings.abandoned(self.clock.now()) {
             let rolling_back = async {
                 let stored = self.load(&namespace).await?;
                 if self.decider()? == self.identity.region && stored.state.is_abandoned(self.clock.now()) {
                     stored.roll_back(subrequests).await?;
                 }
-                Ok::<(), RegionError>(())
+                Ok::<(), RequestError>(())
             };
             let timed_out =
-                |_| RegionError::unavailable(format!("rolling back the binding of {namespace} timed out"));
+                |_| RequestError::unavailable(format!("rolling back the binding of {namespace} timed out"));
             timeout(ROLLBACK_TIMEOUT, rolling_back)
                 .await
                 .map_err(timed_out)??;

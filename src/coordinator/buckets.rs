@@ -13,10 +13,10 @@ use tokio::time::Instant;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::execution::Subrequests;
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::ClusterRegions;
 use crate::coordinator::settings_store::{SettingsStore, setting_write, store_settings};
 use crate::model::bucket::{Bucket, ObjectListing, ObjectListingKind, ObjectQuery};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::namespace::NamespaceConfiguration;
@@ -32,7 +32,7 @@ const EMPTY_CHECK_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIME
 /// Checks the settings changes that create, configure or delete a bucket.
 pub(crate) struct Buckets {
     pub(crate) namespaces: Arc<NamespaceCatalog>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) settings_store: Arc<SettingsStore>,
     pub(crate) confirmations: Arc<Confirmations>,
 }
@@ -45,9 +45,9 @@ impl Buckets {
         current: &NamespaceConfiguration,
         proposed: &NamespaceConfiguration,
         subrequests: Subrequests<'_>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         match (&current.bucket, &proposed.bucket) {
-            (_, Some(_)) if proposed.home_region.is_none() => Err(RegionError::Invalid(
+            (_, Some(_)) if proposed.home_region.is_none() => Err(RequestError::Invalid(
                 "a bucket needs a home_region to evaluate conditional writes; specify a region \
                  from regions.toml"
                     .to_owned(),
@@ -67,7 +67,7 @@ impl Buckets {
         namespace: &Namespace,
         deleted: Arc<Bucket>,
         subrequests: Subrequests<'_>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let deadline = Instant::now() + EMPTY_CHECK_TIMEOUT;
         // A region that has confirmed the deletion accepts no more writes.
         let confirming = self
@@ -75,12 +75,12 @@ impl Buckets {
             .confirm_settings(deadline, subrequests.admission);
         let result = match confirming.await {
             Ok(()) => self.check_empty(namespace, deadline, subrequests).await,
-            Err(regions) => Err(RegionError::unavailable(format!(
+            Err(regions) => Err(RequestError::unavailable(format!(
                 "{regions} did not confirm the deletion in time, so the bucket was not deleted: try again"
             ))),
         };
         if result.is_err() {
-            let not_restored = |error: RegionError| error.after_commit("the bucket was deleted");
+            let not_restored = |error: RequestError| error.after_commit("the bucket was deleted");
             let tags = self
                 .settings_store
                 .configuration_tags(namespace)
@@ -107,7 +107,7 @@ impl Buckets {
         bucket: &Namespace,
         deadline: Instant,
         subrequests: Subrequests<'_>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let listing = ObjectListing {
             bucket: bucket.clone(),
             kind: ObjectListingKind::Versions,
@@ -128,10 +128,10 @@ impl Buckets {
         };
         match subrequests.execute(request).await? {
             QueryResult::Objects(page) if page.entries.is_empty() => Ok(()),
-            QueryResult::Objects(_) => Err(RegionError::Conflict(
+            QueryResult::Objects(_) => Err(RequestError::Conflict(
                 "the bucket is not empty: delete its objects first, with all their versions".to_owned(),
             )),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 }

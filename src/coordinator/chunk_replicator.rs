@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use crate::admission::pools::Permit;
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::model::chunk::Chunk;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
@@ -89,17 +89,17 @@ fn verify(ids: &[ChunkId], received: Vec<ReceivedChunk>) -> Option<Vec<Option<Ch
     ids.iter().zip(received).map(verify_one).collect()
 }
 
-fn call_failed(error: CallError) -> RegionError {
-    RegionError::unavailable(error.reason)
+fn call_failed(error: CallError) -> RequestError {
+    RequestError::unavailable(error.reason)
 }
 
 /// Decodes a peer's response to a chunk request.
-fn decode<T: DeserializeOwned>(response: Result<Bytes, CallError>) -> Result<T, RegionError> {
-    decode_response::<Result<T, RegionError>>(&response.map_err(call_failed)?)?
+fn decode<T: DeserializeOwned>(response: Result<Bytes, CallError>) -> Result<T, RequestError> {
+    decode_response::<Result<T, RequestError>>(&response.map_err(call_failed)?)?
 }
 
 /// Sends an encoded [`ChunkRequest::Put`], and waits until the peer has stored the chunk.
-async fn store_on_peer(connection: &dyn Connection, request: Bytes) -> Result<ChunkId, RegionError> {
+async fn store_on_peer(connection: &dyn Connection, request: Bytes) -> Result<ChunkId, RequestError> {
     decode(query::send_request(connection, request, STORE_TIMEOUT).await)
 }
 
@@ -107,8 +107,8 @@ async fn store_on_peer(connection: &dyn Connection, request: Bytes) -> Result<Ch
 /// `nodes` is the number of nodes that the chunk was sent to.
 async fn stored_by_majority(
     nodes: usize,
-    mut stored: mpsc::Receiver<Result<ChunkId, RegionError>>,
-) -> Result<ChunkId, RegionError> {
+    mut stored: mpsc::Receiver<Result<ChunkId, RequestError>>,
+) -> Result<ChunkId, RequestError> {
     let (mut chunk, mut count, mut last_error) = (None, 0, None);
     while let Some(put) = stored.recv().await {
         match put {
@@ -122,7 +122,7 @@ async fn stored_by_majority(
         }
     }
     let no_quorum =
-        || RegionError::unavailable("too few nodes in this region stored the object data: try again");
+        || RequestError::unavailable("too few nodes in this region stored the object data: try again");
     Err(last_error.unwrap_or_else(no_quorum))
 }
 
@@ -213,12 +213,12 @@ impl ChunkReplicator {
         regions
     }
 
-    fn connection_to(&self, source: &ChunkSource) -> Result<Arc<dyn Connection>, RegionError> {
+    fn connection_to(&self, source: &ChunkSource) -> Result<Arc<dyn Connection>, RequestError> {
         match (source, &self.raft) {
             (ChunkSource::Link(connection), _) => Ok(Arc::clone(connection)),
-            (ChunkSource::Packs, _) => Err(RegionError::unexpected()),
+            (ChunkSource::Packs, _) => Err(RequestError::unexpected()),
             (ChunkSource::Node(node), Some(raft)) => raft.client.connection(*node).map_err(call_failed),
-            (ChunkSource::Node(node), None) => Err(RegionError::unavailable(format!(
+            (ChunkSource::Node(node), None) => Err(RequestError::unavailable(format!(
                 "{node} is not a node of this region"
             ))),
         }
@@ -228,7 +228,7 @@ impl ChunkReplicator {
         &self,
         source: &ChunkSource,
         request: Bytes,
-    ) -> Result<T, RegionError> {
+    ) -> Result<T, RequestError> {
         let connection = self.connection_to(source)?;
         decode(query::send_request(connection.as_ref(), request, TIMEOUT).await)
     }
@@ -241,7 +241,7 @@ impl ChunkReplicator {
         source: &ChunkSource,
         ids: &[ChunkId],
         priority: Priority,
-    ) -> Result<Vec<Option<Chunk>>, RegionError> {
+    ) -> Result<Vec<Option<Chunk>>, RequestError> {
         if let (ChunkSource::Packs, Some(first)) = (source, ids.first()) {
             return Ok(vec![Box::pin(self.local_chunks.packs.read(*first)).await]);
         }
@@ -260,7 +260,7 @@ impl ChunkReplicator {
         source: &ChunkSource,
         ids: &[ChunkId],
         request: fn(Vec<ChunkId>) -> ChunkRequest,
-    ) -> Result<Vec<Option<Chunk>>, RegionError> {
+    ) -> Result<Vec<Option<Chunk>>, RequestError> {
         let request = request(ids.to_vec());
         let is_compressed = !matches!(request, ChunkRequest::Get(_));
         let layout = &self.peers.routing.layout;
@@ -287,7 +287,7 @@ impl ChunkReplicator {
         // Hashing takes about 0.3 ms per megabyte, so it runs as blocking work.
         let checked = self.database.blocking.run(move || verify(&ids, received)).await;
         let mismatch =
-            || RegionError::unavailable("another node returned chunks that do not match the request");
+            || RequestError::unavailable("another node returned chunks that do not match the request");
         let chunks: Vec<Option<Chunk>> = checked.ok().flatten().ok_or_else(mismatch)?;
         if source.is_remote() {
             let mut exposure = self.local_chunks.chunks.exposure();
@@ -302,7 +302,7 @@ impl ChunkReplicator {
     pub(crate) async fn replicate_to(
         connection: &dyn Connection,
         ids: &[ChunkId],
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
             let request = PeerRequest::Replicate(page.to_vec()).encode();
             decode::<()>(query::send_request(connection, request, STORE_TIMEOUT).await)?;
@@ -315,7 +315,7 @@ impl ChunkReplicator {
         &self,
         source: &ChunkSource,
         ids: &[ChunkId],
-    ) -> Result<Vec<bool>, RegionError> {
+    ) -> Result<Vec<bool>, RequestError> {
         if matches!(source, ChunkSource::Node(node) if *node == self.identity.node) {
             return self.local_chunks.has_chunks(ids).await;
         }
@@ -345,7 +345,7 @@ impl ChunkReplicator {
     /// Returns the chunks among `ids` that are in use on any reachable node of the region,
     /// including this node. A chunk is in use if a row, a reader or an unfinished write refers to
     /// it.
-    pub(crate) async fn in_use_in_region(&self, ids: &[ChunkId]) -> Result<BTreeSet<ChunkId>, RegionError> {
+    pub(crate) async fn in_use_in_region(&self, ids: &[ChunkId]) -> Result<BTreeSet<ChunkId>, RequestError> {
         let mut in_use = self.claimed_by_others(ids, ChunkRequest::InUse).await;
         in_use.extend(self.local_chunks.in_use_locally(ids.to_vec()).await?);
         Ok(in_use)
@@ -355,7 +355,7 @@ impl ChunkReplicator {
     pub(crate) async fn unreferenced_in_region(
         &self,
         mut ids: Vec<ChunkId>,
-    ) -> Result<Vec<ChunkId>, RegionError> {
+    ) -> Result<Vec<ChunkId>, RequestError> {
         let local: BTreeSet<ChunkId> = self
             .local_chunks
             .referenced(ids.clone())
@@ -402,7 +402,7 @@ impl ChunkReplicator {
         holders: &[NodeId],
         chunk: &Chunk,
         permit: Permit,
-    ) -> impl Future<Output = Result<ChunkId, RegionError>> + Send + use<> {
+    ) -> impl Future<Output = Result<ChunkId, RequestError>> + Send + use<> {
         let (local, permit) = (self.identity.node, Arc::new(permit));
         let request = match holders {
             [only] if *only == local => Bytes::new(),
@@ -439,7 +439,7 @@ impl ChunkReplicator {
         async move {
             match counting.await {
                 Ok(counted) => counted,
-                Err(join_error) => Err(RegionError::unavailable(join_error.to_string())),
+                Err(join_error) => Err(RequestError::unavailable(join_error.to_string())),
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 
 /// Status of a node's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,14 +19,14 @@ pub struct ConfigurationView {
 }
 
 /// A node's configuration source, which may support reloading.
-pub trait Configuration: Send + Sync + 'static {
+pub trait ConfigProvider: Send + Sync + 'static {
     /// Returns the current configuration status.
     fn view(&self) -> ConfigurationView;
 
     /// Rereads and validates the file, then applies it asynchronously. Poll [`Self::view`] for
     /// completion. `members` lists the current members of the region. With `new_incarnation`, the
     /// node also starts a new incarnation, even if the file has not changed.
-    fn reload(&self, members: &[String], new_incarnation: bool) -> Result<ConfigurationView, RegionError>;
+    fn reload(&self, members: &[String], new_incarnation: bool) -> Result<ConfigurationView, RequestError>;
 }
 
 /// A configuration that cannot be reloaded.
@@ -38,7 +38,7 @@ pub struct FixedConfiguration {
     pub since: SystemTime,
 }
 
-impl Configuration for FixedConfiguration {
+impl ConfigProvider for FixedConfiguration {
     fn view(&self) -> ConfigurationView {
         ConfigurationView {
             version: self.version.clone(),
@@ -48,8 +48,8 @@ impl Configuration for FixedConfiguration {
         }
     }
 
-    fn reload(&self, _: &[String], _: bool) -> Result<ConfigurationView, RegionError> {
-        Err(RegionError::Conflict(
+    fn reload(&self, _: &[String], _: bool) -> Result<ConfigurationView, RequestError> {
+        Err(RequestError::Conflict(
             "this node reads its configuration only at startup (as in `atoll dev`): restart it \
              to apply changes"
                 .to_owned(),

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::admission::Admission;
 use crate::admission::pools::Queue;
 use crate::coordinator::execution::POLL_INTERVAL;
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::ClusterRegions;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::sessions::Sessions;
 use crate::model::hubs::routes::PeerNode;
@@ -46,7 +46,7 @@ pub(crate) struct Confirmations {
     pub(crate) handles: Arc<[PartitionHandle]>,
     /// `None` in a single-node region.
     pub(crate) raft: Option<RaftHandles>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sessions: Arc<Sessions>,
 }

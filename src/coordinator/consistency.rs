@@ -11,12 +11,12 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::{Execution, POLL_INTERVAL};
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::home_claims::{Home, HomeClaim, HomeClaims};
-use crate::coordinator::regions::{RegionRoute, Regions, is_client_request};
+use crate::coordinator::regions::{RegionRoute, ClusterRegions, is_client_request};
 use crate::coordinator::replicas::{Replicas, ResyncPending};
 use crate::coordinator::response::QueryOutput;
 use crate::coordinator::sessions::Sessions;
 use crate::coordinator::staleness::Staleness;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::ids::RegionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
@@ -43,13 +43,13 @@ pub(super) enum RoutingDecision<'a> {
     /// Execute on this node.
     Local(Guard<'a>),
     /// Forward to another node or region.
-    Forward(Target),
+    Forward(ForwardTarget),
     /// Give the namespace a home region, then route the request again.
     AssignHome,
 }
 
 /// The destination of a forwarded request.
-pub(super) enum Target {
+pub(super) enum ForwardTarget {
     /// Another region.
     Region(RegionRoute),
     /// A region that executes the request in order with this region's other requests, such as the
@@ -70,7 +70,7 @@ pub(crate) struct Guarantees {
     pub(crate) local_replica: Arc<LocalReplica>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) global_quorum: Arc<GlobalQuorum>,
@@ -80,11 +80,11 @@ pub(crate) struct Guarantees {
 
 impl Guarantees {
     /// Like [`Self::route`], but a read does not wait for a replica that has stopped. It fails
-    /// with [`RegionError::NotHeld`] instead, so that another node is used.
+    /// with [`RequestError::NotHeld`] instead, so that another node is used.
     pub(super) async fn enter<'a>(
         &'a self,
         execution: &'a Execution<'a>,
-    ) -> Result<RoutingDecision<'a>, RegionError> {
+    ) -> Result<RoutingDecision<'a>, RequestError> {
         let stopped = async {
             if !execution.request.is_read() || self.groups.is_single_node() {
                 return std::future::pending().await;
@@ -94,15 +94,15 @@ impl Guarantees {
         tokio::select! {
             biased;
             entered = self.route(execution) => entered,
-            stopped = stopped => Err(RegionError::NotHeld(stopped)),
+            stopped = stopped => Err(RequestError::NotHeld(stopped)),
         }
     }
 
     /// Routes a request. If it runs on this node, waits until its consistency requirements are met.
-    async fn route<'a>(&'a self, execution: &'a Execution<'a>) -> Result<RoutingDecision<'a>, RegionError> {
+    async fn route<'a>(&'a self, execution: &'a Execution<'a>) -> Result<RoutingDecision<'a>, RequestError> {
         let (request, scope) = (execution.request, execution.scope);
-        let to_region = |route| Ok(RoutingDecision::Forward(Target::Region(route)));
-        let to_authority = |route| Ok(RoutingDecision::Forward(Target::Authority(route)));
+        let to_region = |route| Ok(RoutingDecision::Forward(ForwardTarget::Region(route)));
+        let to_authority = |route| Ok(RoutingDecision::Forward(ForwardTarget::Authority(route)));
         loop {
             self.regions.check_has_not_left(request)?;
             let owner = request.region.map(|id| self.regions.peers.list().heir(id));
@@ -134,7 +134,7 @@ impl Guarantees {
                 return to_authority(route.with_advice("try again, or restart the upload in another region"));
             } else if self.needs_primary(request) {
                 match Box::pin(self.select_primary(execution)).await? {
-                    Some(primary) => return Ok(RoutingDecision::Forward(Target::Primary(primary))),
+                    Some(primary) => return Ok(RoutingDecision::Forward(ForwardTarget::Primary(primary))),
                     None => continue,
                 }
             }
@@ -143,8 +143,8 @@ impl Guarantees {
                     continue;
                 }
                 return match request.origin.node {
-                    Some(_) => Err(RegionError::NotHeld(Box::new(self.replicas.not_held(scope)))),
-                    None => Ok(RoutingDecision::Forward(Target::Nodes)),
+                    Some(_) => Err(RequestError::NotHeld(Box::new(self.replicas.not_held(scope)))),
+                    None => Ok(RoutingDecision::Forward(ForwardTarget::Nodes)),
                 };
             };
             let mut guard = Guard::new(self, execution, home, replica_generation);
@@ -170,14 +170,14 @@ impl Guarantees {
     }
 
     /// Returns the primary for a write, or `None` after a delay if routing should be repeated.
-    async fn select_primary(&self, execution: &Execution<'_>) -> Result<Option<RegionId>, RegionError> {
+    async fn select_primary(&self, execution: &Execution<'_>) -> Result<Option<RegionId>, RequestError> {
         let (local, peers) = (self.identity.region, &self.regions.peers);
         let primary = peers.available_primary(local, execution.scope.single_partition());
         if primary.is_some() {
             return Ok(primary);
         }
         if !may_wait_for_region(execution) {
-            return Err(RegionError::unavailable(format!(
+            return Err(RequestError::unavailable(format!(
                 "{local} is a secondary and no primary is available: nothing was changed; try again, \
                  or run `atoll region promote {local}` if the primaries are lost"
             )));
@@ -207,7 +207,7 @@ impl Guarantees {
     ///
     /// Only reads without an ordering guarantee are forwarded. The resync can deliver an older state
     /// than a forwarded request has written or observed, and a later delete would miss that data.
-    async fn wait_for_resync(&self, execution: &Execution<'_>) -> Result<Option<RegionId>, RegionError> {
+    async fn wait_for_resync(&self, execution: &Execution<'_>) -> Result<Option<RegionId>, RequestError> {
         let scope = match execution.request.action {
             // Moving the home region involves the data in all partitions.
             Action::Configure(..) => PartitionScope::All,
@@ -235,7 +235,7 @@ impl Guarantees {
             let should_redirect = fallback.is_some() && (may_forward || remaining < request.timeout / 2);
             if remaining.is_zero() || should_redirect {
                 let region = self.identity.region;
-                return Err(RegionError::unavailable(format!(
+                return Err(RequestError::unavailable(format!(
                     "{region} cannot serve requests yet and nothing was changed: {reason}; try \
                      another region"
                 )));
@@ -246,12 +246,12 @@ impl Guarantees {
 }
 
 /// Returns the target for a request whose session has changes from `region` that are missing here.
-fn session_fallback(request: &Request, region: RegionId) -> Target {
+fn session_fallback(request: &Request, region: RegionId) -> ForwardTarget {
     let route = RegionRoute::new(region, "which has the session's changes");
     if request.is_write() {
-        Target::Authority(route)
+        ForwardTarget::Authority(route)
     } else {
-        Target::Region(route)
+        ForwardTarget::Region(route)
     }
 }
 
@@ -303,7 +303,7 @@ impl<'a> Guard<'a> {
 
     /// Routes a write to its partition leader. This node has already waited for the session's
     /// changes, but only the leader queries other regions.
-    async fn route_to_leader(mut self) -> Result<RoutingDecision<'a>, RegionError> {
+    async fn route_to_leader(mut self) -> Result<RoutingDecision<'a>, RequestError> {
         let partition = self.execution.scope.single_partition();
         let leader = self.guarantees.groups.leader(partition);
         if leader == Some(self.guarantees.identity.node) {
@@ -315,9 +315,9 @@ impl<'a> Guard<'a> {
             }
             Ok(RoutingDecision::Local(self))
         } else if self.execution.request.origin.node.is_some() {
-            Err(RegionError::NotLeader { leader })
+            Err(RequestError::NotLeader { leader })
         } else {
-            Ok(RoutingDecision::Forward(Target::Leader))
+            Ok(RoutingDecision::Forward(ForwardTarget::Leader))
         }
     }
 
@@ -332,7 +332,7 @@ impl<'a> Guard<'a> {
 
     /// Waits until the session token, consistency level and staleness bound are satisfied. Returns
     /// `Some(region)` if the request should be forwarded to another region instead.
-    async fn wait(&mut self) -> Result<Option<RegionId>, RegionError> {
+    async fn wait(&mut self) -> Result<Option<RegionId>, RequestError> {
         let (execution, request) = (self.execution, self.execution.request);
         let (guarantees, scope, deadline) = (self.guarantees, execution.scope, execution.deadline);
         let skips_read_index = execution.level == Some(Consistency::Eventual) || !request.accesses_records();
@@ -373,7 +373,7 @@ impl<'a> Guard<'a> {
         Ok(None)
     }
 
-    async fn wait_for_recovery(&self) -> Result<(), RegionError> {
+    async fn wait_for_recovery(&self) -> Result<(), RequestError> {
         let (execution, local_replica) = (self.execution, &self.guarantees.local_replica);
         let recovered = async {
             while local_replica.delays_writes(execution.scope.single_partition()) {
@@ -387,7 +387,7 @@ impl<'a> Guard<'a> {
 
     /// Applies the writes that a majority has acknowledged, so that this write replaces them and its
     /// precondition observes them (decision 0106).
-    async fn order_after_majority(&mut self) -> Result<(), RegionError> {
+    async fn order_after_majority(&mut self) -> Result<(), RequestError> {
         let execution = self.execution;
         let request = execution.request;
         let Action::Write(transaction) = &request.action else {
@@ -403,7 +403,7 @@ impl<'a> Guard<'a> {
             // A retry would acknowledge the stored outcome, so the write must not run out of order.
             // An earlier attempt may have committed.
             let caught_up = self.catch_up_with_majority().await;
-            return caught_up.map_err(|_| RegionError::TimedOut {
+            return caught_up.map_err(|_| RequestError::TimedOut {
                 reason: format!(
                     "a majority of regions did not respond within {} ms: retry with the same \
                      idempotency key",
@@ -418,7 +418,7 @@ impl<'a> Guard<'a> {
         Ok(())
     }
 
-    async fn catch_up_with_majority(&self) -> Result<(), RegionError> {
+    async fn catch_up_with_majority(&self) -> Result<(), RequestError> {
         let execution = self.execution;
         // The request occupies a stream to each node of the other regions.
         let _permit = Box::pin(execution.acquire(Queue::RegionQueries, 1)).await?;
@@ -431,7 +431,7 @@ impl<'a> Guard<'a> {
 
     /// Waits until the session's changes are applied locally, or returns a region that can serve
     /// the request instead.
-    async fn wait_or_fall_back(&self) -> Result<Option<RegionId>, RegionError> {
+    async fn wait_or_fall_back(&self) -> Result<Option<RegionId>, RequestError> {
         let (execution, request) = (self.execution, self.execution.request);
         let (scope, deadline) = (execution.scope, execution.deadline);
         let (sessions, local) = (&self.guarantees.sessions, self.guarantees.identity.region);
@@ -452,7 +452,7 @@ impl<'a> Guard<'a> {
                 if request.is_write()
                     && self.guarantees.replicas.replica_generation(scope) != Some(self.replica_generation)
                 {
-                    return Err(RegionError::unavailable(
+                    return Err(RequestError::unavailable(
                         "this node dropped its replica while waiting for the session's changes: try again",
                     ));
                 }
@@ -484,7 +484,7 @@ impl<'a> Guard<'a> {
     /// # Errors
     /// Fails if this node cannot retry: another node forwarded the request, or the deadline has
     /// passed.
-    fn has_lost_replica(&self) -> Result<bool, RegionError> {
+    fn has_lost_replica(&self) -> Result<bool, RequestError> {
         let execution = self.execution;
         let (replicas, scope) = (&self.guarantees.replicas, execution.scope);
         // Writes need no check, because they succeed only on the leader.
@@ -493,7 +493,7 @@ impl<'a> Guard<'a> {
             return Ok(false);
         }
         if execution.request.origin.node.is_some() {
-            return Err(RegionError::NotHeld(Box::new(replicas.not_held(scope))));
+            return Err(RequestError::NotHeld(Box::new(replicas.not_held(scope))));
         }
         if execution.remaining().is_zero() {
             return Err(execution.timeout_error(
@@ -509,8 +509,8 @@ impl<'a> Guard<'a> {
     /// dropped or the leader changed. Nothing was written in that case.
     pub(super) async fn finish(
         self,
-        result: Result<QueryResult, RegionError>,
-    ) -> Result<Option<QueryOutput>, RegionError> {
+        result: Result<QueryResult, RequestError>,
+    ) -> Result<Option<QueryOutput>, RequestError> {
         let finished = self.confirm(result).await;
         if self.has_lost_replica()? {
             return Ok(None);
@@ -520,16 +520,16 @@ impl<'a> Guard<'a> {
 
     async fn confirm(
         &self,
-        result: Result<QueryResult, RegionError>,
-    ) -> Result<Option<QueryOutput>, RegionError> {
+        result: Result<QueryResult, RequestError>,
+    ) -> Result<Option<QueryOutput>, RequestError> {
         let (execution, sessions) = (self.execution, &self.guarantees.sessions);
         let (request, scope) = (execution.request, execution.scope);
         let quorum = &self.guarantees.global_quorum;
         let has_time = !execution.remaining().is_zero();
         let result = match result {
-            Err(RegionError::NotHome(_)) if has_time => return Ok(None),
+            Err(RequestError::NotHome(_)) if has_time => return Ok(None),
             // For a forwarded request, the forwarding node finds the new leader.
-            Err(RegionError::NotLeader { .. }) if has_time && request.origin.node.is_none() => {
+            Err(RequestError::NotLeader { .. }) if has_time && request.origin.node.is_none() => {
                 return Ok(None);
             }
             result => result?,
@@ -540,7 +540,7 @@ impl<'a> Guard<'a> {
             if written.outcome.is_ok() && quorum.needs_majority(request, execution.level) {
                 let replicating = Box::pin(quorum.wait_for_majority(scope, written));
                 if self.has_missed_majority || timeout_at(execution.deadline, replicating).await.is_err() {
-                    return Err(RegionError::TimedOut {
+                    return Err(RequestError::TimedOut {
                         reason: format!(
                             "the write is durable in this region and will be replicated to all \
                              others, but a majority has not confirmed it within {} ms",
@@ -564,7 +564,7 @@ impl<'a> Guard<'a> {
                     return Ok(None);
                 }
                 let detail = "the home region of the namespace moved during the read";
-                return Err(RegionError::NotHome(detail.to_owned()));
+                return Err(RequestError::NotHome(detail.to_owned()));
             }
         }
         // The result is at least as fresh as the data at the time of measurement. Round up so that

@@ -16,7 +16,7 @@ use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::coordinator::departures::Obstacles;
 use crate::coordinator::writer::Writer;
 use crate::model::change::EncodedCommit;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::model::limits;
@@ -67,9 +67,9 @@ fn covers(vectors: &RegionVectors, required: &RegionVectors) -> bool {
 }
 
 /// Pauses before the next query, or fails with `reason` after the deadline.
-async fn wait_for_shipping(deadline: Instant, reason: String) -> Result<(), RegionError> {
+async fn wait_for_shipping(deadline: Instant, reason: String) -> Result<(), RequestError> {
     if Instant::now() >= deadline {
-        return Err(RegionError::unavailable(reason));
+        return Err(RequestError::unavailable(reason));
     }
     sleep(SHIPPING_POLL_INTERVAL).await;
     Ok(())
@@ -97,7 +97,7 @@ impl DepartureSurvey {
             DepartureRequest::Vectors(epoch) => encode_response(&self.drained_vectors(epoch).await),
             DepartureRequest::Epoch(epoch) => encode_response(&self.check_epoch(epoch)),
             DepartureRequest::Obstacle(region) => {
-                encode_response(&Ok::<_, RegionError>(self.obstacles.lock().get(&region)))
+                encode_response(&Ok::<_, RequestError>(self.obstacles.lock().get(&region)))
             }
             DepartureRequest::Chunks(after) if is_local => encode_response(&self.list_chunks(after).await),
             DepartureRequest::Unshipped(partition, after) if is_local => {
@@ -105,14 +105,14 @@ impl DepartureSurvey {
             }
             DepartureRequest::Chunks(_) | DepartureRequest::Unshipped(..) => {
                 let reason = format!("region {} is not allowed to inspect another region", from.region);
-                encode_response(&Err::<(), _>(RegionError::Invalid(reason)))
+                encode_response(&Err::<(), _>(RequestError::Invalid(reason)))
             }
         }
     }
 
     /// Returns the version vectors of a linked region. They include every change that the region
     /// accepted under a list older than `epoch`.
-    pub(super) async fn vectors(&self, region: RegionId, epoch: Epoch) -> Result<RegionVectors, RegionError> {
+    pub(super) async fn vectors(&self, region: RegionId, epoch: Epoch) -> Result<RegionVectors, RequestError> {
         if region == self.identity.region {
             return self.drained_vectors(epoch).await;
         }
@@ -129,15 +129,15 @@ impl DepartureSurvey {
                 Err(error) => reason = error.to_string(),
             }
         }
-        Err(RegionError::unavailable(format!(
+        Err(RequestError::unavailable(format!(
             "{region} has not reported its changes: {reason}"
         )))
     }
 
-    async fn drained_vectors(&self, epoch: Epoch) -> Result<RegionVectors, RegionError> {
+    async fn drained_vectors(&self, epoch: Epoch) -> Result<RegionVectors, RequestError> {
         self.check_epoch(epoch)?;
         let Some(raft) = &self.raft else {
-            self.writer.drain().await.map_err(RegionError::unavailable)?;
+            self.writer.drain().await.map_err(RequestError::unavailable)?;
             return Ok(self.partitions.vectors().into_iter().collect());
         };
         let nodes = self.other_nodes();
@@ -150,16 +150,16 @@ impl DepartureSurvey {
             .await?;
         // A node that became reachable in the meantime may lead a partition under an older list.
         if self.other_nodes().iter().any(|node| !nodes.contains(node)) {
-            return Err(RegionError::unavailable("a node has just rejoined the region"));
+            return Err(RequestError::unavailable("a node has just rejoined the region"));
         }
         Ok(vectors.into_iter().collect())
     }
 
-    fn check_epoch(&self, epoch: Epoch) -> Result<(), RegionError> {
+    fn check_epoch(&self, epoch: Epoch) -> Result<(), RequestError> {
         if self.peers.list().epoch() >= epoch {
             return Ok(());
         }
-        Err(RegionError::unavailable(format!(
+        Err(RequestError::unavailable(format!(
             "{} has not received epoch {epoch} of the region list yet",
             self.identity.node
         )))
@@ -198,7 +198,7 @@ impl DepartureSurvey {
 
     /// Returns the next page of the chunks that the reachable nodes of this region store. Every
     /// uploaded chunk is on a majority of its partition's nodes, so a quorum misses none.
-    pub(super) async fn stored_chunks(&self, after: Option<ChunkId>) -> Result<ChunkPage, RegionError> {
+    pub(super) async fn stored_chunks(&self, after: Option<ChunkId>) -> Result<ChunkPage, RequestError> {
         let queries = self.other_nodes().into_iter();
         let queries = queries.map(|node| self.call_node(node, DepartureRequest::Chunks(after)));
         let mut pages: Vec<(Vec<ChunkId>, Option<ChunkId>)> = try_join_all(queries).await?;
@@ -216,9 +216,9 @@ impl DepartureSurvey {
     async fn list_chunks(
         &self,
         after: Option<ChunkId>,
-    ) -> Result<(Vec<ChunkId>, Option<ChunkId>), RegionError> {
+    ) -> Result<(Vec<ChunkId>, Option<ChunkId>), RequestError> {
         let page = self.chunks.list_with_packs(after).await;
-        let page = page.map_err(|error| RegionError::unavailable(error.to_string()))?;
+        let page = page.map_err(|error| RequestError::unavailable(error.to_string()))?;
         Ok((page.ids, page.next))
     }
 
@@ -228,7 +228,7 @@ impl DepartureSurvey {
         &self,
         list: &RegionList,
         chunks: &mut Vec<ChunkId>,
-    ) -> Result<Option<(RegionId, usize)>, RegionError> {
+    ) -> Result<Option<(RegionId, usize)>, RequestError> {
         if chunks.is_empty() {
             return Ok(None);
         }
@@ -301,7 +301,7 @@ impl DepartureSurvey {
     }
 
     /// Checks that every other voter has the changes and the chunks that this region has now.
-    pub(super) async fn check_shipped(&self) -> Result<(), RegionError> {
+    pub(super) async fn check_shipped(&self) -> Result<(), RequestError> {
         let list = self.peers.list();
         let local = self.drained_vectors(list.epoch()).await?;
         let voters: Vec<RegionId> = list.voters().collect();
@@ -342,7 +342,7 @@ impl DepartureSurvey {
         &self,
         partition: PartitionId,
         after: Option<Dot>,
-    ) -> Result<(Option<UnshippedRange>, Vec<NodeId>), RegionError> {
+    ) -> Result<(Option<UnshippedRange>, Vec<NodeId>), RequestError> {
         let mut ranges: Vec<_> = self.read_unshipped(partition, after).await?.into_iter().collect();
         let mut nodes = self
             .raft
@@ -370,7 +370,7 @@ impl DepartureSurvey {
     }
 
     /// Reads a chunk from any node of this region, which must have been removed.
-    pub(crate) async fn read_chunk(&self, id: ChunkId) -> Result<Bytes, RegionError> {
+    pub(crate) async fn read_chunk(&self, id: ChunkId) -> Result<Bytes, RequestError> {
         self.final_changes()?;
         if let Some(bytes) = self.chunk_replicator.local_chunks.read_local_chunk(id).await {
             return Ok(bytes);
@@ -389,7 +389,7 @@ impl DepartureSurvey {
                 return Ok(chunk.bytes().clone());
             }
         }
-        Err(RegionError::NotFound(format!(
+        Err(RequestError::NotFound(format!(
             "no reachable node of this region has chunk {id}"
         )))
     }
@@ -398,14 +398,14 @@ impl DepartureSurvey {
     ///
     /// # Errors
     /// Fails unless this node has learned that its region was removed.
-    fn final_changes(&self) -> Result<FinalChanges, RegionError> {
+    fn final_changes(&self) -> Result<FinalChanges, RequestError> {
         let region = self.identity.region;
         let entry = self.peers.list().entry(&region);
         let removed = entry.filter(|entry| entry.state == MemberState::Removed);
         removed
             .and_then(|entry| entry.final_changes.clone())
             .ok_or_else(|| {
-                RegionError::Conflict(format!(
+                RequestError::Conflict(format!(
                     "{} has not learned that region {region} was removed: wait until the eviction has \
                  finished and the node has reached another region (see `atoll region list`)",
                     self.identity.node
@@ -417,10 +417,10 @@ impl DepartureSurvey {
         &self,
         partition: PartitionId,
         after: Option<Dot>,
-    ) -> Result<Option<UnshippedRange>, RegionError> {
+    ) -> Result<Option<UnshippedRange>, RequestError> {
         let (changes, region) = (self.final_changes()?, self.identity.region);
         if partition.0 >= self.identity.partitions.get() {
-            return Err(RegionError::Invalid(format!(
+            return Err(RequestError::Invalid(format!(
                 "partition {partition} does not exist"
             )));
         }
@@ -434,7 +434,7 @@ impl DepartureSurvey {
         };
         let read = move |store: &dyn Store| read_range(store, partition, first, last);
         let range = self.database.run(read).await;
-        let range = range.map_err(|_| RegionError::unavailable("the node is shutting down"))?;
+        let range = range.map_err(|_| RequestError::unavailable("the node is shutting down"))?;
         Ok(Some(range?))
     }
 
@@ -447,10 +447,10 @@ impl DepartureSurvey {
         &self,
         node: NodeId,
         request: DepartureRequest,
-    ) -> Result<T, RegionError> {
-        let raft = self.raft.as_ref().ok_or_else(RegionError::unexpected)?;
+    ) -> Result<T, RequestError> {
+        let raft = self.raft.as_ref().ok_or_else(RequestError::unexpected)?;
         let connection = raft.client.connection(node);
-        let connection = connection.map_err(|error| RegionError::unavailable(error.reason))?;
+        let connection = connection.map_err(|error| RequestError::unavailable(error.reason))?;
         call(connection.as_ref(), request, QUERY_TIMEOUT).await
     }
 }
@@ -459,10 +459,10 @@ async fn call<T: DeserializeOwned>(
     connection: &dyn Connection,
     request: DepartureRequest,
     timeout: Duration,
-) -> Result<T, RegionError> {
+) -> Result<T, RequestError> {
     let response = query::send_request(connection, PeerRequest::Departure(request).encode(), timeout).await;
-    let response = response.map_err(|error| RegionError::unavailable(error.reason))?;
-    decode_response::<Result<T, RegionError>>(&response)?
+    let response = response.map_err(|error| RequestError::unavailable(error.reason))?;
+    decode_response::<Result<T, RequestError>>(&response)?
 }
 
 /// Reads one batch of consecutive commits that starts at `first` and ends at `last` or earlier. If

@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::coordinator::departure_survey::DepartureSurvey;
-use crate::coordinator::durability::Surveyor;
+use crate::coordinator::durability::DurabilitySurveyor;
 use crate::coordinator::execution::POLL_INTERVAL;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::handovers::Handovers;
-use crate::coordinator::membership::Membership;
-use crate::model::errors::RegionError;
+use crate::coordinator::membership::RegionListManager;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::object::ChunkId;
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -69,11 +69,11 @@ pub(crate) struct Departures {
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) partitions: Arc<PartitionTable>,
-    pub(crate) membership: Arc<Membership>,
+    pub(crate) membership: Arc<RegionListManager>,
     pub(crate) handovers: Arc<Handovers>,
     pub(crate) executor: Arc<Executor>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
-    pub(crate) surveyor: Arc<Surveyor>,
+    pub(crate) surveyor: Arc<DurabilitySurveyor>,
 }
 
 /// For each departure that this node drives, the reason why its current step has not finished.
@@ -86,7 +86,7 @@ impl Departures {
         region: RegionId,
         successor: Option<RegionId>,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if self.peers.list().state(&region) == Some(MemberState::Leaving) {
             return Ok(());
         }
@@ -102,7 +102,7 @@ impl Departures {
             placement.check_transit(&self.peers.routing.layout)?;
         }
         if !self.membership.is_reachable(&region) {
-            return Err(RegionError::unavailable(format!(
+            return Err(RequestError::unavailable(format!(
                 "region {region} is unreachable, so it cannot ship its data and nothing was changed: \
                  start it, or use `atoll region evict {region}` if it is permanently lost"
             )));
@@ -111,11 +111,11 @@ impl Departures {
     }
 
     /// Rejects the removal of a region's last hub.
-    fn check_spokes(&self, hub: RegionId) -> Result<(), RegionError> {
+    fn check_spokes(&self, hub: RegionId) -> Result<(), RequestError> {
         let members: Vec<RegionId> = self.peers.list().linked().collect();
         match self.peers.routing.layout.dependent_on(hub, &members) {
             None => Ok(()),
-            Some(spoke) => Err(RegionError::Conflict(format!(
+            Some(spoke) => Err(RequestError::Conflict(format!(
                 "region {hub} is the only hub of {spoke}, which would become unreachable: change the \
                  `hubs` of {spoke} in regions.toml and run `atoll config reload` first"
             ))),
@@ -128,7 +128,7 @@ impl Departures {
         region: RegionId,
         is_forced: bool,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let transition = |list: &RegionList| list.cancel_decommission(region);
         match is_forced {
             true => self.membership.force_change(deadline, transition).await.map(drop),
@@ -142,14 +142,14 @@ impl Departures {
         region: RegionId,
         successor: Option<RegionId>,
         is_forced: bool,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let (list, local) = (self.peers.list(), self.identity.region);
         if list.state(&region) == Some(MemberState::Evicting) {
             return Ok(());
         }
         list.evict(region, self.successor(list, region, successor))?;
         if region == local {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "this node belongs to region {region}, which cannot evict itself: send the request \
                  to a region that remains, or use `atoll region decommission {region}`"
             )));
@@ -163,7 +163,7 @@ impl Departures {
         let detected_at = Instant::now() + Duration::from_millis(self.peers.timeout_ms()) + RETRY_DELAY;
         while list.is_voter(&region) && self.membership.is_reachable(&region) {
             if Instant::now() >= detected_at {
-                return Err(RegionError::Conflict(format!(
+                return Err(RequestError::Conflict(format!(
                     "region {region} is reachable, and evicting it could lose its latest writes: \
                      use `atoll region decommission {region}`, or --force to evict it anyway"
                 )));
@@ -173,7 +173,7 @@ impl Departures {
         let is_available = |voter: &RegionId| self.membership.is_reachable(voter);
         let (available, voters) = (list.voters().filter(is_available).count(), list.voters().count());
         if available < list.majority() {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "only {available} of {voters} regions are reachable, which is not a majority: make \
                  sure that the other regions are shut down, then evict {region} with --force"
             )));
@@ -188,7 +188,7 @@ impl Departures {
         successor: Option<RegionId>,
         is_forced: bool,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         self.check_eviction(region, successor, is_forced).await?;
         if self.peers.list().state(&region) == Some(MemberState::Evicting) {
             return Ok(());
@@ -211,7 +211,7 @@ impl Departures {
         region: RegionId,
         nodes: Option<Vec<NodeAddress>>,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let entry = self.peers.list().entry(&region);
         if entry.is_some_and(|entry| entry.state == MemberState::Joining && entry.final_changes.is_some()) {
             return Ok(());
@@ -224,7 +224,7 @@ impl Departures {
     }
 
     /// Returns the state of `region`, including the progress of its departure.
-    pub(crate) async fn view(&self, region: RegionId) -> Result<DepartureView, RegionError> {
+    pub(crate) async fn view(&self, region: RegionId) -> Result<DepartureView, RequestError> {
         let (list, local) = (self.peers.list(), self.identity.region);
         let state = list.state(&region).ok_or(RegionListError::Unknown(region))?;
         let successor = match state {
@@ -282,7 +282,7 @@ impl Departures {
 
     /// Commits a step that was prepared under `list`. A later list invalidates the preparation,
     /// because the set of remaining regions may have changed.
-    async fn commit(&self, list: &RegionList, next: RegionList) -> Result<(), RegionError> {
+    async fn commit(&self, list: &RegionList, next: RegionList) -> Result<(), RequestError> {
         let transition = |current: &RegionList| match current.epoch() == list.epoch() {
             true => Ok(next.clone()),
             false => Err(RegionListError::Superseded),
@@ -292,17 +292,17 @@ impl Departures {
     }
 
     /// Returns the version vectors of all linked regions, read after each has adopted `list`.
-    async fn survey(&self, list: &RegionList) -> Result<Vec<(RegionId, RegionVectors)>, RegionError> {
+    async fn survey(&self, list: &RegionList) -> Result<Vec<(RegionId, RegionVectors)>, RequestError> {
         let surveys = list.linked().map(|region| async move {
             let vectors = self.departure_survey.vectors(region, list.epoch()).await?;
-            Ok::<_, RegionError>((region, vectors))
+            Ok::<_, RequestError>((region, vectors))
         });
         try_join_all(surveys).await
     }
 
     /// Removes a fenced region once all voters have every change from it that any region has.
     /// Regions that are behind fetch those changes from the others through gap repair.
-    async fn remove(&self, list: &RegionList, region: RegionId) -> Result<(), RegionError> {
+    async fn remove(&self, list: &RegionList, region: RegionId) -> Result<(), RequestError> {
         let mut reports = self.survey(list).await?;
         let changes = FinalChanges::of(region, reports.iter().map(|(_, vectors)| vectors));
         // A learner may need hours for its resync, and catches up before it is promoted.
@@ -312,7 +312,7 @@ impl Departures {
     }
 
     /// Moves this region's homes to `successor`.
-    async fn hand_over(&self, successor: RegionId, activity: &Activity) -> Result<(), RegionError> {
+    async fn hand_over(&self, successor: RegionId, activity: &Activity) -> Result<(), RequestError> {
         let homes = self.handovers.dependents(self.identity.region);
         let (mut done, mut result) = (0, Ok(()));
         for batch in homes.chunks(HANDOVERS_MAX) {
@@ -325,7 +325,7 @@ impl Departures {
                 done += 1;
                 if let Err(error) = moved {
                     let reason = format!("the home of {namespace} has not moved to {successor}: {error}");
-                    result = Err(RegionError::unavailable(reason));
+                    result = Err(RequestError::unavailable(reason));
                 }
             }
         }
@@ -334,7 +334,7 @@ impl Departures {
 
     /// Repairs the home region settings that depend on a removed region. A new home waits for all
     /// writes that any remaining region has, which include those of every earlier home.
-    async fn repair_homes(&self, list: &RegionList) -> Result<(), RegionError> {
+    async fn repair_homes(&self, list: &RegionList) -> Result<(), RequestError> {
         let orphans = self.handovers.orphans(list);
         if orphans.is_empty() {
             return Ok(());
@@ -354,7 +354,7 @@ impl Departures {
             .partitions
             .wait_until(SYSTEM_PARTITION, |view| view.vector.covers_all(&settings));
         timeout(COMMIT_TIMEOUT, applied).await.map_err(|_| {
-            RegionError::unavailable("the successor has yet to receive the latest namespace settings")
+            RequestError::unavailable("the successor has yet to receive the latest namespace settings")
         })?;
         for orphan in orphans {
             self.handovers
@@ -370,12 +370,12 @@ fn check_applied(
     reports: &[(RegionId, RegionVectors)],
     origin: RegionId,
     changes: &FinalChanges,
-) -> Result<(), RegionError> {
+) -> Result<(), RequestError> {
     for (region, vectors) in reports {
         let missing = changes.count_beyond(&FinalChanges::of(origin, [vectors]));
         if missing > 0 {
             let reason = format!("{region} has yet to apply {missing} changes from {origin}");
-            return Err(RegionError::unavailable(reason));
+            return Err(RequestError::unavailable(reason));
         }
     }
     Ok(())
@@ -456,7 +456,7 @@ impl Worker for DepartureWorker {
 
 impl DepartureWorker {
     /// Advances the decommission of this region.
-    async fn leave(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RegionError> {
+    async fn leave(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RequestError> {
         let departures = Arc::clone(&self.departures);
         let local = departures.identity.region;
         // After the survey, no node of this region accepts client writes, so no new chunks can
@@ -485,7 +485,7 @@ impl DepartureWorker {
             .unavailable_chunks();
         if unavailable > 0 {
             self.chunks = ChunkScan::default();
-            return Err(RegionError::unavailable(format!(
+            return Err(RequestError::unavailable(format!(
                 "only unreachable nodes may have {unavailable} object chunks: start the nodes, or \
                  delete the objects that `atoll status` names"
             )));
@@ -494,7 +494,7 @@ impl DepartureWorker {
     }
 
     /// Checks that every other voter has the chunks that are in use in this region.
-    async fn wait_for_chunks(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RegionError> {
+    async fn wait_for_chunks(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RequestError> {
         let (survey, scan) = (&self.departures.departure_survey, &mut self.chunks);
         if scan.epoch != Some(list.epoch()) {
             *scan = ChunkScan {
@@ -505,7 +505,7 @@ impl DepartureWorker {
         loop {
             activity.set_progress(scan.checked, None);
             if let Some((region, missing)) = survey.retain_unshipped(list, &mut scan.pending).await? {
-                return Err(RegionError::unavailable(format!(
+                return Err(RequestError::unavailable(format!(
                     "{region} has yet to fetch at least {missing} object chunks ({} checked)",
                     scan.checked
                 )));

@@ -3,7 +3,7 @@
 use crate::coordinator::execution::system_query;
 use crate::coordinator::executor::Executor;
 use crate::model::digest::combined_root;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::PartitionCount;
 use crate::model::request::Query;
 use crate::model::results::{DigestView, QueryResult};
@@ -13,15 +13,15 @@ use crate::model::results::{DigestView, QueryResult};
 pub(crate) async fn region_digest(
     executor: &Executor,
     count: PartitionCount,
-) -> Result<DigestView, RegionError> {
+) -> Result<DigestView, RequestError> {
     let request = system_query(Query::Digests);
     let QueryResult::Digests(mut partitions) = executor.execute_unlimited(request).await? else {
-        return Err(RegionError::unexpected());
+        return Err(RequestError::unexpected());
     };
     partitions.sort_by_key(|digest| digest.partition);
     let reported = partitions.iter().map(|digest| digest.partition);
     if !reported.eq(count.ids()) {
-        return Err(RegionError::unexpected());
+        return Err(RequestError::unexpected());
     }
     let roots: Vec<_> = partitions.iter().map(|digest| digest.root).collect();
     Ok(DigestView {

@@ -21,7 +21,7 @@ use crate::coordinator::iam::IamRecords;
 use crate::coordinator::proxied::cleanup::Cleanup;
 use crate::coordinator::settings_store::touch;
 use crate::model::digest::DigestSum;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::generations::deletion_of;
 use crate::model::ids::{Namespace, PartitionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -119,7 +119,7 @@ impl DroppedData {
 
     /// Deletes the dropped records that are stored under `stored` in one partition. In the system
     /// namespace, these are the settings of dropped generations.
-    async fn delete(&self, stored: &Namespace, partition: PartitionId) -> Result<(), RegionError> {
+    async fn delete(&self, stored: &Namespace, partition: PartitionId) -> Result<(), RequestError> {
         let namespaces = Arc::clone(&self.namespaces);
         let deletion = move |id: RowId, row: &Row| {
             let is_dropped =
@@ -131,7 +131,7 @@ impl DroppedData {
     }
 
     /// Purges the dropped members and fields of a partition, and then their drop markers.
-    async fn sweep(&self, partition: PartitionId) -> Result<(), RegionError> {
+    async fn sweep(&self, partition: PartitionId) -> Result<(), RequestError> {
         let mut markers = PurgeScan::drop_markers(partition);
         loop {
             let reading = self.read(move |store| Ok((markers.next_batch(store)?, markers)));
@@ -163,7 +163,7 @@ impl DroppedData {
         partition: PartitionId,
         mut range: KeyRange,
         plan: impl Fn(RowId, &Row) -> Option<WriteRequest> + Clone + Send + Sync + 'static,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         loop {
             let (started, plan) = (Instant::now(), plan.clone());
             let batch = self.read(move |store| next_batch(store, &range, plan)).await?;
@@ -179,12 +179,12 @@ impl DroppedData {
     async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn Store) -> Result<T, ReadError> + Send + 'static,
-    ) -> Result<T, RegionError> {
+    ) -> Result<T, RequestError> {
         let result = self.database.run(read).await;
-        Ok(result.map_err(|error| RegionError::Internal(error.to_string()))??)
+        Ok(result.map_err(|error| RequestError::Internal(error.to_string()))??)
     }
 
-    async fn commit(&self, partition: PartitionId, writes: Vec<WriteRequest>) -> Result<(), RegionError> {
+    async fn commit(&self, partition: PartitionId, writes: Vec<WriteRequest>) -> Result<(), RequestError> {
         let transaction = Transaction {
             writes,
             idempotency: None,
@@ -193,17 +193,17 @@ impl DroppedData {
         let handle = &self.handles[usize::from(partition.0)];
         let writing = handle.write(None, transaction, self.admitter.admit_unlimited()?);
         let written = timeout(BATCH_TIMEOUT, writing).await.map_err(|_| {
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "partition {partition} did not commit the deletions in time"
             ))
         })??;
         let outcome = written.outcome.map(drop);
-        outcome.map_err(|rejection| RegionError::Internal(rejection.to_string()))
+        outcome.map_err(|rejection| RequestError::Internal(rejection.to_string()))
     }
 
     /// Records the generations that only rows prove. Their drops may have been lost with an evicted
     /// region, and the nodes without those rows must not keep writing to the previous generation.
-    async fn record_inferred(&self) -> Result<(), RegionError> {
+    async fn record_inferred(&self) -> Result<(), RequestError> {
         if self.peers.local_state() != Some(MemberState::Active) {
             return Ok(());
         }
@@ -214,14 +214,14 @@ impl DroppedData {
                 None,
                 self.executor.subrequests(&admission),
             );
-            let timed_out = |_| RegionError::unavailable(format!("recording the drop of {stored} timed out"));
+            let timed_out = |_| RequestError::unavailable(format!("recording the drop of {stored} timed out"));
             timeout(BATCH_TIMEOUT, writing).await.map_err(timed_out)??;
         }
         Ok(())
     }
 
     /// Discards the unfinished binding changes of requests that have timed out.
-    async fn roll_back_bindings(&self) -> Result<(), RegionError> {
+    async fn roll_back_bindings(&self) -> Result<(), RequestError> {
         if !self.namespaces.bindings.is_used() || !self.may_write(SYSTEM_PARTITION) {
             return Ok(());
         }
@@ -229,7 +229,7 @@ impl DroppedData {
         Box::pin(bindings.roll_back_abandoned(self.executor.subrequests(&admission))).await
     }
 
-    async fn delete_settings(&self) -> Result<(), RegionError> {
+    async fn delete_settings(&self) -> Result<(), RequestError> {
         let is_due = &self.namespaces.has_dropped_settings;
         if !self.may_write(SYSTEM_PARTITION) || !is_due.swap(false, Ordering::AcqRel) {
             return Ok(());
@@ -253,7 +253,7 @@ impl Worker for DroppedDataWorker {
 }
 
 impl DroppedDataWorker {
-    async fn sweep_collections(&mut self) -> Result<(), RegionError> {
+    async fn sweep_collections(&mut self) -> Result<(), RequestError> {
         let (data, mut result) = (&self.data, Ok(()));
         for partition in data.led_partitions() {
             let digest = data.partitions.read(partition, |view| view.digest_root);
@@ -267,7 +267,7 @@ impl DroppedDataWorker {
         result
     }
 
-    async fn delete_namespaces(&mut self, activity: &Activity) -> Result<(), RegionError> {
+    async fn delete_namespaces(&mut self, activity: &Activity) -> Result<(), RequestError> {
         let data = &self.data;
         data.record_inferred().await?;
         let (mut result, led) = (data.delete_settings().await, data.led_partitions());

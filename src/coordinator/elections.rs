@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::catalog::namespaces::NamespaceCatalog;
-use crate::coordinator::agreement::{Agreement, Decision, Outcome};
+use crate::coordinator::agreement::{Agreement, Decision, AgreementOutcome};
 use crate::coordinator::execution::Execute;
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::ClusterRegions;
 use crate::coordinator::settings_store::{SettingsStore, name_taken};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -30,11 +30,11 @@ use crate::wire::{agreement, codec, namespace};
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A proposed arbiter, and the epoch in which that region joined.
-pub(crate) type Candidate = (RegionId, Option<Epoch>);
+pub(crate) type ArbiterCandidate = (RegionId, Option<Epoch>);
 
 /// The right to create a bucket whose name is unique among all tenants.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Reservation {
+pub(crate) struct BucketNameReservation {
     bucket: Namespace,
     /// Timestamp of the name's claim record when the reservation was made. Creating the bucket
     /// updates that record, which ends the reservation.
@@ -43,18 +43,18 @@ pub(crate) struct Reservation {
 }
 
 /// Elects the region that assigns a first home region, and the tenant that gets a bucket name.
-pub(crate) struct Elections {
+pub(crate) struct ArbiterElections {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) settings_store: Arc<SettingsStore>,
     pub(crate) agreement: Arc<Agreement>,
 }
 
-impl Elections {
+impl ArbiterElections {
     /// Returns the only region that may assign a home region to a namespace that has none. That is
     /// this region, unless another region was elected first or has become the home in the meantime.
     pub(crate) async fn elect_arbiter(
@@ -62,7 +62,7 @@ impl Elections {
         namespace: &Namespace,
         executor: &dyn Execute,
         deadline: Instant,
-    ) -> Result<RegionId, RegionError> {
+    ) -> Result<RegionId, RequestError> {
         let (local, voters) = (self.identity.region, self.regions.all());
         if voters == [local] {
             return Ok(local);
@@ -80,7 +80,7 @@ impl Elections {
         let list = Arc::clone(self.peers.list());
         let joined = |region| list.entry(&region).map(|entry| entry.joined);
         // The epoch distinguishes a readmitted region from its former membership.
-        let candidate: Candidate = (local, joined(local));
+        let candidate: ArbiterCandidate = (local, joined(local));
         loop {
             let decision = Decision {
                 subject: &subject,
@@ -117,13 +117,13 @@ impl Elections {
         bucket: &Namespace,
         executor: &dyn Execute,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let voters = self.regions.all();
         if voters == [self.identity.region] {
             return Ok(());
         }
         let claim = self.settings_store.read(&namespace::name_claim_of(bucket))?;
-        let proposed = Reservation {
+        let proposed = BucketNameReservation {
             bucket: bucket.clone(),
             claimed_at: claim.map_or(Hlc::ZERO, |claim| claim.version.hlc),
             expires_at: self.clock.now().plus(RESERVATION_TIMEOUT),
@@ -133,7 +133,7 @@ impl Elections {
             instance: 0,
             voters: &voters,
         };
-        let is_active = |reservation: &Reservation| {
+        let is_active = |reservation: &BucketNameReservation| {
             reservation.claimed_at >= proposed.claimed_at && self.clock.now() < reservation.expires_at
         };
         loop {
@@ -153,27 +153,27 @@ impl Elections {
         proposed: &T,
         executor: &dyn Execute,
         deadline: Instant,
-    ) -> Result<Result<T, u64>, RegionError> {
+    ) -> Result<Result<T, u64>, RequestError> {
         let proposed = Bytes::from(codec::encode(proposed));
         let deciding = Box::pin(self.agreement.decide(decision, proposed, executor, deadline));
         let outcome = deciding.await.map_err(|error| {
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "{error}: nothing was changed; try again when a majority of regions is reachable, \
                  or evict a region that is permanently lost. A region that has restarted may be waiting \
                  for the unreachable regions: see `atoll region resume-homes --help`"
             ))
         })?;
         match outcome {
-            Outcome::Chosen(value) => codec::decode("an election result", &value)
+            AgreementOutcome::Chosen(value) => codec::decode("an election result", &value)
                 .map(Ok)
-                .map_err(|error| RegionError::Internal(error.to_string())),
-            Outcome::Superseded(instance) => Ok(Err(instance)),
+                .map_err(|error| RequestError::Internal(error.to_string())),
+            AgreementOutcome::Superseded(instance) => Ok(Err(instance)),
         }
     }
 }
 
-fn outdated_error() -> RegionError {
-    RegionError::unavailable(
+fn outdated_error() -> RequestError {
+    RequestError::unavailable(
         "this region has not received the namespace's latest configuration: nothing was changed; \
          try again",
     )

@@ -19,12 +19,12 @@ use crate::coordinator::execution::{Execution, POLL_INTERVAL};
 use crate::coordinator::executor::Executor;
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::reader::Reader;
-use crate::coordinator::regions::{RegionRoute, Regions};
+use crate::coordinator::regions::{RegionRoute, ClusterRegions};
 use crate::coordinator::rollback_survey::RollbackSurvey;
 use crate::coordinator::sessions::Sessions;
 use crate::coordinator::writer::Writer;
 use crate::model::access::Principal;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Incarnation, Key, Namespace, RegionId, ReplicaId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::record::{RecordId, RecordType};
@@ -66,18 +66,18 @@ pub(crate) struct Escrow {
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) counters: Arc<NodeCounters>,
     pub(crate) shippers: Arc<Shippers>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) global_quorum: Arc<GlobalQuorum>,
     pub(crate) reader: Arc<Reader>,
     pub(crate) writer: Arc<Writer>,
     pub(crate) rollback_survey: Arc<RollbackSurvey>,
-    pub(crate) transfers: Arc<Transfers>,
+    pub(crate) transfers: Arc<EscrowTransfers>,
 }
 
 /// The transfers that are queued or in flight on this node.
 #[derive(Default)]
-pub(crate) struct Transfers {
+pub(crate) struct EscrowTransfers {
     /// The counters to rebalance, each with the value of `in_other_regions`.
     queued: Mutex<BTreeSet<(RecordId, bool)>>,
     wake: Notify,
@@ -86,7 +86,7 @@ pub(crate) struct Transfers {
     locks: Mutex<BTreeMap<RecordId, Weak<tokio::sync::Mutex<()>>>>,
 }
 
-impl Transfers {
+impl EscrowTransfers {
     fn enqueue(&self, record: RecordId, in_other_regions: bool) {
         let mut queued = self.queued.lock();
         if queued.len() < QUEUED_MAX && queued.insert((record, in_other_regions)) {
@@ -111,7 +111,7 @@ impl Escrow {
         transaction: &Transaction,
         stored: &Namespace,
         reliance: WriteRequirement,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         let counter = |key: &Key| Counter {
             escrow: self,
             execution,
@@ -135,7 +135,7 @@ impl Escrow {
                 .write(execution, transaction, stored, reliance)
                 .await?;
             let QueryResult::Written(written) = &mut result else {
-                return Err(RegionError::unexpected());
+                return Err(RequestError::unexpected());
             };
             match &mut written.outcome {
                 _ if written.is_repeat => {}
@@ -228,16 +228,16 @@ impl Counter<'_> {
             .replica_for(self.execution.scope.single_partition())
     }
 
-    fn ledger(&self) -> Result<Option<Ledger>, RegionError> {
+    fn ledger(&self) -> Result<Option<Ledger>, RequestError> {
         let partition = self.execution.scope.single_partition();
         match self.escrow.reader.get(partition, &self.record.clone().row())? {
             QueryResult::Row(Row::Bounded(row)) => Ok(row.ledger().cloned()),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 
     /// Commits an operation in this region and ships it without the batch delay.
-    async fn commit(&self, operation: BoundedOperation) -> Result<QueryResult, RegionError> {
+    async fn commit(&self, operation: BoundedOperation) -> Result<QueryResult, RequestError> {
         let (writer, transaction) = (&self.escrow.writer, transaction(&self.record, operation));
         let writing = writer.write(
             self.execution,
@@ -252,11 +252,11 @@ impl Counter<'_> {
 
     /// Executes an operation in another region, after that region has applied this region's changes.
     /// Returns once the result has replicated back.
-    async fn commit_in(&self, region: RegionId, operation: BoundedOperation) -> Result<(), RegionError> {
+    async fn commit_in(&self, region: RegionId, operation: BoundedOperation) -> Result<(), RequestError> {
         let (escrow, execution) = (self.escrow, self.execution);
         if !escrow.is_reachable(&region) {
             let reason = format!("{region} holds rights and is unreachable; try again, or use that region");
-            return Err(RegionError::unavailable(reason));
+            return Err(RequestError::unavailable(reason));
         }
         let only = |token: SessionToken, region| SessionToken::from_iter([(region, token.timestamp(region))]);
         let permit = execution.acquire(Queue::ForwardedRequests, 1).await?;
@@ -274,13 +274,13 @@ impl Counter<'_> {
         let output = response
             .and_then(|response| response.result)
             .map_err(|error| match error {
-                RegionError::Conflict(_)
-                | RegionError::Unavailable {
+                RequestError::Conflict(_)
+                | RequestError::Unavailable {
                     outcome_unknown: false,
                     ..
                 } => error,
                 // Other messages describe the transfer, and could be mistaken for the client's outcome.
-                _ => RegionError::unavailable(format!("{region} did not transfer its rights; try again")),
+                _ => RequestError::unavailable(format!("{region} did not transfer its rights; try again")),
             })?;
         escrow
             .sessions
@@ -330,12 +330,12 @@ impl Counter<'_> {
     }
 
     /// Executes a request from an operator, another region or the rebalancing worker.
-    async fn move_rights(&self, operation: BoundedOperation) -> Result<QueryResult, RegionError> {
+    async fn move_rights(&self, operation: BoundedOperation) -> Result<QueryResult, RequestError> {
         let deadline = Instant::now() + self.execution.remaining() * 3 / 4;
         match operation {
             Grant { to, .. } if !self.escrow.peers.list().is_voter(&to.region) => {
                 let reason = format!("region {} is not active, so it cannot receive rights", to.region);
-                return Err(RegionError::Conflict(reason));
+                return Err(RequestError::Conflict(reason));
             }
             Grant { .. } => {
                 let inherited = self.inherit().await;
@@ -361,7 +361,7 @@ impl Counter<'_> {
                 };
                 let _ = timeout_at(deadline, join_all(self.short_regions().into_iter().map(invite))).await;
                 if !self.short_regions().is_empty() {
-                    return Err(RegionError::unavailable(
+                    return Err(RequestError::unavailable(
                         "a region has not fetched its share of the rights",
                     ));
                 }
@@ -373,7 +373,7 @@ impl Counter<'_> {
 
     /// Tries to obtain `needed` rights in total, or a fair share if `needed` is 0. Succeeds if the
     /// counter has changed, so that retrying the decrement can have a different outcome.
-    async fn fetch(&self, needed: u64, failed_rounds: u32) -> Result<(), RegionError> {
+    async fn fetch(&self, needed: u64, failed_rounds: u32) -> Result<(), RequestError> {
         let (replica, list) = (self.replica(), self.escrow.peers.list());
         if failed_rounds > 1 {
             // Regions that compete for the last rights would otherwise exchange them in lockstep.
@@ -415,12 +415,12 @@ impl Counter<'_> {
             return Ok(());
         }
         let reasons: BTreeSet<String> = errors.iter().map(ToString::to_string).collect();
-        Err(RegionError::unavailable(Vec::from_iter(reasons).join("; ")))
+        Err(RequestError::unavailable(Vec::from_iter(reasons).join("; ")))
     }
 
     /// Takes over the rights of this region's retired incarnations, and of the regions that it
     /// succeeds. Fails if some of those rights remain frozen.
-    async fn inherit(&self) -> Result<(), RegionError> {
+    async fn inherit(&self) -> Result<(), RequestError> {
         let (replica, list) = (self.replica(), self.escrow.peers.list());
         let Some(ledger) = self.ledger()? else {
             return Ok(());
@@ -457,7 +457,7 @@ impl Counter<'_> {
 
     /// Returns the latest incarnation of this region that has lost data. Must follow
     /// [`Self::collect_changes_of`], which reveals every rollback of a single-node region.
-    async fn find_rollback(&self, holder: RegionId) -> Result<Option<Incarnation>, RegionError> {
+    async fn find_rollback(&self, holder: RegionId) -> Result<Option<Incarnation>, RequestError> {
         let survey = &self.escrow.rollback_survey;
         if survey.raft.is_none() {
             return Ok(self.escrow.local_replica.lost_incarnation());
@@ -467,14 +467,14 @@ impl Counter<'_> {
             Ok(Err(error)) => error.to_string(),
             Err(_) => "this region is still checking for lost writes; try again".to_owned(),
         };
-        Err(RegionError::unavailable(format!(
+        Err(RequestError::unavailable(format!(
             "the rights of {holder} are frozen, because {reason}"
         )))
     }
 
     /// Fails if a retired replica of `region` may have acknowledged decrements that are now lost.
     /// `local_loss` is the latest incarnation of this region that has lost data.
-    fn check_intact(&self, region: RegionId, local_loss: Option<Incarnation>) -> Result<(), RegionError> {
+    fn check_intact(&self, region: RegionId, local_loss: Option<Incarnation>) -> Result<(), RequestError> {
         let replica = self.replica();
         let lost = match region == replica.region {
             true => local_loss,
@@ -486,7 +486,7 @@ impl Counter<'_> {
             .ledger()?
             .is_some_and(|ledger| ledger.owners().any(is_suspect));
         if is_frozen && !mutation::is_on(Mutation::InheritLostRights) {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "the rights of {region} are frozen, because that region was evicted or lost data and \
                  may have spent them; an administrator can run `atoll bounded-counter reclaim`"
             )));
@@ -496,11 +496,11 @@ impl Counter<'_> {
 
     /// Checks that only this region can take over the rights of `region`, and applies every change
     /// that any other region has received.
-    async fn collect_changes_of(&self, region: RegionId) -> Result<(), RegionError> {
+    async fn collect_changes_of(&self, region: RegionId) -> Result<(), RequestError> {
         let (peers, local) = (&self.escrow.peers, self.replica().region);
         let list = peers.list();
         let wait = |condition: &str| {
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "the rights of {region} are frozen until {condition}; try again then"
             ))
         };

@@ -11,7 +11,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::response::{QueryOutput, Response};
 use crate::model::access::Principal;
 use crate::model::change::ConflictPolicy;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::ids::{Key, Namespace};
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::{Action, Query, Request};
@@ -35,7 +35,7 @@ pub(crate) trait Execute: Send + Sync + 'static {
         &'a self,
         request: Request,
         admission: &'a Admission,
-    ) -> BoxFuture<'a, Result<QueryOutput, RegionError>>;
+    ) -> BoxFuture<'a, Result<QueryOutput, RequestError>>;
 
     /// Executes this node's part of a query that spans several nodes.
     fn execute_part<'a>(&'a self, part: Execution<'a>) -> BoxFuture<'a, Response>;
@@ -56,7 +56,7 @@ pub(crate) struct Execution<'a> {
 
 impl Execution<'_> {
     /// Waits for `count` permits from `queue`. Fails if the request's deadline passes first.
-    pub(super) async fn acquire(&self, queue: Queue, count: usize) -> Result<Permit, RegionError> {
+    pub(super) async fn acquire(&self, queue: Queue, count: usize) -> Result<Permit, RequestError> {
         let permit = timeout_at(self.deadline, self.admission.acquire_many(queue, count)).await;
         permit.map_err(|_| queue.exhausted())
     }
@@ -80,8 +80,8 @@ impl Execution<'_> {
 
     /// Builds the error for a request that timed out without writing anything. The message starts
     /// with `cause`, followed by "within N ms".
-    pub(super) fn timeout_error(&self, cause: &str) -> RegionError {
-        RegionError::TimedOut {
+    pub(super) fn timeout_error(&self, cause: &str) -> RequestError {
+        RequestError::TimedOut {
             reason: format!(
                 "{cause} within {} ms: nothing was changed; allow more time with \
                  Atoll-Timeout-Ms, or try another region",
@@ -92,8 +92,8 @@ impl Execution<'_> {
     }
 
     /// Builds the error for a write that timed out and may still commit.
-    pub(super) fn unknown_outcome_error(&self) -> RegionError {
-        RegionError::TimedOut {
+    pub(super) fn unknown_outcome_error(&self) -> RequestError {
+        RequestError::TimedOut {
             reason: format!(
                 "the outcome of the write was not known after {} ms: it may still be applied; \
                  retry if it has an Idempotency-Key or is safe to repeat, otherwise read the data \
@@ -135,7 +135,7 @@ pub(crate) struct Subrequests<'a> {
 }
 
 impl Subrequests<'_> {
-    pub(super) fn execute(self, request: Request) -> impl Future<Output = Result<QueryResult, RegionError>> {
+    pub(super) fn execute(self, request: Request) -> impl Future<Output = Result<QueryResult, RequestError>> {
         let executing = self.executor.execute_internal(request, self.admission);
         async move { Ok(executing.await?.value) }
     }
@@ -146,17 +146,17 @@ impl Subrequests<'_> {
     pub(super) fn pass_barrier(
         self,
         barrier: Request,
-    ) -> impl Future<Output = Result<SessionToken, RegionError>> {
+    ) -> impl Future<Output = Result<SessionToken, RequestError>> {
         let executing = self.executor.execute_internal(barrier, self.admission);
         async move { Ok(executing.await?.session) }
     }
 
     /// Returns a namespace's storage usage in this region.
-    pub(crate) async fn usage(self, namespace: &Namespace) -> Result<Usage, RegionError> {
+    pub(crate) async fn usage(self, namespace: &Namespace) -> Result<Usage, RequestError> {
         let query = Query::Namespaces(Some(namespace.clone()));
         match self.execute(system_query(query)).await? {
             QueryResult::Namespaces(found) => Ok(found.get(namespace).copied().unwrap_or_default()),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 }

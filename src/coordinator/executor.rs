@@ -10,7 +10,7 @@ use crate::admission::Admission;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::scope::EngineScope;
 use crate::coordinator::admitter::Admitter;
-use crate::coordinator::consistency::{Guarantees, RoutingDecision, Target};
+use crate::coordinator::consistency::{Guarantees, RoutingDecision, ForwardTarget};
 use crate::coordinator::escrow::Escrow;
 use crate::coordinator::execution::{Execute, Execution, POLL_INTERVAL, Subrequests};
 use crate::coordinator::failover::Failover;
@@ -25,7 +25,7 @@ use crate::coordinator::settings::{Configured, Settings};
 use crate::coordinator::writer::Writer;
 use crate::model::access::Principal;
 use crate::model::change::ConflictPolicy;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::RegionId;
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
@@ -81,14 +81,14 @@ impl Executor {
 
     /// Admits and executes a request without a protocol layer, for simulated clients and tests.
     #[cfg(any(test, feature = "testing"))]
-    pub async fn execute_direct(&self, request: &Request) -> Result<QueryResult, RegionError> {
+    pub async fn execute_direct(&self, request: &Request) -> Result<QueryResult, RequestError> {
         let admission = self.admitter.admit(0, None)?;
         let response = self.execute(request, &admission).await;
         response.result.map(|success| success.value)
     }
 
     /// Executes an internal request in this region, bypassing admission limits.
-    pub(super) async fn execute_unlimited(&self, request: Request) -> Result<QueryResult, RegionError> {
+    pub(super) async fn execute_unlimited(&self, request: Request) -> Result<QueryResult, RequestError> {
         let admission = self.admitter.admit_unlimited()?;
         self.subrequests(&admission).execute(request).await
     }
@@ -154,7 +154,7 @@ impl Executor {
     /// Catches up with the namespace configuration after startup, so that the request does not use
     /// an outdated consistency level, conflict policy or home region. `eventual` reads skip this
     /// because they must not depend on other nodes.
-    async fn refresh_configuration(&self, execution: &mut Execution<'_>) -> Result<(), RegionError> {
+    async fn refresh_configuration(&self, execution: &mut Execution<'_>) -> Result<(), RequestError> {
         let request = execution.request;
         if request.is_read()
             && (!request.accesses_records() || execution.level == Some(Consistency::Eventual))
@@ -172,7 +172,7 @@ impl Executor {
     }
 
     /// Runs the checks that do not depend on where the request is executed.
-    async fn prepare(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+    async fn prepare(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
         self.check_restore(execution).await?;
         self.check(execution)?;
         if self.scope.placement.is_some() && needs_current_bindings(execution) {
@@ -185,7 +185,7 @@ impl Executor {
     }
 
     /// Rejects a write if its namespace changed to a global level while the write was waiting.
-    fn check_level(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+    fn check_level(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
         let request = execution.request;
         if !request.is_write() || request.consistency.is_some() {
             return Ok(());
@@ -194,13 +194,13 @@ impl Executor {
         if level == execution.level || !level.is_some_and(Consistency::is_global) {
             return Ok(());
         }
-        Err(RegionError::unavailable(
+        Err(RequestError::unavailable(
             "the namespace's default_consistency changed during the request: nothing was changed; try again",
         ))
     }
 
     /// Runs the steps that only the executing node needs.
-    async fn prepare_locally(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+    async fn prepare_locally(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
         self.check_level(execution)?;
         // The request may have waited for a resync that found no data in any region.
         if self.scope.placement.is_some() {
@@ -217,7 +217,7 @@ impl Executor {
         Ok(())
     }
 
-    async fn run(&self, execution: &Execution<'_>) -> Result<Response, RegionError> {
+    async fn run(&self, execution: &Execution<'_>) -> Result<Response, RequestError> {
         self.prepare(execution).await?;
         let gate = &self.forwarder.barriers.gate;
         loop {
@@ -261,7 +261,7 @@ impl Executor {
                             {
                                 Ok(Configured::Stored(stored)) => Ok(QueryResult::Configuration(stored)),
                                 Ok(Configured::Elsewhere(decider)) => {
-                                    break 'local Some(Target::Region(decider.into()));
+                                    break 'local Some(ForwardTarget::Region(decider.into()));
                                 }
                                 Err(error) => Err(error),
                             }
@@ -288,7 +288,7 @@ impl Executor {
 
     /// Gives a namespace the home region that its first bounded counter needs. Returns the target
     /// for the request if another region was elected to assign the home region.
-    async fn assign_home(&self, execution: &Execution<'_>) -> Result<Option<Target>, RegionError> {
+    async fn assign_home(&self, execution: &Execution<'_>) -> Result<Option<ForwardTarget>, RequestError> {
         let request = execution.request;
         let lock = self
             .escrow
@@ -309,20 +309,20 @@ impl Executor {
             // A concurrent assignment makes this request's election outdated.
             Ok(Err(_)) if home.is_some() => Ok(None),
             Ok(Ok(Some(arbiter))) if request.origin.is_client() => {
-                Ok(Some(Target::Authority(arbiter.into())))
+                Ok(Some(ForwardTarget::Authority(arbiter.into())))
             }
-            Ok(Ok(Some(_))) => Err(RegionError::NotHome(format!("{cause}: try again"))),
+            Ok(Ok(Some(_))) => Err(RequestError::NotHome(format!("{cause}: try again"))),
             // Even if the outcome of the assignment is unknown, the client's write has not started.
-            Ok(Err(RegionError::Unavailable { reason, .. })) => {
-                Err(RegionError::unavailable(format!("{cause}: {reason}")))
+            Ok(Err(RequestError::Unavailable { reason, .. })) => {
+                Err(RequestError::unavailable(format!("{cause}: {reason}")))
             }
-            Ok(Err(RegionError::TimedOut { .. })) | Err(_) => Err(execution.timeout_error(cause)),
+            Ok(Err(RequestError::TimedOut { .. })) | Err(_) => Err(execution.timeout_error(cause)),
             Ok(Err(error)) => Err(error),
         }
     }
 
     /// Fails while a restore is incomplete, or while this engine is waiting for a restore.
-    pub(crate) fn check_restored(&self) -> Result<(), RegionError> {
+    pub(crate) fn check_restored(&self) -> Result<(), RequestError> {
         let restore = &self.namespaces.restore;
         let global = &self.scope.global_namespaces.restore;
         let Some(id) = self
@@ -340,7 +340,7 @@ impl Executor {
         if has_other_regions && self.replicas.pending_resync(system).is_some() {
             return Ok(());
         }
-        Err(RegionError::unavailable(format!(
+        Err(RequestError::unavailable(format!(
             "placement {name} has lost its data and has not been restored: run `atoll backup restore --all`, \
              or abandon its data with `atoll placement open {name} --force`"
         )))
@@ -348,7 +348,7 @@ impl Executor {
 
     /// Like [`Self::check_restored`], but catches up with the leader before failing. This node may
     /// not have applied the placement's confirmation or the completion of a restore.
-    pub(crate) async fn confirm_restored(&self) -> Result<(), RegionError> {
+    pub(crate) async fn confirm_restored(&self) -> Result<(), RequestError> {
         if self.check_restored().is_ok() {
             return Ok(());
         }
@@ -360,7 +360,7 @@ impl Executor {
     }
 
     /// Rejects requests for records while the cluster is being restored from a backup.
-    async fn check_restore(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+    async fn check_restore(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
         let request = execution.request;
         // A barrier returns no data, and a restore needs barriers to set conflict policies.
         let is_barrier = matches!(request.action, Action::Read(Query::Barrier { .. }));
@@ -373,13 +373,13 @@ impl Executor {
     }
 
     /// Rejects consistency requirements that cannot be met regardless of where the request runs.
-    fn check(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+    fn check(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
         let Some(level) = execution.level else {
             let name = self
                 .namespaces
                 .get(&execution.request.namespace)
                 .default_consistency;
-            return Err(RegionError::unavailable(format!(
+            return Err(RequestError::unavailable(format!(
                 "the namespace's default_consistency is {name:?}, which this version does not \
                  support: nothing was changed; use one of {}",
                 Consistency::names()
@@ -389,7 +389,7 @@ impl Executor {
             && let Action::Write(transaction) = &execution.request.action
             && transaction.is_conditional()
         {
-            return Err(RegionError::Invalid(
+            return Err(RequestError::Invalid(
                 "a precondition cannot be linearizable at consistency global_quorum, because \
                  regions write without coordination: use strong, or local_quorum for a \
                  precondition within this region"
@@ -411,7 +411,7 @@ impl Execute for Executor {
         &'a self,
         mut request: Request,
         admission: &'a Admission,
-    ) -> BoxFuture<'a, Result<QueryOutput, RegionError>> {
+    ) -> BoxFuture<'a, Result<QueryOutput, RequestError>> {
         request.origin.region = Some(self.identity.region);
         Box::pin(async move { self.execute(&request, admission).await.result })
     }

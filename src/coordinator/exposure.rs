@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::exposure::ExposureReport;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::PartitionId;
@@ -58,7 +58,7 @@ pub(super) async fn on_chunks_lost(replicator: &ChunkReplicator, lost: &[Partiti
         }
     }
     let written = commit(replicator.database.committer.as_ref(), set, Durability::Synced).await;
-    encode_response(&written.map_err(|error| RegionError::unavailable(error.to_string())))
+    encode_response(&written.map_err(|error| RequestError::unavailable(error.to_string())))
 }
 
 /// Returns whether an object version and its data are known to exist in two regions. Sends no
@@ -88,7 +88,7 @@ pub(super) fn check_replica(
     replicator: &ChunkReplicator,
     id: &RowId,
     written: Version,
-) -> Result<bool, RegionError> {
+) -> Result<bool, RequestError> {
     let partition = partition_of_row(replicator, id);
     let store = replicator.database.store.as_ref();
     let rows = StoredRows { store, partition };

@@ -13,11 +13,11 @@ use crate::coordinator::consistency::{Guarantees, RoutingDecision};
 use crate::coordinator::execution::Execution;
 use crate::coordinator::gather::Gatherer;
 use crate::coordinator::node_forwarder::NodeForwarder;
-use crate::coordinator::regions::{RegionRoute, Regions, is_client_request};
+use crate::coordinator::regions::{RegionRoute, ClusterRegions, is_client_request};
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::response::Response;
 use crate::coordinator::sessions::Sessions;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::Request;
 use crate::model::session::Consistency;
@@ -33,7 +33,7 @@ pub(crate) struct Failover {
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) counters: Arc<NodeCounters>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) guarantees: Arc<Guarantees>,
@@ -72,7 +72,7 @@ impl Failover {
     ) -> BoxFuture<'a, Response> {
         Box::pin(async move {
             let mut served = self.read_from_other_nodes(execution).await;
-            if served.is_none() && matches!(failed.result, Err(RegionError::Unreadable(_))) {
+            if served.is_none() && matches!(failed.result, Err(RequestError::Unreadable(_))) {
                 served = self
                     .read_from_other_regions(execution)
                     .await
@@ -81,7 +81,7 @@ impl Failover {
             let Some(response) = served else {
                 return failed;
             };
-            if let Err(RegionError::Unreadable(error)) = &failed.result {
+            if let Err(RequestError::Unreadable(error)) = &failed.result {
                 tracing::error!(error, "a replica could not be read, so another replica was used");
             }
             response
@@ -122,7 +122,7 @@ impl Failover {
                 .ok();
             let is_usable = |response: &Response| {
                 !is_replica_failure(response)
-                    && !matches!(response.result, Err(RegionError::NotLeader { .. }))
+                    && !matches!(response.result, Err(RequestError::NotLeader { .. }))
             };
             if let Some(response) = response.filter(is_usable) {
                 return Some(response);
@@ -190,6 +190,6 @@ impl Failover {
 fn is_replica_failure(response: &Response) -> bool {
     matches!(
         response.result,
-        Err(RegionError::Unreadable(_) | RegionError::NotHeld(_))
+        Err(RequestError::Unreadable(_) | RequestError::NotHeld(_))
     )
 }

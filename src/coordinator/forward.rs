@@ -7,16 +7,16 @@ use futures_util::future::BoxFuture;
 
 use crate::admission::pools::Queue;
 use crate::coordinator::barriers::Barriers;
-use crate::coordinator::consistency::Target;
+use crate::coordinator::consistency::ForwardTarget;
 use crate::coordinator::execution::{Execution, barrier};
 use crate::coordinator::gather::Gatherer;
 use crate::coordinator::node_forwarder::NodeForwarder;
-use crate::coordinator::regions::{RegionRoute, Regions};
+use crate::coordinator::regions::{RegionRoute, ClusterRegions};
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::response::{QueryOutput, Response};
 use crate::coordinator::retries::unknown_outcome;
 use crate::coordinator::sessions::Sessions;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::ids::RegionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
@@ -30,11 +30,11 @@ use crate::topology::identity::NodeIdentity;
 /// is well above the replication batch delay.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends a request to its [`Target`], and waits for writes in other regions to replicate back.
+/// Sends a request to its [`ForwardTarget`], and waits for writes in other regions to replicate back.
 pub(crate) struct Forwarder {
     pub(crate) identity: NodeIdentity,
     pub(crate) counters: Arc<NodeCounters>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) node_forwarder: Arc<NodeForwarder>,
@@ -48,21 +48,21 @@ impl Forwarder {
     pub(super) fn forward<'a>(
         &'a self,
         execution: &'a Execution<'a>,
-        target: Target,
-    ) -> BoxFuture<'a, Result<Option<Response>, RegionError>> {
+        target: ForwardTarget,
+    ) -> BoxFuture<'a, Result<Option<Response>, RequestError>> {
         Box::pin(async move {
             // While this region resyncs, a retry would go to the same fallback region and fail in
             // the same way, so `NotHome` is not retried.
             let is_fallback = self.replicas.pending_resync(execution.scope).is_some();
-            let is_ready = matches!(target, Target::Leader);
+            let is_ready = matches!(target, ForwardTarget::Leader);
             let result = match (target, execution.scope) {
-                (Target::Primary(primary), _) => Box::pin(self.forward_to_primary(execution, primary))
+                (ForwardTarget::Primary(primary), _) => Box::pin(self.forward_to_primary(execution, primary))
                     .await
                     .map(Some),
-                (Target::Authority(route), _) if execution.request.accesses_records() => {
+                (ForwardTarget::Authority(route), _) if execution.request.accesses_records() => {
                     self.forward_to_authority(execution, &route).await.map(Some)
                 }
-                (Target::Region(route) | Target::Authority(route), _) => self
+                (ForwardTarget::Region(route) | ForwardTarget::Authority(route), _) => self
                     .forward_to_region(execution, &route, is_fallback)
                     .await
                     .map(Some),
@@ -78,7 +78,7 @@ impl Forwarder {
             if let Ok(Some(response)) = &result
                 && !matches_request(execution.request, response)
             {
-                return Err(RegionError::Unavailable {
+                return Err(RequestError::Unavailable {
                     reason: format!(
                         "{} returned a response that does not match the request: read the data \
                          to check whether the write was applied",
@@ -92,7 +92,7 @@ impl Forwarder {
                 Ok(None) => None,
                 Err(error) => Some(error),
             };
-            let has_moved = matches!(error, Some(RegionError::NotHome(_))) && !is_fallback;
+            let has_moved = matches!(error, Some(RequestError::NotHome(_))) && !is_fallback;
             if has_moved && !execution.remaining().is_zero() {
                 return Ok(None);
             }
@@ -108,7 +108,7 @@ impl Forwarder {
         &self,
         execution: &Execution<'_>,
         primary: RegionId,
-    ) -> Result<Response, RegionError> {
+    ) -> Result<Response, RequestError> {
         if let Some(pin) = pin_request(execution, primary) {
             let mut stored = execution
                 .executor
@@ -131,14 +131,14 @@ impl Forwarder {
         &self,
         execution: &Execution<'_>,
         region: RegionId,
-    ) -> Result<Response, RegionError> {
+    ) -> Result<Response, RequestError> {
         let unknown = || unknown_outcome(region);
         if self.regions.peers.connections(&region).is_empty() {
             return Err(unknown());
         }
         self.counters.secondary_writes.increment();
         let route = RegionRoute::new(region, "which received an earlier attempt of this write");
-        self.forward(execution, Target::Authority(route))
+        self.forward(execution, ForwardTarget::Authority(route))
             .await?
             .ok_or_else(unknown)
     }
@@ -148,7 +148,7 @@ impl Forwarder {
         execution: &Execution<'_>,
         route: &RegionRoute,
         is_fallback: bool,
-    ) -> Result<Response, RegionError> {
+    ) -> Result<Response, RequestError> {
         let permit = execution.acquire(Queue::ForwardedRequests, 1).await?;
         let forwarded = execution.forwarded_request();
         let response = self
@@ -179,7 +179,7 @@ impl Forwarder {
         &self,
         execution: &Execution<'_>,
         route: &RegionRoute,
-    ) -> Result<Response, RegionError> {
+    ) -> Result<Response, RequestError> {
         let key = execution.request.partition_key().map(|(_, key)| key);
         let local = barrier(&execution.request.namespace, key, execution.remaining());
         // The frontier of a release already covers these writes.
@@ -215,7 +215,7 @@ impl Forwarder {
         &self,
         execution: &Execution<'_>,
         response: &Response,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let Ok(QueryOutput {
             value: QueryResult::Written(written),
             session,
@@ -251,11 +251,11 @@ impl Forwarder {
             subrequests.pass_barrier(local).await.map(drop)
         };
         match arrived {
-            Err(error) if is_barrier && written.outcome.is_err() => Err(RegionError::unavailable(format!(
+            Err(error) if is_barrier && written.outcome.is_err() => Err(RequestError::unavailable(format!(
                 "{} rejected the write because of changes that have not reached this region ({error})",
                 response.region
             ))),
-            Err(error) if is_required => Err(RegionError::TimedOut {
+            Err(error) if is_required => Err(RequestError::TimedOut {
                 reason: format!(
                     "{} applied the write, but the write has not reached this region yet \
                      ({}): read the data to check whether it has arrived",
@@ -321,7 +321,7 @@ mod tests {
     use crate::model::vector::Dot;
     use crate::wire::requests::encode_response;
 
-    fn response(result: Result<QueryOutput, RegionError>) -> Response {
+    fn response(result: Result<QueryOutput, RequestError>) -> Response {
         Response {
             region: "eu".parse().unwrap(),
             leader: Some("eu-1".parse().unwrap()),

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::coordinator::execution::POLL_INTERVAL;
 use crate::coordinator::global_quorum::query_region_vectors;
 use crate::coordinator::replicas::Replicas;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::frontier::Frontier;
 use crate::model::ids::{NodeId, PartitionId, RegionId, ReplicaId};
@@ -72,12 +72,12 @@ impl Frontiers {
     ///
     /// # Errors
     /// Fails if a partition has no reachable quorum.
-    pub(super) async fn capture(&self) -> Result<Frontier, RegionError> {
+    pub(super) async fn capture(&self) -> Result<Frontier, RequestError> {
         self.capture_in(PartitionScope::All).await
     }
 
     /// Like [`Self::capture`], but only for the partitions in `scope`.
-    pub(super) async fn capture_in(&self, scope: PartitionScope) -> Result<Frontier, RegionError> {
+    pub(super) async fn capture_in(&self, scope: PartitionScope) -> Result<Frontier, RequestError> {
         let resynced: PartitionSet = self
             .partitions
             .ids()
@@ -88,14 +88,14 @@ impl Frontiers {
 
     /// Returns the changes in `frontier` that this region has not applied. Blocks and fails like
     /// [`Self::capture`].
-    pub(super) async fn missing(&self, frontier: &Frontier) -> Result<Frontier, RegionError> {
+    pub(super) async fn missing(&self, frontier: &Frontier) -> Result<Frontier, RequestError> {
         let unapplied = self.partitions.unapplied(frontier);
         let request = |led: PartitionSet| BarrierRequest::Missing(unapplied.filter(|id, _| led.contains(id)));
         self.collect(unapplied.partitions(), request).await
     }
 
     /// Returns the frontiers of all releases in a partition. Blocks and fails like [`Self::capture`].
-    pub(super) async fn of_releases(&self, partition: PartitionId) -> Result<Frontier, RegionError> {
+    pub(super) async fn of_releases(&self, partition: PartitionId) -> Result<Frontier, RequestError> {
         self.collect(PartitionSet::from_iter([partition]), BarrierRequest::Releases)
             .await
     }
@@ -105,7 +105,7 @@ impl Frontiers {
         &self,
         mut pending: PartitionSet,
         request_for: impl Fn(PartitionSet) -> BarrierRequest + Send,
-    ) -> Result<Frontier, RegionError> {
+    ) -> Result<Frontier, RequestError> {
         let mut frontier = Frontier::default();
         loop {
             let mut calls = Vec::new();
@@ -150,7 +150,7 @@ impl Frontiers {
     }
 
     /// Groups partitions by their leader.
-    async fn leaders(&self, partitions: PartitionSet) -> Result<BTreeMap<NodeId, PartitionSet>, RegionError> {
+    async fn leaders(&self, partitions: PartitionSet) -> Result<BTreeMap<NodeId, PartitionSet>, RequestError> {
         let mut leaders: BTreeMap<NodeId, PartitionSet> = BTreeMap::new();
         for partition in partitions.iter() {
             let leader = match &self.router {
@@ -164,7 +164,7 @@ impl Frontiers {
 
     /// Sends a request to a leader. Uses the local replicas if the leader may not support requests
     /// of this type yet.
-    async fn call(&self, leader: NodeId, request: BarrierRequest) -> Result<Frontier, RegionError> {
+    async fn call(&self, leader: NodeId, request: BarrierRequest) -> Result<Frontier, RequestError> {
         let is_remote = leader != self.identity.node && self.peers.levels.active() >= FeatureLevel::V3;
         let Some(router) = self.router.as_ref().filter(|_| is_remote) else {
             return self.serve(request).await;
@@ -173,11 +173,11 @@ impl Frontiers {
         let response = router
             .call(leader, CallKind::AnyReplica, request, CALL_TIMEOUT)
             .await;
-        let response = response.map_err(|error| RegionError::unavailable(error.to_string()))?;
-        decode_response::<Result<Frontier, RegionError>>(&response)?
+        let response = response.map_err(|error| RequestError::unavailable(error.to_string()))?;
+        decode_response::<Result<Frontier, RequestError>>(&response)?
     }
 
-    pub(super) async fn serve(&self, request: BarrierRequest) -> Result<Frontier, RegionError> {
+    pub(super) async fn serve(&self, request: BarrierRequest) -> Result<Frontier, RequestError> {
         let partitions = match &request {
             BarrierRequest::Wait(frontier, holder) => return Ok(self.wait_locally(frontier, *holder).await),
             BarrierRequest::Capture(partitions) | BarrierRequest::Releases(partitions) => *partitions,
@@ -186,7 +186,7 @@ impl Frontiers {
         let scope = PartitionScope::Subset(partitions);
         let generation = self.replicas.replica_generation(scope);
         let caught_up = timeout(CALL_TIMEOUT, self.replicas.catch_up_with_region(scope)).await;
-        caught_up.map_err(|_| RegionError::NotLeader { leader: None })??;
+        caught_up.map_err(|_| RequestError::NotLeader { leader: None })??;
         if let BarrierRequest::Missing(frontier) = &request {
             return Ok(self.partitions.unapplied(frontier));
         }
@@ -200,13 +200,13 @@ impl Frontiers {
             }
         }
         if generation.is_none() || generation != self.replicas.replica_generation(scope) {
-            return Err(RegionError::NotLeader { leader: None });
+            return Err(RequestError::NotLeader { leader: None });
         }
         Ok(frontier)
     }
 
     /// Returns a version vector that implies every change that a local read may have returned.
-    fn readable_changes(&self, partition: PartitionId) -> Result<VersionVector, RegionError> {
+    fn readable_changes(&self, partition: PartitionId) -> Result<VersionVector, RequestError> {
         let (mut vector, is_writing) = self.partitions.read(partition, |view| {
             (view.lineage.prune(&view.vector), view.is_writing)
         });

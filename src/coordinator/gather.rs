@@ -16,7 +16,7 @@ use crate::coordinator::node_forwarder::NodeForwarder;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::response::{QueryOutput, Response};
 use crate::model::bucket::ObjectQuery;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::NodeId;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::request::{Action, Query};
@@ -36,7 +36,7 @@ pub(crate) struct Gatherer {
 impl Gatherer {
     /// Queries all partitions and merges the results. Each node enforces the consistency
     /// requirements for the partitions that it serves.
-    pub(super) async fn gather(&self, execution: &Execution<'_>) -> Result<Response, RegionError> {
+    pub(super) async fn gather(&self, execution: &Execution<'_>) -> Result<Response, RequestError> {
         let raft = self.node_forwarder.raft(execution.scope)?;
         let _permit = execution.acquire(Queue::Gathers, 1).await?;
         let mut missing = PartitionSet::all(self.identity.partitions);
@@ -51,10 +51,10 @@ impl Gatherer {
             for (node, part, call_result) in join_all(queries).await {
                 let unserved = match call_result {
                     Ok(response) => match response.result {
-                        Err(RegionError::NotHeld(not_held)) => not_held.intersection(&part),
+                        Err(RequestError::NotHeld(not_held)) => not_held.intersection(&part),
                         // The node is shutting down.
-                        Err(RegionError::NotLeader { .. }) => part,
-                        Err(error @ RegionError::Unreadable(_)) => {
+                        Err(RequestError::NotLeader { .. }) => part,
+                        Err(error @ RequestError::Unreadable(_)) => {
                             unreadable = Some(error);
                             part
                         }
@@ -80,11 +80,11 @@ impl Gatherer {
                 return Ok(self.replicas.response(execution, Ok(merged)));
             }
             if execution.remaining().is_zero() {
-                return Err(RegionError::NotHeld(Box::new(missing)));
+                return Err(RequestError::NotHeld(Box::new(missing)));
             }
             assignments = match raft.router.cover(missing, &tried) {
                 Ok(assignments) => assignments,
-                Err(missing) if tried.is_empty() => return Err(RegionError::NotHeld(missing)),
+                Err(missing) if tried.is_empty() => return Err(RequestError::NotHeld(missing)),
                 Err(_) => {
                     unreadable.take().map_or(Ok(()), Err)?;
                     tried.clear();
@@ -135,7 +135,7 @@ fn merge_outputs(
     execution: &Execution<'_>,
     merged: Option<QueryOutput>,
     partial: QueryOutput,
-) -> Result<QueryOutput, RegionError> {
+) -> Result<QueryOutput, RequestError> {
     let Some(mut merged) = merged else {
         return Ok(partial);
     };
@@ -147,7 +147,7 @@ fn merge_outputs(
         _ => usize::MAX,
     };
     let Some(result) = join(merged.value, partial.value, limit) else {
-        return Err(RegionError::unavailable(
+        return Err(RequestError::unavailable(
             "another node in this region returned a response that does not match the \
              request: try again",
         ));

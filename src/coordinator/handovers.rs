@@ -23,7 +23,7 @@ use crate::coordinator::execution::{Execute, Subrequests};
 use crate::coordinator::settings_store::{SettingsStore, setting_write, store_settings};
 use crate::coordinator::writer::Writer;
 use crate::model::decider::UNAVAILABLE_HINT;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration, Takeover};
@@ -70,7 +70,7 @@ impl Handovers {
         current: &NamespaceConfiguration,
         proposed: &NamespaceConfiguration,
         is_forced: bool,
-    ) -> Result<Option<Takeover>, RegionError> {
+    ) -> Result<Option<Takeover>, RequestError> {
         let (local, last) = (self.identity.region, current.takeover.clone());
         Ok(match current.home_region {
             home if home == proposed.home_region => last,
@@ -105,9 +105,9 @@ impl Handovers {
         namespace: &Namespace,
         current: &NamespaceConfiguration,
         is_moving: bool,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let checked = self.homes.check(namespace, PartitionScope::All);
-        checked.map_err(|error| RegionError::Conflict(error.to_string()))?;
+        checked.map_err(|error| RequestError::Conflict(error.to_string()))?;
         if is_moving {
             self.wait_until_verified().await?;
         }
@@ -119,18 +119,18 @@ impl Handovers {
 
     /// Waits briefly until a rollback has been ruled out. The next home waits only for the writes
     /// that this region has.
-    async fn wait_until_verified(&self) -> Result<(), RegionError> {
+    async fn wait_until_verified(&self) -> Result<(), RequestError> {
         let verified = self
             .homes
             .wait_until_verified(PartitionScope::All, VERIFICATION_TIMEOUT)
             .await;
-        verified.map_err(|error| RegionError::unavailable(error.to_string()))
+        verified.map_err(|error| RequestError::unavailable(error.to_string()))
     }
 
     /// Checks that this region has all writes from the previous home region, even in partitions
     /// that this node does not hold. This is required before the home moves again, because the next
     /// home waits only for the writes present in this region.
-    async fn check_takeover_complete(&self, takeover: &Takeover) -> Result<(), RegionError> {
+    async fn check_takeover_complete(&self, takeover: &Takeover) -> Result<(), RequestError> {
         let mut missing: Vec<_> = takeover.needs.iter().flatten().collect();
         missing.retain(|(partition, needed)| {
             !self
@@ -154,7 +154,7 @@ impl Handovers {
             return Ok(());
         }
         let waiting = NotHome::missing_writes(self.identity.region, takeover.from);
-        Err(RegionError::Conflict(waiting.to_string()))
+        Err(RequestError::Conflict(waiting.to_string()))
     }
 
     /// Runs the second handover step in the old home: drains in-flight operations, then records the
@@ -163,7 +163,7 @@ impl Handovers {
         &self,
         namespace: &Namespace,
         executor: &dyn Execute,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         loop {
             let tags = self.settings_store.configuration_tags(namespace).await?;
             let mut configuration = self.namespaces.get(namespace);
@@ -177,7 +177,7 @@ impl Handovers {
             let home = StoredSetting::Home(namespaces::stored_home(&configuration));
             let write = setting_write(namespace, &home, &tags, None);
             let stored = store_settings(vec![write], None, Subrequests { executor, admission }).await;
-            if let Err(RegionError::Conflict(_)) = stored {
+            if let Err(RequestError::Conflict(_)) = stored {
                 // The worker finished the handover concurrently, or the home was moved by
                 // force. Check again.
                 continue;
@@ -191,7 +191,7 @@ impl Handovers {
     async fn drained_vectors(
         &self,
         namespace: &Namespace,
-    ) -> Result<Vec<(PartitionId, VersionVector)>, RegionError> {
+    ) -> Result<Vec<(PartitionId, VersionVector)>, RequestError> {
         if let Some(leader_writes) = &self.leader_writes {
             return leader_writes
                 .drained_vectors(self.partitions.ids().collect())
@@ -201,7 +201,7 @@ impl Handovers {
             while !self.homes.is_idle(namespace) {
                 tokio::time::sleep(DRAIN_POLL).await;
             }
-            self.writer.drain().await.map_err(RegionError::unavailable)?;
+            self.writer.drain().await.map_err(RequestError::unavailable)?;
         }
         Ok(self.partitions.vectors())
     }
@@ -225,13 +225,13 @@ impl Handovers {
         namespace: &Namespace,
         successor: RegionId,
         executor: &dyn Execute,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if self.namespaces.get(namespace).home_region != Some(self.identity.region) {
             let finishing = timeout(
                 HANDOVER_ATTEMPT_TIMEOUT,
                 self.finish_handover(namespace, executor),
             );
-            let timed_out = |_| RegionError::unavailable("in-flight operations have not drained");
+            let timed_out = |_| RequestError::unavailable("in-flight operations have not drained");
             return finishing.await.map_err(timed_out)?;
         }
         let change = NamespaceChange {
@@ -271,7 +271,7 @@ impl Handovers {
         (namespace, version): (Namespace, Option<Version>),
         needs: &RegionVectors,
         executor: &dyn Execute,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let local = self.identity.region;
         let tags = self.settings_store.configuration_tags(&namespace).await?;
         let mut configuration = self.namespaces.get(&namespace);
@@ -332,8 +332,8 @@ impl Handovers {
     }
 }
 
-fn handover_unfinished_error(last: RegionId) -> RegionError {
-    RegionError::unavailable(format!(
+fn handover_unfinished_error(last: RegionId) -> RequestError {
+    RequestError::unavailable(format!(
         "{last}, the previous home region of the namespace, has not finished its handover: \
          {UNAVAILABLE_HINT}"
     ))

@@ -13,7 +13,7 @@ use crate::coordinator::replicas::Replicas;
 use crate::model::access::Principal;
 use crate::model::bucket::BucketChange;
 use crate::model::decider::Decider;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::mutation::{self, Mutation};
@@ -88,9 +88,9 @@ impl HomeClaims {
 
     /// Acquires permission to act as the namespace's home region, or returns the region that is the
     /// home.
-    pub(super) async fn enter_home(&self, execution: &Execution<'_>) -> Result<Home, RegionError> {
+    pub(super) async fn enter_home(&self, execution: &Execution<'_>) -> Result<Home, RequestError> {
         let request = execution.request;
-        let moved = |error: &NotHome| RegionError::NotHome(error.to_string());
+        let moved = |error: &NotHome| RequestError::NotHome(error.to_string());
         let mut may_refresh = true;
         loop {
             let claimed = self.claim_home(&request.namespace, execution.scope);
@@ -113,7 +113,7 @@ impl HomeClaims {
                 // The home was evicted or has left, and its successor is about to take over.
                 NotHome::Elsewhere(home) if self.peers.list().is_fenced(home) => {
                     if execution.remaining().is_zero() {
-                        return Err(RegionError::unavailable(format!(
+                        return Err(RequestError::unavailable(format!(
                             "{home}, the home region of the namespace, has left the cluster and \
                              its successor has not taken over yet: try again"
                         )));
@@ -144,7 +144,7 @@ impl HomeClaims {
                     sleep(POLL_INTERVAL).await;
                 }
                 NotHome::TakingOver { .. } | NotHome::Recovering(_) | NotHome::Unverified(_) => {
-                    return Err(RegionError::unavailable(error.to_string()));
+                    return Err(RequestError::unavailable(error.to_string()));
                 }
                 // Another node in this region may already have the home region setting.
                 NotHome::None if may_refresh => {
@@ -155,7 +155,7 @@ impl HomeClaims {
                         |_| execution.timeout_error("this node did not receive the namespace configuration");
                     caught_up.map_err(timed_out)??;
                 }
-                NotHome::None => return Err(RegionError::Invalid(error.to_string())),
+                NotHome::None => return Err(RequestError::Invalid(error.to_string())),
             }
         }
     }
@@ -194,7 +194,7 @@ impl HomeClaims {
         &self,
         execution: &Execution<'_>,
         claim: &HomeClaim,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let HomeClaim::Versioned(version) = claim else {
             return Ok(true);
         };

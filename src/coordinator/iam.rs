@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::catalog::iam_values;
 use crate::coordinator::executor::Executor;
 use crate::model::change::Content;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feed::Cursor;
 use crate::model::hlc::WallTime;
 use crate::model::ids::Namespace;
@@ -20,7 +20,7 @@ use crate::model::results::QueryResult;
 use crate::model::rows::{RegisterRow, RegisterVersion, Row};
 use crate::model::session::Consistency;
 use crate::ports::clock::{Clock as _, ClusterClock};
-use crate::wire::consumer::{Consumer, ConsumerId};
+use crate::wire::consumer::{ConsumerRecord, ConsumerId};
 
 /// Reads and conditionally writes `_iam` registers. All writes to the namespace use this type.
 pub(crate) struct IamRecords {
@@ -29,10 +29,10 @@ pub(crate) struct IamRecords {
 }
 
 impl IamRecords {
-    pub(super) async fn read(&self, record: RecordId) -> Result<RegisterRow, RegionError> {
+    pub(super) async fn read(&self, record: RecordId) -> Result<RegisterRow, RequestError> {
         match self.execute(Action::Get(record.row())).await? {
             QueryResult::Row(Row::Register(row)) => Ok(row),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 
@@ -42,7 +42,7 @@ impl IamRecords {
         record: RecordId,
         payload: Bytes,
         expected: &RegisterRow,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let content = Content {
             content_type: "application/octet-stream".to_owned(),
             payload,
@@ -59,14 +59,14 @@ impl IamRecords {
         let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
         let QueryResult::Written(written) = self.execute(Action::Write(Transaction::single(write))).await?
         else {
-            return Err(RegionError::unexpected());
+            return Err(RequestError::unexpected());
         };
         match written.outcome.map_err(|rejected| rejected.rejection) {
             Ok(_) => Ok(()),
-            Err(WriteRejection::PreconditionFailed { .. }) => Err(RegionError::Conflict(format!(
+            Err(WriteRejection::PreconditionFailed { .. }) => Err(RequestError::Conflict(format!(
                 "key {name} was modified concurrently: nothing was changed; try again"
             ))),
-            Err(rejection) => Err(RegionError::Internal(rejection.to_string())),
+            Err(rejection) => Err(RequestError::Internal(rejection.to_string())),
         }
     }
 
@@ -77,7 +77,7 @@ impl IamRecords {
         record: RecordId,
         payload: Option<Bytes>,
         observed: &RegisterRow,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let context = Some(observed.versions().iter().map(RegisterVersion::version).collect());
         let operation = match payload {
             Some(payload) => {
@@ -100,10 +100,10 @@ impl IamRecords {
         id: ConsumerId,
         cursor: Cursor,
         updated_at: WallTime,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         self.write_all(vec![iam_values::put(
             &id.key(),
-            &Consumer {
+            &ConsumerRecord {
                 id,
                 cursor,
                 updated_at,
@@ -113,23 +113,23 @@ impl IamRecords {
     }
 
     /// Applies writes to `_iam` records atomically.
-    pub(crate) async fn write_all(&self, writes: Vec<WriteRequest>) -> Result<(), RegionError> {
+    pub(crate) async fn write_all(&self, writes: Vec<WriteRequest>) -> Result<(), RequestError> {
         let transaction = Transaction {
             writes,
             idempotency: None,
             bucket: None,
         };
         let QueryResult::Written(written) = self.execute(Action::Write(transaction)).await? else {
-            return Err(RegionError::unexpected());
+            return Err(RequestError::unexpected());
         };
         let outcome = written.outcome.map(drop);
-        outcome.map_err(|rejected| RegionError::Conflict(rejected.to_string()))
+        outcome.map_err(|rejected| RequestError::Conflict(rejected.to_string()))
     }
 
     /// Executes an action on the `_iam` namespace, bypassing admission limits. Admins must be able
     /// to manage access keys under overload, for example to revoke a stolen key that is causing the
     /// load.
-    async fn execute(&self, action: Action) -> Result<QueryResult, RegionError> {
+    async fn execute(&self, action: Action) -> Result<QueryResult, RequestError> {
         let request = Request {
             consistency: Some(Consistency::LocalQuorum),
             ..Request::new(Namespace::iam(), action)

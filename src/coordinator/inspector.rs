@@ -9,7 +9,7 @@ use crate::coordinator::execution::system_query;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::exposure;
 use crate::health::status::{RequestTotalsFn, StatusReporter, StatusView};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::exposure::ExposureReport;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::request::Query;
@@ -42,7 +42,7 @@ impl Inspector {
     }
 
     /// Returns this node's share of the exposure to its own region, and the total to other regions.
-    pub(super) async fn exposure_for(&self, requester: RegionId) -> Result<ExposureReport, RegionError> {
+    pub(super) async fn exposure_for(&self, requester: RegionId) -> Result<ExposureReport, RequestError> {
         if requester == self.identity.region {
             return Ok(self.status.exposure());
         }
@@ -57,7 +57,7 @@ impl Inspector {
         is_newest_first: bool,
         limit: usize,
         admission: &Admission,
-    ) -> Result<ConflictPage, RegionError> {
+    ) -> Result<ConflictPage, RequestError> {
         let mut from = after
             .map(conflict_log::start_after)
             .transpose()?
@@ -78,20 +78,20 @@ impl Inspector {
         namespace: Option<Namespace>,
         id: &str,
         admission: &Admission,
-    ) -> Result<Option<ConflictView>, RegionError> {
+    ) -> Result<Option<ConflictView>, RequestError> {
         let from = conflict_log::parse_id(id).ok_or_else(|| {
-            RegionError::Invalid("the conflict ID is invalid: use an ID from `atoll conflicts`".to_owned())
+            RequestError::Invalid("the conflict ID is invalid: use an ID from `atoll conflicts`".to_owned())
         })?;
         let page = self.conflict_page(namespace, from, false, 1, admission).await?;
         Ok(page.conflicts.into_iter().find(|conflict| conflict.id == id))
     }
 
     /// Returns the namespaces that have data or settings.
-    pub(crate) async fn namespaces(&self, admission: &Admission) -> Result<Vec<Namespace>, RegionError> {
+    pub(crate) async fn namespaces(&self, admission: &Admission) -> Result<Vec<Namespace>, RequestError> {
         let subrequests = self.executor.subrequests(admission);
         match subrequests.execute(system_query(Query::Namespaces(None))).await? {
             QueryResult::Namespaces(found) => Ok(found.into_keys().collect()),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 
@@ -102,7 +102,7 @@ impl Inspector {
         is_newest_first: bool,
         limit: usize,
         admission: &Admission,
-    ) -> Result<ConflictPage, RegionError> {
+    ) -> Result<ConflictPage, RequestError> {
         let query = Query::Conflicts {
             namespace,
             from: from.into(),
@@ -119,13 +119,13 @@ impl Inspector {
                 is_truncated,
             }
             .into_page(is_newest_first),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 
     /// Returns the digests and version vectors of all partitions in the region. Bypasses admission
     /// limits so that operators can use it under overload.
-    pub(crate) async fn digest(&self) -> Result<DigestView, RegionError> {
+    pub(crate) async fn digest(&self) -> Result<DigestView, RequestError> {
         region_digest(&self.executor, self.identity.partitions).await
     }
 }

@@ -14,13 +14,13 @@ use crate::catalog::kms_keys::{self, StoredKey};
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::executor::Executor;
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::ClusterRegions;
 use crate::coordinator::response::no_response_error;
 use crate::coordinator::settings::BEST_EFFORT_TIMEOUT;
 use crate::coordinator::settings_store::{SettingsStore, store_settings};
 use crate::health::conditions::Conditions;
 use crate::model::change::Content;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::{KmsKeyName, Namespace, Tenant};
 use crate::model::limits;
@@ -47,7 +47,7 @@ pub(crate) enum KmsError {
     #[error("KMS key {0} was destroyed: its objects can only be deleted")]
     Destroyed(KmsKeyName),
     #[error(transparent)]
-    Region(#[from] RegionError),
+    Region(#[from] RequestError),
 }
 
 /// Stores KMS keys and decrypts their secrets. A `tenant` of `None` selects the keys of the buckets
@@ -59,7 +59,7 @@ pub(crate) struct KmsKeys {
     pub(crate) access: Arc<AccessCatalog>,
     pub(crate) conditions: Arc<Conditions>,
     pub(crate) counters: Arc<NodeCounters>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) settings_store: Arc<SettingsStore>,
     pub(crate) confirmations: Arc<Confirmations>,
     pub(crate) executor: Arc<Executor>,
@@ -73,7 +73,7 @@ pub(crate) fn identity(tenant: Option<Tenant>, name: KmsKeyName, id: KmsKeyId) -
 }
 
 /// Runs one step that waits for the other nodes of this region.
-async fn step<T>(work: impl Future<Output = Result<T, RegionError>>) -> Result<T, RegionError> {
+async fn step<T>(work: impl Future<Output = Result<T, RequestError>>) -> Result<T, RequestError> {
     timeout(STEP_TIMEOUT, Box::pin(work)).await.map_err(|_| {
         let reason = "the operation on a KMS key timed out and may still be applied: repeat the request";
         no_response_error(reason.to_owned(), true, true)
@@ -86,7 +86,7 @@ impl KmsKeys {
         &self,
         tenant: Option<Tenant>,
         name: Option<KmsKeyName>,
-    ) -> Result<Vec<StoredKey>, RegionError> {
+    ) -> Result<Vec<StoredKey>, RequestError> {
         let name = name.map(|name| format!("{name}/")).unwrap_or_default();
         let prefix = self.namespaces.kms_prefix(tenant) + &name;
         Ok(self
@@ -100,7 +100,7 @@ impl KmsKeys {
         &self,
         tenant: Option<Tenant>,
         name: Option<KmsKeyName>,
-    ) -> Result<Vec<StoredKey>, RegionError> {
+    ) -> Result<Vec<StoredKey>, RequestError> {
         step(self.settings_store.catch_up()).await?;
         self.list(tenant, name).await
     }
@@ -110,7 +110,7 @@ impl KmsKeys {
         tenant: Option<Tenant>,
         name: KmsKeyName,
         matches: impl Fn(&StoredKey) -> bool,
-    ) -> Result<Option<StoredKey>, RegionError> {
+    ) -> Result<Option<StoredKey>, RequestError> {
         let local = self.list(tenant, Some(name)).await?.into_iter().find(&matches);
         match local {
             Some(key) => Ok(Some(key)),
@@ -144,7 +144,7 @@ impl KmsKeys {
             .find(tenant, name, |key| key.id == id)
             .await?
             .ok_or_else(|| {
-                RegionError::unavailable(format!(
+                RequestError::unavailable(format!(
                     "KMS key {name} has not been replicated to this region: try again; if the object was \
                  restored from a backup, restore it into its original tenant"
                 ))
@@ -166,11 +166,11 @@ impl KmsKeys {
         tenant: Option<Tenant>,
         key: &StoredKey,
         read: impl FnOnce(&str) -> T,
-    ) -> Result<T, RegionError> {
+    ) -> Result<T, RequestError> {
         let (auth_key, identity) = (self.auth_key()?, identity(tenant, key.name, key.id));
-        let sealed = key.secret.as_ref().ok_or_else(RegionError::unexpected)?;
+        let sealed = key.secret.as_ref().ok_or_else(RequestError::unexpected)?;
         auth_key.reveal(identity, sealed, read).ok_or_else(|| {
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "KMS key {} cannot be decrypted with this node's auth.key: install a file that contains \
                  the original version {}",
                 key.name, sealed.version
@@ -178,11 +178,11 @@ impl KmsKeys {
         })
     }
 
-    fn auth_key(&self) -> Result<&AuthKey, RegionError> {
+    fn auth_key(&self) -> Result<&AuthKey, RequestError> {
         self.access.rules.auth_key.as_deref().ok_or_else(|| {
             let detail = "KMS keys require auth.key: run `atoll key init`, copy the file to all nodes, and \
                           restart them";
-            RegionError::Invalid(detail.to_owned())
+            RequestError::Invalid(detail.to_owned())
         })
     }
 
@@ -192,7 +192,7 @@ impl KmsKeys {
         tenant: Option<Tenant>,
         name: KmsKeyName,
         admission: &Admission,
-    ) -> Result<StoredKey, RegionError> {
+    ) -> Result<StoredKey, RequestError> {
         let auth_key = self.auth_key()?;
         let key = step(async {
             let _guard = self.create_lock.lock().await;
@@ -205,7 +205,7 @@ impl KmsKeys {
             });
             let keys_max = limits::KMS_KEYS_MAX.min(bytes_max / limits::KEY_RECORD_BYTES);
             if keys.len() >= keys_max {
-                return Err(RegionError::Conflict(format!(
+                return Err(RequestError::Conflict(format!(
                     "KMS key {name} was not created, because the tenant is limited to {keys_max} keys, \
                      including destroyed keys: use an existing key"
                 )));
@@ -232,7 +232,7 @@ impl KmsKeys {
         name: KmsKeyName,
         is_disabled: bool,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if !self
             .current(tenant, Some(name))
             .await?
@@ -252,7 +252,7 @@ impl KmsKeys {
         tenant: Option<Tenant>,
         name: KmsKeyName,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         self.destroyable_secrets(tenant, name, admission).await?;
         // A bucket can get Object Lock at any time. While the key is disabled everywhere, no
         // client can lock a readable object, so only `kms enable` can invalidate the second check.
@@ -260,7 +260,7 @@ impl KmsKeys {
         self.write(tenant, name, marker, admission).await?;
         self.confirm(name, admission).await?;
         let keys = self.destroyable_secrets(tenant, name, admission).await;
-        let keys = keys.map_err(|error| RegionError::Unavailable {
+        let keys = keys.map_err(|error| RequestError::Unavailable {
             reason: format!(
                 "KMS key {name} was disabled but not destroyed ({error}): repeat the request, or run \
                  `atoll kms enable {name}`"
@@ -268,7 +268,7 @@ impl KmsKeys {
             outcome_unknown: true,
         })?;
         let started =
-            |error: RegionError| error.after_commit("the KMS key was disabled and may be destroyed");
+            |error: RequestError| error.after_commit("the KMS key was disabled and may be destroyed");
         for key in keys {
             let destroyed = StoredKey { secret: None, ..key };
             self.store(tenant, &destroyed, admission).await.map_err(started)?;
@@ -286,7 +286,7 @@ impl KmsKeys {
         tenant: Option<Tenant>,
         name: KmsKeyName,
         admission: &Admission,
-    ) -> Result<Vec<StoredKey>, RegionError> {
+    ) -> Result<Vec<StoredKey>, RequestError> {
         // The barrier covers all partitions, so its namespace is arbitrary.
         let namespace = Namespace::from_stored("kms-keys").expect("the name is valid");
         let subrequests = self.executor.subrequests(admission);
@@ -324,7 +324,7 @@ impl KmsKeys {
         Ok(())
     }
 
-    async fn has_unreadable(&self) -> Result<bool, RegionError> {
+    async fn has_unreadable(&self) -> Result<bool, RequestError> {
         for tenant in self.database.run(kms_keys::tenants).await?? {
             for key in self.list(tenant, None).await? {
                 if key.secret.is_some() && self.reveal(tenant, &key, |_| ()).is_err() {
@@ -336,7 +336,7 @@ impl KmsKeys {
     }
 
     /// Returns a key that the current `auth.key` can decrypt and `next` cannot.
-    pub(crate) async fn find_lost_with(&self, next: &AuthKey) -> Result<Option<KmsKeyName>, RegionError> {
+    pub(crate) async fn find_lost_with(&self, next: &AuthKey) -> Result<Option<KmsKeyName>, RequestError> {
         for tenant in self.database.run(kms_keys::tenants).await?? {
             for key in self.list(tenant, None).await? {
                 let Some(sealed) = &key.secret else { continue };
@@ -353,7 +353,7 @@ impl KmsKeys {
 
     /// Encrypts the keys of all tenants with the newest version of `auth.key`, and returns their
     /// number.
-    pub(crate) async fn reseal(&self, admission: &Admission) -> Result<usize, RegionError> {
+    pub(crate) async fn reseal(&self, admission: &Admission) -> Result<usize, RequestError> {
         let (auth_key, mut count) = (self.auth_key()?, 0);
         step(self.settings_store.catch_up()).await?;
         for tenant in self.database.run(kms_keys::tenants).await?? {
@@ -380,7 +380,7 @@ impl KmsKeys {
         tenant: Option<Tenant>,
         keys: Vec<StoredKey>,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let live = self.current(tenant, None).await?;
         for key in keys
             .iter()
@@ -401,7 +401,7 @@ impl KmsKeys {
         tenant: Option<Tenant>,
         key: &StoredKey,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let secret = (
             KmsRecord::Secret(key.id),
             key.secret.as_ref().map(kms::encode_secret),
@@ -421,7 +421,7 @@ impl KmsKeys {
         name: KmsKeyName,
         records: impl IntoIterator<Item = (KmsRecord, Option<Vec<u8>>)>,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let (prefix, mut writes) = (self.namespaces.kms_prefix(tenant), Vec::new());
         for (kind, payload) in records {
             let operation = match payload {
@@ -447,11 +447,11 @@ impl KmsKeys {
     }
 
     /// Waits until every region enforces the changes that were made in this region.
-    async fn confirm(&self, name: KmsKeyName, admission: &Admission) -> Result<(), RegionError> {
+    async fn confirm(&self, name: KmsKeyName, admission: &Admission) -> Result<(), RequestError> {
         let confirming = self
             .confirmations
             .confirm_settings(Instant::now() + STEP_TIMEOUT, admission);
-        Box::pin(confirming).await.map_err(|regions| RegionError::Unavailable {
+        Box::pin(confirming).await.map_err(|regions| RequestError::Unavailable {
             reason: format!(
                 "KMS key {name} was changed, but {regions} did not confirm the change: repeat the request \
                  until it succeeds"
@@ -461,6 +461,6 @@ impl KmsKeys {
     }
 }
 
-fn not_found(name: KmsKeyName) -> RegionError {
-    RegionError::NotFound(format!("there is no KMS key named {name}: see `atoll kms list`"))
+fn not_found(name: KmsKeyName) -> RequestError {
+    RequestError::NotFound(format!("there is no KMS key named {name}: see `atoll kms list`"))
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::admission::Admissions;
 use crate::catalog::quotas::Quotas;
 use crate::model::chunk::Chunk;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
@@ -77,7 +77,7 @@ impl LocalChunks {
     async fn unless_stalled<T>(
         &self,
         mut operation: impl Future<Output = T> + Unpin,
-    ) -> Result<T, RegionError> {
+    ) -> Result<T, RequestError> {
         let mut was_stalled = self.chunks.stored().is_stalled();
         loop {
             if let Ok(output) = tokio::time::timeout(STALL_POLL_INTERVAL, &mut operation).await {
@@ -87,7 +87,7 @@ impl LocalChunks {
             let is_stalled = self.chunks.stored().is_stalled();
             if is_stalled && was_stalled {
                 let node = self.identity.node;
-                return Err(RegionError::unavailable(format!(
+                return Err(RequestError::unavailable(format!(
                     "an object disk of {node} is not responding: use another node or region"
                 )));
             }
@@ -97,7 +97,7 @@ impl LocalChunks {
 
     /// Returns, for each chunk, whether this node has it. Also protects the chunks from removal by
     /// any garbage collection sweep that is already running.
-    pub(super) async fn has_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
+    pub(super) async fn has_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RequestError> {
         let stored = self.chunks.stored();
         self.chunks.sweeps.protect(stored, ids);
         self.unless_stalled(stored.has(ids))
@@ -106,7 +106,7 @@ impl LocalChunks {
     }
 
     /// Returns, for each chunk, whether this node has it or can read it from a pack.
-    async fn has_in_region(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
+    async fn has_in_region(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RequestError> {
         let mut found = self.has_chunks(ids).await?;
         if found.contains(&false) {
             let packed = self.packs.available(ids).await?;
@@ -118,7 +118,7 @@ impl LocalChunks {
         Ok(found)
     }
 
-    pub(super) async fn in_use_locally(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RegionError> {
+    pub(super) async fn in_use_locally(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RequestError> {
         let chunks = &self.chunks;
         // A write's chunks are protected first by a pin, and later by the in-doubt list or a row.
         // Check in the same order, so that a chunk is not missed during the transition.
@@ -136,7 +136,7 @@ impl LocalChunks {
     }
 
     /// Returns the chunks among `ids` that rows on this node reference.
-    pub(super) async fn referenced(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RegionError> {
+    pub(super) async fn referenced(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RequestError> {
         self.chunks
             .referenced(ids)
             .await
@@ -145,7 +145,7 @@ impl LocalChunks {
 
     /// Waits until this node's partitions have applied every write that another region committed
     /// before the call.
-    pub(crate) async fn wait_for_remote_writes(&self) -> Result<(), RegionError> {
+    pub(crate) async fn wait_for_remote_writes(&self) -> Result<(), RequestError> {
         let now = Some(self.clock.tick());
         let regions: Vec<_> = self.peers.iter().map(|peer| peer.region()).collect();
         for region in regions {
@@ -156,7 +156,7 @@ impl LocalChunks {
                 tokio::time::timeout(REMOTE_WRITES_TIMEOUT, applied)
                     .await
                     .map_err(|_| {
-                        RegionError::unavailable(format!(
+                        RequestError::unavailable(format!(
                             "the latest writes of region {region} have not arrived"
                         ))
                     })?;
@@ -187,13 +187,13 @@ impl LocalChunks {
 
     /// Stores an uploaded chunk on this node. Fails if the chunk's owner is far over its disk space
     /// limit on this node.
-    pub(super) async fn store_uploaded_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, RegionError> {
+    pub(super) async fn store_uploaded_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, RequestError> {
         let owner = chunk.id().owner();
         if let Some(budget) = self.quotas.chunk_budget(owner) {
             let stored = self.chunks.charged_bytes(owner);
             if stored.map_err(|error| unavailable(&error))? > budget.reject_above {
                 self.chunks.sweeps.request(owner, false);
-                return Err(RegionError::no_room_for_upload());
+                return Err(RequestError::no_room_for_upload());
             }
         }
         self.unless_stalled(Box::pin(self.store_local_chunk(chunk)))
@@ -269,7 +269,7 @@ impl LocalChunks {
         }
     }
 
-    async fn expects_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
+    async fn expects_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RequestError> {
         // In this order, a download that completes between the two checks is not missed.
         let mut expected: Vec<bool> = ids
             .iter()
@@ -312,7 +312,7 @@ impl LocalChunks {
                     from.region
                 );
                 self.violations.record(Violation::Administration, from, &reason);
-                encode_response(&Err::<(), _>(RegionError::Invalid(reason)))
+                encode_response(&Err::<(), _>(RequestError::Invalid(reason)))
             }
             ChunkRequest::Put(scope, bytes) => {
                 encode_response(&self.store_uploaded_chunk(Chunk::new(scope, bytes)).await)
@@ -332,7 +332,7 @@ impl LocalChunks {
         ids: &[ChunkId],
         includes_packs: bool,
         encode: fn(Vec<Option<Bytes>>) -> Bytes,
-    ) -> Result<Bytes, RegionError> {
+    ) -> Result<Bytes, RequestError> {
         // Serve chunks even if this node was removed from its region. They are still valid, and
         // other nodes may be missing them.
         let admission = self.admissions.admit(0, None)?;
@@ -352,21 +352,21 @@ impl LocalChunks {
             }
         }
         let encoded = self.database.blocking.run(move || encode(chunks)).await;
-        admission.count_response(encoded.map_err(|error| RegionError::unavailable(error.to_string()))?)
+        admission.count_response(encoded.map_err(|error| RequestError::unavailable(error.to_string()))?)
     }
 }
 
 fn encode_plain(chunks: Vec<Option<Bytes>>) -> Bytes {
-    encode_response(&Ok::<_, RegionError>(chunks))
+    encode_response(&Ok::<_, RequestError>(chunks))
 }
 
 fn encode_compressed(chunks: Vec<Option<Bytes>>) -> Bytes {
     let compress = |bytes: Bytes| (bytes.len(), compression::compress(&bytes, LINK_COMPRESSION_LEVEL));
     let chunks: Vec<_> = chunks.into_iter().map(|chunk| chunk.map(compress)).collect();
-    encode_response(&Ok::<_, RegionError>(chunks))
+    encode_response(&Ok::<_, RequestError>(chunks))
 }
 
 /// Maps a failed chunk read or write to an unavailability error.
-fn unavailable(error: &ChunkError) -> RegionError {
-    RegionError::unavailable(error.to_string())
+fn unavailable(error: &ChunkError) -> RequestError {
+    RequestError::unavailable(error.to_string())
 }

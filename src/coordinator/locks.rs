@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::catalog::namespaces::NamespaceCatalog;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::lock::Lock;
 use crate::model::mutation::{self, Mutation};
@@ -29,7 +29,7 @@ impl LockClock<'_> {
         namespaces: &NamespaceCatalog,
         transaction: &mut Transaction,
         is_home: bool,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if is_home && namespaces.decides_locks(transaction) {
             let passed = self.passed_time();
             for write in &mut transaction.writes {
@@ -88,10 +88,10 @@ impl LockClock<'_> {
     }
 
     /// Returns the upper median of the regions' clocks.
-    fn median_time(&self) -> Result<WallTime, RegionError> {
+    fn median_time(&self) -> Result<WallTime, RequestError> {
         let times = self.region_times(self.clock.latest_time());
         if times.len() < self.peers.majority() {
-            return Err(RegionError::unavailable(
+            return Err(RequestError::unavailable(
                 "the default retention cannot be computed, because this node has not compared its \
                  clock with a majority of regions since it started: nothing was changed; try again, \
                  use another region, or specify a retain-until date",

@@ -19,7 +19,7 @@ use crate::coordinator::regions::RegionRoute;
 use crate::coordinator::response::{QueryOutput, Response};
 use crate::model::access::Principal;
 use crate::model::bucket::ObjectQuery;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -94,7 +94,7 @@ impl RemoteLookups {
         read: &'a Request,
         except: Option<RegionId>,
         admission: &'a Admission,
-    ) -> BoxFuture<'a, Result<Option<QueryResult>, RegionError>> {
+    ) -> BoxFuture<'a, Result<Option<QueryResult>, RequestError>> {
         Box::pin(self.search(read, except, admission))
     }
 
@@ -104,7 +104,7 @@ impl RemoteLookups {
         &self,
         bucket: &Namespace,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let is_in_other_engine = self.executor.scope.check_read(bucket).is_err();
         if is_in_other_engine
             || self.peers.voters().is_empty()
@@ -124,7 +124,7 @@ impl RemoteLookups {
         read: &Request,
         except: Option<RegionId>,
         admission: &Admission,
-    ) -> Result<Option<QueryResult>, RegionError> {
+    ) -> Result<Option<QueryResult>, RequestError> {
         let deadline = Instant::now() + read.timeout;
         let permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
         let permit = Arc::new(permit.map_err(|_| Queue::ForwardedRequests.exhausted())?);
@@ -151,7 +151,7 @@ impl RemoteLookups {
                 // Pulling acquires permits of its own.
                 drop(permit);
                 let Some(output) = output?.filter(|output| !is_miss(query, &output.value)) else {
-                    return Ok::<_, RegionError>(None);
+                    return Ok::<_, RequestError>(None);
                 };
                 Box::pin(self.pull(read, peer.region(), &output.session, deadline, admission)).await
             });
@@ -179,7 +179,7 @@ impl RemoteLookups {
         session: &SessionToken,
         deadline: Instant,
         admission: &Admission,
-    ) -> Result<Option<QueryResult>, RegionError> {
+    ) -> Result<Option<QueryResult>, RequestError> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let subrequests = self.executor.subrequests(admission);
         let barriers = &self.executor.forwarder.barriers;
@@ -192,7 +192,7 @@ impl RemoteLookups {
             return Ok(Some(output.value));
         }
         acquired.map(|()| None).map_err(|_| {
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "the object or bucket exists in {holder}, but has not reached this region yet: try again, \
                  or use {holder}"
             ))
@@ -252,7 +252,7 @@ async fn query_region(
     executor: &Executor,
     peer: &PeerRegion,
     query: &Request,
-) -> Result<Option<QueryOutput>, RegionError> {
+) -> Result<Option<QueryOutput>, RequestError> {
     let peers = &executor.forwarder.regions.peers;
     let count = executor.identity.partitions;
     let partition = query
@@ -265,7 +265,7 @@ async fn query_region(
     let request = PeerRequest::Execute(Box::new(query.clone()));
     while peers.may_serve(peer, partition) {
         if Instant::now() >= deadline {
-            return Err(RegionError::unavailable(format!(
+            return Err(RequestError::unavailable(format!(
                 "{} may have the object or bucket, but did not respond in time: try again, or send \
                  Atoll-Consistency: eventual to ignore new objects in other regions",
                 peer.region()
@@ -302,14 +302,14 @@ async fn query_region(
     Ok(None)
 }
 
-fn is_temporary(error: &RegionError) -> bool {
+fn is_temporary(error: &RequestError) -> bool {
     matches!(
         error,
-        RegionError::Unavailable { .. }
-            | RegionError::TimedOut { .. }
-            | RegionError::Overloaded(_)
-            | RegionError::NotLeader { .. }
-            | RegionError::NotHeld(_)
+        RequestError::Unavailable { .. }
+            | RequestError::TimedOut { .. }
+            | RequestError::Overloaded(_)
+            | RequestError::NotLeader { .. }
+            | RequestError::NotHeld(_)
     )
 }
 

@@ -9,12 +9,12 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::coordinator::agreement::{Agreement, Decision, Outcome};
+use crate::coordinator::agreement::{Agreement, Decision, AgreementOutcome};
 use crate::coordinator::digest::region_digest;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::global_quorum::query_region_vectors;
 use crate::coordinator::replicas::Replicas;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::partition_set::PartitionScope;
@@ -63,7 +63,7 @@ enum Fallback<'a> {
 }
 
 /// Proposes and publishes changes to the region list.
-pub(crate) struct Membership {
+pub(crate) struct RegionListManager {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) peers: Arc<PeerRegions>,
@@ -77,7 +77,7 @@ pub(crate) struct Membership {
     pub(crate) executor: Arc<Executor>,
 }
 
-impl Membership {
+impl RegionListManager {
     /// Applies `transition` to the latest list, and returns the new list once a majority of the
     /// voters has chosen it. If another change is chosen first, `transition` is applied again to
     /// the result of that change.
@@ -89,7 +89,7 @@ impl Membership {
         &self,
         deadline: Instant,
         transition: impl Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync,
-    ) -> Result<Arc<RegionList>, RegionError> {
+    ) -> Result<Arc<RegionList>, RequestError> {
         Box::pin(self.decide(deadline, Fallback::None, &transition)).await
     }
 
@@ -99,7 +99,7 @@ impl Membership {
         &self,
         deadline: Instant,
         transition: impl Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync,
-    ) -> Result<Arc<RegionList>, RegionError> {
+    ) -> Result<Arc<RegionList>, RequestError> {
         Box::pin(self.decide(deadline, Fallback::Reachable, &transition)).await
     }
 
@@ -110,7 +110,7 @@ impl Membership {
         remaining: &[RegionId],
         deadline: Instant,
         transition: impl Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync,
-    ) -> Result<Arc<RegionList>, RegionError> {
+    ) -> Result<Arc<RegionList>, RequestError> {
         Box::pin(self.decide(deadline, Fallback::Among(remaining), &transition)).await
     }
 
@@ -136,7 +136,7 @@ impl Membership {
         deadline: Instant,
         fallback: Fallback<'_>,
         transition: &(dyn Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync),
-    ) -> Result<Arc<RegionList>, RegionError> {
+    ) -> Result<Arc<RegionList>, RequestError> {
         loop {
             let list = self.changeable_list()?;
             let next = transition(&list)?;
@@ -164,10 +164,10 @@ impl Membership {
                 .agreement
                 .decide(decision, proposal, self.executor.as_ref(), deadline)
                 .await;
-            let Outcome::Chosen(chosen) = outcome.map_err(|error| outcome_unknown(&error))? else {
+            let AgreementOutcome::Chosen(chosen) = outcome.map_err(|error| outcome_unknown(&error))? else {
                 // The next round fetches the newer list from the voters.
                 if Instant::now() >= deadline {
-                    return Err(RegionError::unavailable(
+                    return Err(RequestError::unavailable(
                         "this region has not received the latest region list: nothing was changed; try again",
                     ));
                 }
@@ -181,7 +181,7 @@ impl Membership {
                 return Ok(chosen);
             }
             if self.peers.list().epoch() <= list.epoch() {
-                return Err(RegionError::Internal(format!(
+                return Err(RequestError::Internal(format!(
                     "the regions chose {chosen}, which does not follow {list}"
                 )));
             }
@@ -190,7 +190,7 @@ impl Membership {
 
     /// Exchanges lists with a majority of the voters. The result includes every change that any
     /// node had adopted before an earlier, successful call of this method on that node.
-    pub(crate) async fn latest_list(&self, deadline: Instant) -> Result<Arc<RegionList>, RegionError> {
+    pub(crate) async fn latest_list(&self, deadline: Instant) -> Result<Arc<RegionList>, RequestError> {
         loop {
             let list = Arc::clone(self.peers.list());
             Box::pin(self.publish_to_majority(&list, deadline)).await?;
@@ -211,17 +211,17 @@ impl Membership {
         }
     }
 
-    fn changeable_list(&self) -> Result<Arc<RegionList>, RegionError> {
+    fn changeable_list(&self) -> Result<Arc<RegionList>, RequestError> {
         self.record_first_list();
         let (list, local) = (Arc::clone(self.peers.list()), self.identity.region);
         if list.is_provisional() {
-            return Err(RegionError::unavailable(format!(
+            return Err(RequestError::unavailable(format!(
                 "{local} has not yet reached the other regions in its regions.toml: nothing was \
                  changed; send the request to an active region"
             )));
         }
         if !list.is_voter(&local) {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "{local} is not an active region of the cluster at {list}: nothing was changed; \
                  send the request to an active region"
             )));
@@ -265,7 +265,7 @@ impl Membership {
         list: &RegionList,
         next: &RegionList,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         self.publish_to_majority(list, deadline).await?;
         if list.voters().eq(next.voters()) {
             return Ok(());
@@ -285,7 +285,7 @@ impl Membership {
             }
         };
         timeout_at(deadline, Box::pin(replicating)).await.map_err(|_| {
-            RegionError::unavailable(
+            RequestError::unavailable(
                 "the regions did not replicate their earlier writes in time: nothing was changed; \
                  check the lag in `atoll status` and try again",
             )
@@ -293,7 +293,7 @@ impl Membership {
     }
 
     /// Publishes the current list until a majority of its voters follows it on all reachable nodes.
-    async fn publish_to_majority(&self, list: &RegionList, deadline: Instant) -> Result<(), RegionError> {
+    async fn publish_to_majority(&self, list: &RegionList, deadline: Instant) -> Result<(), RequestError> {
         loop {
             let receipts = self.collect_receipts(deadline).await;
             let has = |region, receipt| {
@@ -313,7 +313,7 @@ impl Membership {
                 return Ok(());
             }
             if Instant::now() + RETRY_INTERVAL >= deadline {
-                return Err(RegionError::unavailable(format!(
+                return Err(RequestError::unavailable(format!(
                     "a membership change needs a majority of regions ({majority} of {count}), but {} \
                      did not respond: nothing was changed",
                     missing.join(", ")
@@ -445,8 +445,8 @@ impl Membership {
 }
 
 /// Adds that a proposal without a majority may still be chosen in a later round.
-fn outcome_unknown(error: &RegionError) -> RegionError {
-    RegionError::Unavailable {
+fn outcome_unknown(error: &RequestError) -> RequestError {
+    RequestError::Unavailable {
         reason: format!("{error}: the change may still take effect; check `atoll region list`"),
         outcome_unknown: true,
     }

@@ -19,7 +19,7 @@ use crate::coordinator::settings::BEST_EFFORT_TIMEOUT;
 use crate::coordinator::settings_store::{SettingsStore, store_settings};
 use crate::merge::{self, Module, ModuleCache, Program};
 use crate::model::change::Content;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{HandlerName, Namespace, Tenant};
 use crate::model::limits;
 use crate::model::merge::{MergeError, MergeFailure, MergeHandler};
@@ -62,7 +62,7 @@ impl MergeHandlers {
         values: Vec<Bytes>,
         admission: &Admission,
         deadline: Instant,
-    ) -> Result<Result<Bytes, MergeError>, RegionError> {
+    ) -> Result<Result<Bytes, MergeError>, RequestError> {
         let merged = match merge::input_size(&values) {
             Ok(size) => {
                 // The siblings stay in memory while the request waits for a permit.
@@ -89,7 +89,7 @@ impl MergeHandlers {
         admission: &Admission,
         deadline: Instant,
         work: impl FnOnce(&Program) -> T + Send + 'static,
-    ) -> Result<Result<T, MergeError>, RegionError> {
+    ) -> Result<Result<T, MergeError>, RequestError> {
         let (store, compiled) = (Arc::clone(&self.database.store), Arc::clone(&self.compiled));
         let prefix = self.namespaces.handler_prefix(tenant);
         let load_and_run = move || {
@@ -111,7 +111,7 @@ impl MergeHandlers {
         admission: &Admission,
         deadline: Instant,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, RegionError> {
+    ) -> Result<T, RequestError> {
         let permit = timeout_at(deadline, admission.acquire(Queue::Merges)).await;
         let permit = permit.map_err(|_| Queue::Merges.exhausted())?;
         let running = self.database.blocking.run_background(move || {
@@ -122,7 +122,7 @@ impl MergeHandlers {
     }
 
     /// Lists a tenant's modules from this node's replica, sorted by name.
-    pub(crate) async fn list(&self, tenant: Option<Tenant>) -> Result<Vec<StoredHandler>, RegionError> {
+    pub(crate) async fn list(&self, tenant: Option<Tenant>) -> Result<Vec<StoredHandler>, RequestError> {
         let prefix = self.namespaces.handler_prefix(tenant);
         Ok(self
             .database
@@ -137,13 +137,13 @@ impl MergeHandlers {
         name: HandlerName,
         module: Bytes,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let (bytes, deadline) = (module.clone(), Instant::now() + STEP_TIMEOUT);
         let compiled = self
             .offload(admission, deadline, move || Module::compile(&bytes).map(drop))
             .await?;
         compiled.map_err(|error| {
-            RegionError::Invalid(format!(
+            RequestError::Invalid(format!(
                 "handler {name} was not stored, because {error}; docs/guides/merge-handlers.md describes how to build a module"
             ))
         })?;
@@ -161,15 +161,15 @@ impl MergeHandlers {
         tenant: Option<Tenant>,
         name: HandlerName,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let removing = async {
             if !self.list(tenant).await?.iter().any(|stored| stored.name == name) {
-                return Err(RegionError::NotFound(format!(
+                return Err(RequestError::NotFound(format!(
                     "there is no handler named {name}: see `atoll handler list`"
                 )));
             }
             if let Some(namespace) = self.users(tenant, name).await?.first() {
-                return Err(RegionError::Conflict(format!(
+                return Err(RequestError::Conflict(format!(
                     "handler {name} was not removed, because namespace {} uses it: change that \
                      namespace's conflict policy to siblings or to another handler",
                     namespace.unqualified_name()
@@ -181,7 +181,7 @@ impl MergeHandlers {
     }
 
     /// Returns the namespaces of all engines that use a module.
-    async fn users(&self, tenant: Option<Tenant>, name: HandlerName) -> Result<Vec<Namespace>, RegionError> {
+    async fn users(&self, tenant: Option<Tenant>, name: HandlerName) -> Result<Vec<Namespace>, RequestError> {
         let (mut users, placements) = (
             self.namespaces.using_handler(tenant, name),
             &self.executor.placements,
@@ -191,7 +191,7 @@ impl MergeHandlers {
                 Some(QueryResult::Summaries(summaries)) => summaries,
                 _ if placements.regions(placement).is_empty() => continue,
                 _ => {
-                    return Err(RegionError::unavailable(format!(
+                    return Err(RequestError::unavailable(format!(
                         "handler {name} was not removed, because placement {placement} may use it and \
                          is unreachable: try again"
                     )));
@@ -212,8 +212,8 @@ impl MergeHandlers {
         &self,
         name: HandlerName,
         admission: &Admission,
-        change: impl Future<Output = Result<(), RegionError>>,
-    ) -> Result<(), RegionError> {
+        change: impl Future<Output = Result<(), RequestError>>,
+    ) -> Result<(), RequestError> {
         let changing = Box::pin(async {
             self.settings_store.catch_up().await?;
             change.await
@@ -237,7 +237,7 @@ impl MergeHandlers {
         tenant: Option<Tenant>,
         name: HandlerName,
         size: u64,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let stored = self.list(tenant).await?;
         let replaced = stored
             .iter()
@@ -255,7 +255,7 @@ impl MergeHandlers {
             }
             _ => return Ok(()),
         };
-        Err(RegionError::Conflict(format!(
+        Err(RequestError::Conflict(format!(
             "handler {name} was not stored, because modules are limited to {limit}: remove another handler first"
         )))
     }
@@ -267,7 +267,7 @@ impl MergeHandlers {
         name: HandlerName,
         module: Option<Bytes>,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let content = module.map(|payload| Content {
             content_type: format!("{CONTENT_TYPE_PREFIX}{}", merge::digest(&payload)),
             payload,

@@ -14,7 +14,7 @@ use crate::catalog::quotas::Quotas;
 use crate::coordinator::execution::{Execution, POLL_INTERVAL};
 use crate::coordinator::regions::is_client_request;
 use crate::coordinator::replicas::Replicas;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::partition_set::PartitionScope;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::request::Request;
@@ -51,7 +51,7 @@ impl MissedBindings {
 
     /// Waits until the system partition, which stores the bindings, has all changes that this region
     /// has committed or a reachable region has reported. Sends no request to another region.
-    pub(super) async fn catch_up(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+    pub(super) async fn catch_up(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
         let catching_up = async {
             let system = PartitionScope::Partition(SYSTEM_PARTITION);
             self.replicas.catch_up_with_region(system).await?;

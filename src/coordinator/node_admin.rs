@@ -6,12 +6,12 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 
 use crate::catalog::scope::EngineScope;
-use crate::coordinator::configuration::{Configuration, ConfigurationView};
-use crate::coordinator::durability::Surveyor;
+use crate::coordinator::configuration::{ConfigProvider, ConfigurationView};
+use crate::coordinator::durability::DurabilitySurveyor;
 use crate::coordinator::encryption::EncryptionAdmin;
 use crate::model::consensus::lost_quorum::{RecoverError, RecoveryPlan};
 use crate::model::consensus::{ChangeNodeError, NodeChange};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::placement::PlacementName;
 use crate::packs::PackReader;
@@ -41,12 +41,12 @@ pub(crate) struct NodeAdmin {
     pub(crate) peers: Arc<PeerRegions>,
     /// `None` in a single-node region.
     pub(crate) raft: Option<RaftHandles>,
-    pub(crate) configuration: Arc<dyn Configuration>,
+    pub(crate) configuration: Arc<dyn ConfigProvider>,
     /// `None` if the node does not encrypt its data.
     pub(crate) encryption: Option<Arc<dyn EncryptionAdmin>>,
     pub(crate) scope: EngineScope,
     pub(crate) packs: Arc<PackReader>,
-    pub(crate) surveyor: Arc<Surveyor>,
+    pub(crate) surveyor: Arc<DurabilitySurveyor>,
     /// Empty in a placement engine.
     pub(crate) engines: Arc<Counterparts<NodeAdmin>>,
 }
@@ -107,14 +107,14 @@ impl NodeAdmin {
 
     /// Changes a node's membership state. Returns once the change is committed. Rebalancing
     /// continues in the background, and [`Self::nodes`] reports its progress.
-    pub(crate) async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), RegionError> {
+    pub(crate) async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<(), RequestError> {
         if self.scope.placement.is_some() {
-            return Err(RegionError::Invalid(format!(
+            return Err(RequestError::Invalid(format!(
                 "{node} cannot be changed in only one placement: repeat the request without a placement"
             )));
         }
         let Some(raft) = &self.raft else {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "region {} is a single-node region, so its membership cannot be changed: add \
                  nodes to it in regions.toml and restart its node",
                 self.identity.region
@@ -132,9 +132,9 @@ impl NodeAdmin {
         &self,
         lost: &BTreeSet<NodeId>,
         is_dry_run: bool,
-    ) -> Result<RegionRecovery, RegionError> {
+    ) -> Result<RegionRecovery, RequestError> {
         let Some(raft) = &self.raft else {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "region {} is a single-node region, so it has no quorum to recover: to replace a \
                  lost disk, start its node with an empty data directory",
                 self.identity.region
@@ -201,11 +201,11 @@ impl NodeAdmin {
         self.configuration.view()
     }
 
-    /// Reloads this node's configuration. See [`Configuration::reload`].
+    /// Reloads this node's configuration. See [`ConfigProvider::reload`].
     pub(crate) fn reload_configuration(
         &self,
         new_incarnation: bool,
-    ) -> Result<ConfigurationView, RegionError> {
+    ) -> Result<ConfigurationView, RequestError> {
         let mut members = match &self.raft {
             Some(raft) => raft.router.region_nodes(),
             None => vec![self.identity.node],
@@ -231,33 +231,33 @@ async fn recover_engine(
     }
 }
 
-fn recovery_error(error: &RecoverError) -> RegionError {
+fn recovery_error(error: &RecoverError) -> RequestError {
     let reason = error.to_string();
     match error {
-        RecoverError::NotAMember(_) => RegionError::NotFound(reason),
+        RecoverError::NotAMember(_) => RequestError::NotFound(reason),
         RecoverError::Reachable(_) | RecoverError::Unnamed(_) | RecoverError::HasQuorum => {
-            RegionError::Conflict(reason)
+            RequestError::Conflict(reason)
         }
-        RecoverError::NotRunning { .. } => RegionError::unavailable(reason),
-        RecoverError::Interrupted(_) => RegionError::Unavailable {
+        RecoverError::NotRunning { .. } => RequestError::unavailable(reason),
+        RecoverError::Interrupted(_) => RequestError::Unavailable {
             reason,
             outcome_unknown: true,
         },
     }
 }
 
-fn to_region_error(error: &ChangeNodeError) -> RegionError {
+fn to_region_error(error: &ChangeNodeError) -> RequestError {
     let text = error.to_string();
     match error {
-        ChangeNodeError::NotConfigured(_) | ChangeNodeError::NotAMember(_) => RegionError::NotFound(text),
+        ChangeNodeError::NotConfigured(_) | ChangeNodeError::NotAMember(_) => RequestError::NotFound(text),
         ChangeNodeError::OtherIncarnation { .. }
         | ChangeNodeError::LastNode(_)
-        | ChangeNodeError::TooFewReplicas { .. } => RegionError::Conflict(text),
+        | ChangeNodeError::TooFewReplicas { .. } => RequestError::Conflict(text),
         ChangeNodeError::Unreachable(_)
         | ChangeNodeError::NoLeader(_)
         | ChangeNodeError::TooManyUnreachable { .. }
-        | ChangeNodeError::InProgress => RegionError::unavailable(text),
-        ChangeNodeError::Unknown(_) => RegionError::Unavailable {
+        | ChangeNodeError::InProgress => RequestError::unavailable(text),
+        ChangeNodeError::Unknown(_) => RequestError::Unavailable {
             reason: text,
             outcome_unknown: true,
         },

@@ -14,7 +14,7 @@ use crate::coordinator::execution::{Execution, POLL_INTERVAL};
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::response::{Response, no_response_error, peer_request};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::partition_set::{PartitionScope, PartitionSet};
@@ -40,8 +40,8 @@ pub(crate) struct NodeForwarder {
 impl NodeForwarder {
     /// Returns the region's Raft groups. Fails with `NotHeld` in a single-node region, where there
     /// is no node to forward to.
-    pub(super) fn raft(&self, scope: PartitionScope) -> Result<&RaftHandles, RegionError> {
-        let not_held = || RegionError::NotHeld(Box::new(self.replicas.not_held(scope)));
+    pub(super) fn raft(&self, scope: PartitionScope) -> Result<&RaftHandles, RequestError> {
+        let not_held = || RequestError::NotHeld(Box::new(self.replicas.not_held(scope)));
         self.raft.as_ref().ok_or_else(not_held)
     }
 
@@ -101,7 +101,7 @@ impl NodeForwarder {
         execution: &Execution<'_>,
         partition: PartitionId,
         is_ready: bool,
-    ) -> Result<Option<Response>, RegionError> {
+    ) -> Result<Option<Response>, RequestError> {
         let (raft, is_write) = (self.raft(execution.scope)?, execution.request.is_write());
         let (request, level) = (execution.request, execution.level);
         let call_kind = if !is_write && level == Some(Consistency::Eventual) {
@@ -119,7 +119,7 @@ impl NodeForwarder {
                 let candidates = raft.router.remaining_candidates(partition, &tried);
                 let node = candidates.first().copied();
                 if node.is_none() && tried.is_empty() {
-                    return Err(RegionError::NotHeld(Box::new([partition].into_iter().collect())));
+                    return Err(RequestError::NotHeld(Box::new([partition].into_iter().collect())));
                 }
                 node
             } else {
@@ -185,7 +185,7 @@ impl NodeForwarder {
 async fn acquire_forwarding_permit(
     execution: &Execution<'_>,
     call_kind: CallKind,
-) -> Result<Permit, RegionError> {
+) -> Result<Permit, RequestError> {
     let (queue, count) = match (call_kind, &execution.request.action) {
         (CallKind::Write(_), Action::Write(transaction)) => (
             Queue::ForwardedWrites,
@@ -202,11 +202,11 @@ fn interpret_response(
     call_result: Result<Response, CallError>,
     node: NodeId,
     is_write: bool,
-) -> Result<Option<Response>, RegionError> {
+) -> Result<Option<Response>, RequestError> {
     match call_result {
         // The node does not currently hold or lead the partition, so nothing was executed.
         Ok(Response {
-            result: Err(RegionError::NotHeld(_) | RegionError::NotLeader { .. }),
+            result: Err(RequestError::NotHeld(_) | RequestError::NotLeader { .. }),
             ..
         }) => Ok(None),
         Ok(response) => Ok(Some(response)),
@@ -228,7 +228,7 @@ fn interpret_response(
 mod tests {
     use super::*;
 
-    fn rejected(error: RegionError) -> Result<Response, CallError> {
+    fn rejected(error: RequestError) -> Result<Response, CallError> {
         Ok(Response {
             region: "eu".parse().unwrap(),
             leader: None,
@@ -242,8 +242,8 @@ mod tests {
     fn write_is_retried_only_if_not_executed() {
         let interpret_response =
             |call_result, is_write| interpret_response(call_result, "n2".parse().unwrap(), is_write);
-        let not_held = || rejected(RegionError::NotHeld(Box::default()));
-        let not_leader = || rejected(RegionError::NotLeader { leader: None });
+        let not_held = || rejected(RequestError::NotHeld(Box::default()));
+        let not_leader = || rejected(RequestError::NotLeader { leader: None });
         let lost = || Err(CallError::new("connection lost".to_owned(), true));
         for (call_result, is_write) in [
             (Err(CallError::new("not connected".to_owned(), false)), true),
@@ -261,13 +261,13 @@ mod tests {
         );
         assert!(matches!(
             error,
-            RegionError::Unavailable {
+            RequestError::Unavailable {
                 outcome_unknown: true,
                 ..
             }
         ));
         // Other errors from the node are returned to the client.
-        let full = rejected(RegionError::Overloaded("queue is full".to_owned()));
+        let full = rejected(RequestError::Overloaded("queue is full".to_owned()));
         assert!(interpret_response(full, true).unwrap().is_some());
     }
 }

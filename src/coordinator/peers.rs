@@ -11,7 +11,7 @@ use crate::catalog::access::AccessCatalog;
 use crate::catalog::authorizer::{Authorizer, PolicyBudget};
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::agreement::Agreement;
-use crate::coordinator::bandwidth::Bandwidth;
+use crate::coordinator::bandwidth::BandwidthAllocator;
 use crate::coordinator::chunk_reads::ChunkReads;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::coordinator::confirmations::Confirmations;
@@ -27,7 +27,7 @@ use crate::coordinator::region_log::RegionLog;
 use crate::coordinator::regions::is_client_request;
 use crate::coordinator::response::Response;
 use crate::coordinator::rollback_survey::RollbackSurvey;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::limits;
 use crate::model::object::ChunkId;
@@ -51,7 +51,7 @@ pub(crate) struct PeerHandler {
     pub(crate) violations: Arc<Violations>,
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) agreement: Arc<Agreement>,
-    pub(crate) bandwidth: Arc<Bandwidth>,
+    pub(crate) bandwidth: Arc<BandwidthAllocator>,
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
     pub(crate) confirmations: Arc<Confirmations>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
@@ -82,11 +82,11 @@ impl PeerHandler {
         Ok(request)
     }
 
-    fn admit_for_peer(&self, request: &Request) -> Result<Admission, RegionError> {
+    fn admit_for_peer(&self, request: &Request) -> Result<Admission, RequestError> {
         if request.is_low_priority
             && let Some(shedding) = self.admitter.shed_low_priority()
         {
-            return Err(RegionError::Shed(shedding));
+            return Err(RequestError::Shed(shedding));
         }
         let body_bytes = match &request.action {
             Action::Write(transaction) => transaction.size_bytes(),
@@ -97,7 +97,7 @@ impl PeerHandler {
     }
 
     /// Builds the response for a rejected request.
-    fn rejection_response(&self, request: &Request, error: RegionError) -> Response {
+    fn rejection_response(&self, request: &Request, error: RequestError) -> Response {
         Response {
             region: self.identity.region,
             leader: None,
@@ -120,7 +120,7 @@ impl PeerHandler {
                 from.region, request.namespace
             );
             self.violations.record(Violation::Administration, &from, &reason);
-            return Some(Err(RegionError::Invalid(reason)));
+            return Some(Err(RequestError::Invalid(reason)));
         }
         if let Err(error) = self.authorizer.authorize(&request, &PolicyBudget::default()) {
             return Some(Err(error));
@@ -186,7 +186,7 @@ impl PeerHandler {
                 from.region, request.namespace
             );
             self.violations.record(Violation::Administration, &from, &reason);
-            return reject(RegionError::Invalid(reason));
+            return reject(RequestError::Invalid(reason));
         }
         // Authorize again, because the forwarding node may have missed a key revocation or may
         // allow more anonymous access. Forwarding never grants more than the local rules allow.
@@ -196,8 +196,8 @@ impl PeerHandler {
         let admission = match self.admit_for_peer(request) {
             Ok(admission) => admission,
             // This node is stopping or was removed. `NotLeader` makes the sender try another node.
-            Err(RegionError::Unavailable { .. }) => {
-                return reject(RegionError::NotLeader { leader: None });
+            Err(RequestError::Unavailable { .. }) => {
+                return reject(RequestError::NotLeader { leader: None });
             }
             Err(error) => return reject(error),
         };
@@ -209,7 +209,7 @@ impl PeerHandler {
         // The limit is inclusive.
         if response.len() > limits::FORWARDED_RESPONSE_BYTES_MAX {
             let node = self.identity.node;
-            return reject(RegionError::unavailable(format!(
+            return reject(RequestError::unavailable(format!(
                 "the response of {} bytes is too large to forward between nodes: send the \
                  request directly to {node}, which holds the data",
                 response.len()

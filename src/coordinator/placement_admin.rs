@@ -12,12 +12,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::global_quorum::GlobalQuorum;
-use crate::coordinator::membership::Membership;
-use crate::model::errors::RegionError;
+use crate::coordinator::membership::RegionListManager;
+use crate::model::errors::RequestError;
 use crate::model::ids::{PartitionCount, RegionId};
 use crate::model::partition_set::PartitionScope;
 use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::placement::{Placement, PlacementError, PlacementId, PlacementName, Transit};
+use crate::model::placement::{PlacementRecord, PlacementError, PlacementId, PlacementName, Transit};
 use crate::model::region_list::{MemberState, RegionList, RegionListError};
 use crate::peers::placements::{PlacementListeners, query_readiness};
 use crate::topology::identity::NodeIdentity;
@@ -36,13 +36,13 @@ pub(crate) struct PlacementAdmin {
     pub(crate) identity: NodeIdentity,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
-    pub(crate) membership: Arc<Membership>,
+    pub(crate) membership: Arc<RegionListManager>,
     pub(crate) global_quorum: Arc<GlobalQuorum>,
     pub(crate) placement_listeners: Arc<PlacementListeners>,
 }
 
 impl PlacementAdmin {
-    pub(crate) fn get(&self, name: PlacementName) -> Result<&Placement, RegionError> {
+    pub(crate) fn get(&self, name: PlacementName) -> Result<&PlacementRecord, RequestError> {
         Ok(self
             .peers
             .list()
@@ -57,7 +57,7 @@ impl PlacementAdmin {
         regions: &BTreeSet<RegionId>,
         (transit, partitions): (Option<Transit>, Option<PartitionCount>),
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let default = self.identity.partitions.get().min(PARTITIONS_DEFAULT);
         let default = PartitionCount::new(default.into()).expect("both counts are powers of two");
         let transition = |list: &RegionList| {
@@ -86,7 +86,7 @@ impl PlacementAdmin {
         for region in placement.serving_regions().collect::<Vec<_>>() {
             timeout_at(deadline, self.wait_until_ready(placement.id, region))
                 .await
-                .map_err(|_| RegionError::Unavailable {
+                .map_err(|_| RequestError::Unavailable {
                     reason: format!(
                         "placement {name} exists, but is not usable in {region} yet: make sure that \
                          every node of its regions is running, check `atoll worker list`, and repeat \
@@ -104,7 +104,7 @@ impl PlacementAdmin {
         name: PlacementName,
         region: RegionId,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let transition = |list: &RegionList| self.check_transit(name, list.add_to_placement(name, region)?);
         transition(self.peers.list())?;
         if self.get(name)?.member(&region).is_none() {
@@ -120,7 +120,7 @@ impl PlacementAdmin {
         region: RegionId,
         is_forced: bool,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let transition = |list: &RegionList| {
             let next = list.remove_from_placement(name, region, is_forced)?;
             if is_forced {
@@ -141,13 +141,13 @@ impl PlacementAdmin {
     ///
     /// A deletion marks the definition on a majority of regions and then reads the bindings from a
     /// majority. A new binding takes the opposite order, so at least one detects the other.
-    pub(crate) async fn delete(&self, name: PlacementName, deadline: Instant) -> Result<(), RegionError> {
+    pub(crate) async fn delete(&self, name: PlacementName, deadline: Instant) -> Result<(), RequestError> {
         if self.get(name)?.deleting.is_none() {
             self.require_unused(name, deadline).await?;
         }
         self.change(deadline, &|list| list.set_deleting(name, true))
             .await?;
-        let unfinished = |error: RegionError| error.after_commit("the deletion of the placement has started");
+        let unfinished = |error: RequestError| error.after_commit("the deletion of the placement has started");
         let list = self.membership.latest_list(deadline).await.map_err(unfinished)?;
         let started = list
             .placement(&name)
@@ -165,21 +165,21 @@ impl PlacementAdmin {
             .map_err(unfinished)
     }
 
-    async fn require_unused(&self, name: PlacementName, deadline: Instant) -> Result<(), RegionError> {
+    async fn require_unused(&self, name: PlacementName, deadline: Instant) -> Result<(), RequestError> {
         let scope = PartitionScope::Partition(SYSTEM_PARTITION);
         let catching_up = async {
             self.global_quorum.catch_up_with_majority(scope).await;
             self.membership.replicas.catch_up_with_region(scope).await
         };
         timeout_at(deadline, Box::pin(catching_up)).await.map_err(|_| {
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "a majority of regions did not report the namespaces of placement {name}: check \
                  `atoll status` and try again"
             ))
         })??;
         let bound = self.namespaces.bindings.bound_to(name);
         match bound.first() {
-            Some(first) if !self.get(name)?.members.is_empty() => Err(RegionError::Conflict(format!(
+            Some(first) if !self.get(name)?.members.is_empty() => Err(RequestError::Conflict(format!(
                 "placement {name} is in use by {first} (namespaces and tenants in total: {}): drop \
                  each namespace and set its placement to \"global\", and remove {name} from the \
                  placements of each tenant",
@@ -194,7 +194,7 @@ impl PlacementAdmin {
         &self,
         deadline: Instant,
         transition: &(dyn Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync),
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let list = self.membership.latest_list(deadline).await?;
         if transition(&list)?.placements() != list.placements() {
             self.membership.change(deadline, transition).await?;
@@ -209,11 +209,11 @@ impl PlacementAdmin {
         Ok(list)
     }
 
-    async fn require_reachable(&self, region: RegionId, advice: &str) -> Result<(), RegionError> {
+    async fn require_reachable(&self, region: RegionId, advice: &str) -> Result<(), RequestError> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         while !self.membership.is_reachable(&region) {
             if Instant::now() >= deadline {
-                return Err(RegionError::unavailable(format!(
+                return Err(RequestError::unavailable(format!(
                     "region {region} is unreachable, so nothing was changed: {advice}"
                 )));
             }

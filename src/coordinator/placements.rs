@@ -12,16 +12,16 @@ use crate::catalog::access::AccessCatalog;
 use crate::catalog::namespaces::{NamespaceCatalog, object_lock_error};
 use crate::coordinator::execution::system_query;
 use crate::coordinator::executor::Executor;
-use crate::coordinator::membership::Membership;
+use crate::coordinator::membership::RegionListManager;
 use crate::coordinator::regions::RegionRoute;
 use crate::model::access::Principal;
 use crate::model::binding::{Assignment, BindingChange, BindingState, Location, location_name};
 use crate::model::bucket::BucketChange;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, RegionId, Tenant};
 use crate::model::limits;
 use crate::model::namespace::NamespaceChange;
-use crate::model::placement::{Placement, PlacementName};
+use crate::model::placement::{PlacementRecord, PlacementName};
 use crate::model::request::{Action, Origin, Query, Request};
 use crate::model::results::QueryResult;
 use crate::model::session::SessionToken;
@@ -34,7 +34,7 @@ use crate::wire::requests::PeerRequest;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The response to [`PeerRequest::ExecuteIn`]. `None` if the node does not serve the placement.
-pub(super) type EngineResponse = Option<Result<QueryResult, RegionError>>;
+pub(super) type EngineResponse = Option<Result<QueryResult, RequestError>>;
 
 /// Connects the engines of one node. The catalogs and peers are those of the global engine.
 pub struct PlacementRouter {
@@ -45,7 +45,7 @@ pub struct PlacementRouter {
     pub(crate) access: Arc<AccessCatalog>,
     /// Weak, because every executor refers to the router.
     pub(crate) engines: RwLock<BTreeMap<Location, BackReference<Executor>>>,
-    pub(crate) membership: OnceLock<BackReference<Membership>>,
+    pub(crate) membership: OnceLock<BackReference<RegionListManager>>,
 }
 
 impl PlacementRouter {
@@ -72,7 +72,7 @@ impl PlacementRouter {
     }
 
     /// Fetches the latest definitions of the placements from a majority of regions.
-    pub(super) async fn refresh(&self, deadline: Instant) -> Result<(), RegionError> {
+    pub(super) async fn refresh(&self, deadline: Instant) -> Result<(), RequestError> {
         let membership = self
             .membership
             .get()
@@ -88,7 +88,7 @@ impl PlacementRouter {
     /// Returns the regions that serve a placement, or none if the placement does not exist.
     pub(crate) fn regions(&self, placement: PlacementName) -> Vec<RegionId> {
         let found = self.peers.list().placement(&placement);
-        found.into_iter().flat_map(Placement::serving_regions).collect()
+        found.into_iter().flat_map(PlacementRecord::serving_regions).collect()
     }
 
     /// Returns the executor of an engine, if this node serves the engine's requests.
@@ -98,7 +98,7 @@ impl PlacementRouter {
     }
 
     /// Waits until this node has the bindings that changed while it was down.
-    pub(crate) async fn catch_up(&self) -> Result<(), RegionError> {
+    pub(crate) async fn catch_up(&self) -> Result<(), RequestError> {
         let global = self.local(None).ok_or_else(|| unreachable_error(None))?;
         if global.groups.has_current_configurations() {
             return Ok(());
@@ -106,7 +106,7 @@ impl PlacementRouter {
         let limit = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
         let caught_up = timeout(limit, Box::pin(global.settings.settings_store.catch_up())).await;
         caught_up.map_err(|_| {
-            RegionError::unavailable(
+            RequestError::unavailable(
                 "this node has just started and did not receive the placements of namespaces: \
                  nothing was changed; try again",
             )
@@ -119,7 +119,7 @@ impl PlacementRouter {
         &'a self,
         location: Location,
         request: &'a Request,
-    ) -> BoxFuture<'a, Result<QueryResult, RegionError>> {
+    ) -> BoxFuture<'a, Result<QueryResult, RequestError>> {
         Box::pin(async move {
             let request = Request {
                 session: SessionToken::default(),
@@ -138,7 +138,7 @@ impl PlacementRouter {
         &self,
         executor: &Executor,
         mut request: Request,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         let admission = match request.principal {
             Principal::Store => executor.admitter.admit_unlimited()?,
             principal => executor
@@ -157,7 +157,7 @@ impl PlacementRouter {
         &self,
         placement: PlacementName,
         mut request: Request,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         if !self.exists(placement) {
             return Err(unknown_placement(placement));
         }
@@ -180,7 +180,7 @@ impl PlacementRouter {
                     Ok(Some(result)) => return Ok(result),
                     Ok(None) => {}
                     Err(
-                        error @ RegionError::Unavailable {
+                        error @ RequestError::Unavailable {
                             outcome_unknown: false,
                             ..
                         },
@@ -212,7 +212,7 @@ impl PlacementRouter {
     ///
     /// # Errors
     /// Returns a conflict that names such a bucket. Otherwise fails if a placement cannot respond.
-    pub(crate) async fn check_no_object_lock(&self, tenant: Option<Tenant>) -> Result<(), RegionError> {
+    pub(crate) async fn check_no_object_lock(&self, tenant: Option<Tenant>) -> Result<(), RequestError> {
         if self.is_used() {
             self.catch_up().await?;
         }
@@ -222,13 +222,13 @@ impl PlacementRouter {
                 Some(QueryResult::Summaries(found)) => summaries.extend(found),
                 _ if !self.exists(placement) => {}
                 _ if !self.may_have_data(placement) => {
-                    result = Err(RegionError::unavailable(format!(
+                    result = Err(RequestError::unavailable(format!(
                         "placement {placement} was evicted with its last region, whose disks may hold \
                          locked versions: to abandon them, run `atoll placement delete {placement}`"
                     )));
                 }
                 _ => {
-                    result = Err(RegionError::unavailable(format!(
+                    result = Err(RequestError::unavailable(format!(
                         "placement {placement} is unreachable and may have a bucket with Object Lock: \
                          try again when one of its regions is reachable"
                     )));
@@ -246,15 +246,15 @@ impl PlacementRouter {
     ///
     /// # Errors
     /// Fails if the placement has a bucket with Object Lock, or does not respond.
-    pub(crate) async fn check_forced_removal(&self, placement: PlacementName) -> Result<(), RegionError> {
+    pub(crate) async fn check_forced_removal(&self, placement: PlacementName) -> Result<(), RequestError> {
         let advice = "use `atoll region evict`, which does not delete the region's files";
         match self.locked_bucket(placement).await {
             Ok(None) => Ok(()),
-            Ok(Some(bucket)) => Err(RegionError::Conflict(format!(
+            Ok(Some(bucket)) => Err(RequestError::Conflict(format!(
                 "a forced removal from placement {placement} could delete locked versions, because the \
                  bucket {bucket} has Object Lock enabled: {advice}"
             ))),
-            Err(_) => Err(RegionError::unavailable(format!(
+            Err(_) => Err(RequestError::unavailable(format!(
                 "placement {placement} did not respond and may have a bucket with Object Lock: try \
                  again, or {advice}"
             ))),
@@ -263,13 +263,13 @@ impl PlacementRouter {
 
     /// Checks that `region` does not serve the last copy of a bucket with Object Lock. A region
     /// that does not respond passes, because a lost region must remain evictable.
-    pub(crate) async fn check_eviction(&self, region: RegionId) -> Result<(), RegionError> {
+    pub(crate) async fn check_eviction(&self, region: RegionId) -> Result<(), RequestError> {
         for placement in self.peers.list().placements() {
             let name = placement.id.name;
             if placement.has_last_copy_in(region)
                 && let Ok(Some(bucket)) = self.locked_bucket(name).await
             {
-                return Err(RegionError::Conflict(format!(
+                return Err(RequestError::Conflict(format!(
                     "region {region} has the last copy of the bucket {bucket}, which has Object Lock \
                      enabled: first run `atoll placement add-region {name} REGION`"
                 )));
@@ -279,7 +279,7 @@ impl PlacementRouter {
     }
 
     /// Returns any bucket of a placement that has Object Lock.
-    async fn locked_bucket(&self, placement: PlacementName) -> Result<Option<Namespace>, RegionError> {
+    async fn locked_bucket(&self, placement: PlacementName) -> Result<Option<Namespace>, RequestError> {
         self.catch_up().await?;
         if self.namespaces.bindings.bound_to(placement).is_empty() || !self.may_have_data(placement) {
             return Ok(None);
@@ -289,7 +289,7 @@ impl PlacementRouter {
             ..system_query(Query::Summaries(None))
         };
         let QueryResult::Summaries(found) = self.execute(Some(placement), &query).await? else {
-            return Err(RegionError::unexpected());
+            return Err(RequestError::unexpected());
         };
         let locked = found.into_iter().find(|(_, summary)| summary.has_object_lock());
         Ok(locked.map(|(bucket, _)| bucket))
@@ -297,7 +297,7 @@ impl PlacementRouter {
 
     /// Returns the location for a namespace that is configured without naming a placement: the
     /// tenant's default if the namespace is new, and otherwise its current location.
-    pub(crate) async fn default_location(&self, namespace: &Namespace) -> Result<Location, RegionError> {
+    pub(crate) async fn default_location(&self, namespace: &Namespace) -> Result<Location, RequestError> {
         let current = self.namespaces.binding(namespace).location();
         let allowed = self.namespaces.bindings.allowed(namespace);
         let default = allowed.first().copied().unwrap_or(current);
@@ -309,13 +309,13 @@ impl PlacementRouter {
         }
         let request = system_query(Query::Namespaces(Some(namespace.clone())));
         let QueryResult::Namespaces(found) = self.execute(None, &request).await? else {
-            return Err(RegionError::unexpected());
+            return Err(RequestError::unexpected());
         };
         Ok(default.filter(|_| !found.get(namespace).is_some_and(|usage| usage.has_data())))
     }
 
     /// Returns this node's view of the binding of a namespace or tenant.
-    pub(crate) async fn state(&self, namespace: &Namespace) -> Result<BindingState, RegionError> {
+    pub(crate) async fn state(&self, namespace: &Namespace) -> Result<BindingState, RequestError> {
         self.catch_up().await?;
         Ok(self.namespaces.bindings.read(namespace, BindingState::clone))
     }
@@ -331,7 +331,7 @@ impl PlacementRouter {
         state: BindingState,
         location: Location,
         request: &Request,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let current = &state.current;
         let mut bucket = current.bucket.filter(|_| current.location() == location);
         if let Action::Configure(change, _) = &request.action
@@ -350,7 +350,7 @@ impl PlacementRouter {
                 && self.exists(placement)
                 && !self.regions(placement).contains(&home)
             {
-                return Err(RegionError::Invalid(format!(
+                return Err(RequestError::Invalid(format!(
                     "home_region {home} is not a region of placement {placement}; use one of the \
                      placement's regions, or null"
                 )));
@@ -373,7 +373,7 @@ impl PlacementRouter {
         namespace: &Namespace,
         to: Assignment,
         template: &Request,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         self.replace(namespace, self.state(namespace).await?, to, template)
             .await
     }
@@ -384,7 +384,7 @@ impl PlacementRouter {
         state: BindingState,
         to: Assignment,
         template: &Request,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         // A resyncing region may be missing the state. For a namespace, `EngineScope::check_request`
         // later detects an outdated binding, but a tenant has no such check.
         let is_synced = !namespace.is_whole_tenant()
@@ -411,7 +411,7 @@ impl PlacementRouter {
 
     /// Releases the claim of a placed namespace to its bucket name. Returns `false` if the
     /// namespace has no such claim, or still has a bucket or data.
-    pub(crate) async fn release_name(&self, holder: &Namespace) -> Result<bool, RegionError> {
+    pub(crate) async fn release_name(&self, holder: &Namespace) -> Result<bool, RequestError> {
         let state = self.namespaces.bindings.read(holder, BindingState::clone);
         let mut to = state.current.clone();
         if to.bucket.take().is_none() {
@@ -419,14 +419,14 @@ impl PlacementRouter {
         }
         let template = system_query(Query::Configuration(holder.clone()));
         match self.replace(holder, state, to, &template).await {
-            Err(RegionError::Conflict(_)) => Ok(false),
+            Err(RequestError::Conflict(_)) => Ok(false),
             released => released.map(|()| true),
         }
     }
 
     /// Executes the authorized drop of a tenant in all of its placements. Must succeed before the
     /// drop in the global engine, which discards the bindings.
-    pub(crate) async fn drop_tenant(&self, request: &Request) -> Result<(), RegionError> {
+    pub(crate) async fn drop_tenant(&self, request: &Request) -> Result<(), RequestError> {
         if self.is_used() {
             self.catch_up().await?;
         }
@@ -447,15 +447,15 @@ fn forwardable(principal: Principal) -> Principal {
     }
 }
 
-pub(super) fn unknown_placement(placement: PlacementName) -> RegionError {
-    RegionError::Invalid(format!(
+pub(super) fn unknown_placement(placement: PlacementName) -> RequestError {
+    RequestError::Invalid(format!(
         "placement {placement} does not exist or is being deleted: use \"global\" or \
          a name from `atoll placement list`"
     ))
 }
 
-fn unreachable_error(location: Location) -> RegionError {
-    RegionError::unavailable(format!(
+fn unreachable_error(location: Location) -> RequestError {
+    RequestError::unavailable(format!(
         "no node that serves placement {} can be reached from here: try again, or use one of the \
          placement's regions",
         location_name(&location)

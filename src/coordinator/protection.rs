@@ -10,7 +10,7 @@ use crate::coordinator::execution::Execution;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::iam::IamRecords;
 use crate::model::access::Principal;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::partition_set::PartitionScope;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementId;
@@ -44,7 +44,7 @@ impl UnprotectedPlacement {
     }
 
     /// Protects the placement before a client's request stores anything in it.
-    pub(super) async fn protect_before(self, execution: &Execution<'_>) -> Result<(), RegionError> {
+    pub(super) async fn protect_before(self, execution: &Execution<'_>) -> Result<(), RequestError> {
         let request = execution.request;
         let namespace = &request.namespace;
         if request.principal == Principal::Store || namespace.is_system() || namespace.is_whole_tenant() {
@@ -65,7 +65,7 @@ impl UnprotectedPlacement {
     }
 
     /// Protects the placement if that is possible without waiting for another region.
-    pub(crate) async fn protect(&self) -> Result<(), RegionError> {
+    pub(crate) async fn protect(&self) -> Result<(), RequestError> {
         if self.is_protected().await? {
             return Ok(());
         }
@@ -86,7 +86,7 @@ impl UnprotectedPlacement {
     }
 
     /// Protects the placement or fails. Like the binding that precedes it, this needs all members.
-    async fn protect_in_all_regions(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+    async fn protect_in_all_regions(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
         if self.is_protected().await? {
             return Ok(());
         }
@@ -96,7 +96,7 @@ impl UnprotectedPlacement {
         let deadline = execution.deadline - execution.remaining() / 4;
         let confirmed = members.confirm_settings(deadline, execution.admission).await;
         confirmed.map_err(|missing| {
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "the first use of placement {} was not confirmed by {missing}: repeat the request \
                  when all regions of the placement are reachable",
                 self.id.name
@@ -113,14 +113,14 @@ impl UnprotectedPlacement {
     }
 
     /// Checks the region's latest state, because a restore may just have written the expectation.
-    async fn is_protected(&self) -> Result<bool, RegionError> {
+    async fn is_protected(&self) -> Result<bool, RequestError> {
         self.global.replicas.catch_up_with_region(SYSTEM).await?;
         Ok(self.global.namespaces.restore.expects_data(self.id))
     }
 }
 
 /// Writes a record, and waits until this node has applied it.
-async fn write(executor: &Arc<Executor>, record: WriteRequest) -> Result<(), RegionError> {
+async fn write(executor: &Arc<Executor>, record: WriteRequest) -> Result<(), RequestError> {
     let iam = IamRecords {
         clock: Arc::clone(&executor.replicas.clock),
         executor: Arc::clone(executor),

@@ -14,7 +14,7 @@ use crate::admission::pools::{Permit, Queue};
 use crate::coordinator::chunk_reads::ChunkReads;
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::model::chunk::Chunk;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::limits;
 use crate::model::object::ChunkId;
@@ -35,7 +35,7 @@ pub(super) struct QuorumChunks<'a> {
 impl QuorumChunks<'_> {
     /// Waits until all chunks are referenced and stored on this node. A manifest must precede the
     /// chunks that it lists.
-    pub(super) async fn replicate(&self, ids: &[ChunkId]) -> Result<(), RegionError> {
+    pub(super) async fn replicate(&self, ids: &[ChunkId]) -> Result<(), RequestError> {
         let local = &self.replicator.local_chunks;
         let admission: Admission = local.admissions.admit(0, None)?;
         let _claim = local.claim(ids);
@@ -62,7 +62,7 @@ impl QuorumChunks<'_> {
         Ok(())
     }
 
-    async fn transfer(&self, id: ChunkId, _permit: Permit) -> Result<(), RegionError> {
+    async fn transfer(&self, id: ChunkId, _permit: Permit) -> Result<(), RequestError> {
         let local = &self.replicator.local_chunks;
         let mut fetched = None;
         if local.has_chunks(&[id]).await? != [true] {
@@ -71,7 +71,7 @@ impl QuorumChunks<'_> {
         let started_at = Instant::now();
         while local.referenced(vec![id]).await?.is_empty() {
             if started_at.elapsed() >= ROW_TIMEOUT {
-                return Err(RegionError::unavailable("the object's row has not arrived"));
+                return Err(RequestError::unavailable("the object's row has not arrived"));
             }
             sleep(ROW_POLL_INTERVAL.max(started_at.elapsed() / 4)).await;
         }
@@ -81,7 +81,7 @@ impl QuorumChunks<'_> {
             None => local.has_chunks(&[id]).await? == [true],
         };
         if !is_stored {
-            return Err(RegionError::unavailable("the object's data could not be stored"));
+            return Err(RequestError::unavailable("the object's data could not be stored"));
         }
         Ok(())
     }

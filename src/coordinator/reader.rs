@@ -10,7 +10,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
 use crate::coordinator::execution::Execution;
 use crate::model::bucket::ObjectQuery;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, PartitionId};
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::record::{RecordType, RowId};
@@ -36,12 +36,12 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Reads one row. A row that was never written is returned as empty.
-    pub(super) fn get(&self, partition: PartitionId, id: &RowId) -> Result<QueryResult, RegionError> {
+    pub(super) fn get(&self, partition: PartitionId, id: &RowId) -> Result<QueryResult, RequestError> {
         let store = self.database.store.as_ref();
         let mut id = id.clone();
         id.record.namespace = self.namespaces.stored_name(&id.record.namespace);
         let now = self.clock.now();
-        reading::Reader {
+        reading::LiveRowReader {
             store,
             partition,
             now,
@@ -55,7 +55,7 @@ impl Reader {
         self: &Arc<Self>,
         execution: &Execution<'_>,
         query: &Query,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         if let Query::Namespaces(None) = query {
             execution.admission.throttle().await;
         }
@@ -85,7 +85,7 @@ impl Reader {
         query: Query,
         scope: PartitionScope,
         admission: Admission,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         let reader = Arc::clone(self);
         let permit = admission.acquire(Queue::Scans).await;
         let reading = self.database.blocking.run(move || {
@@ -95,13 +95,13 @@ impl Reader {
         });
         reading
             .await
-            .unwrap_or_else(|error| Err(RegionError::Internal(format!("scan failed: {error}"))))
+            .unwrap_or_else(|error| Err(RequestError::Internal(format!("scan failed: {error}"))))
     }
 
     /// Runs a query against the local replicas of the partitions in `scope`. Listings omit expired
     /// records.
     #[expect(clippy::too_many_lines, reason = "one short match arm per query type")]
-    fn query(&self, query: &Query, scope: PartitionScope) -> Result<QueryResult, RegionError> {
+    fn query(&self, query: &Query, scope: PartitionScope) -> Result<QueryResult, RequestError> {
         let (store, count) = (self.database.store.as_ref(), self.identity.partitions);
         let within = match scope {
             PartitionScope::Subset(part) if part != PartitionSet::all(count) => {
@@ -115,7 +115,7 @@ impl Reader {
         Ok(match query {
             Query::Parts(record, page) => {
                 let (partition, now) = (scope.single_partition(), self.clock.now());
-                let reader = reading::Reader {
+                let reader = reading::LiveRowReader {
                     store,
                     partition,
                     now,

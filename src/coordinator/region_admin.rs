@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::coordinator::membership::Membership;
-use crate::model::errors::RegionError;
+use crate::coordinator::membership::RegionListManager;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Incarnation, NodeId, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::region_list::{Epoch, MemberState, NodeAddress, RegionEntry, RegionList, Secondary};
@@ -52,7 +52,7 @@ pub(crate) struct RegionAdmin {
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) local_replica: Arc<LocalReplica>,
     pub(crate) region_table: Arc<RegionTable>,
-    pub(crate) membership: Arc<Membership>,
+    pub(crate) membership: Arc<RegionListManager>,
 }
 
 impl RegionAdmin {
@@ -118,11 +118,11 @@ impl RegionAdmin {
         &self,
         region: RegionId,
         given: Option<Vec<NodeAddress>>,
-    ) -> Result<Vec<NodeAddress>, RegionError> {
+    ) -> Result<Vec<NodeAddress>, RequestError> {
         let configured = || self.region_table.configured_nodes(&region).map(<[_]>::to_vec);
         let recorded = || self.peers.list().entry(&region).map(|entry| entry.nodes.clone());
         given.or_else(configured).or_else(recorded).ok_or_else(|| {
-            RegionError::Invalid(format!(
+            RequestError::Invalid(format!(
                 "region {region} is not in the regions.toml of {}: nothing was changed; specify the \
                  region's nodes, or add the region to that file and run `atoll config reload`",
                 self.identity.node
@@ -137,7 +137,7 @@ impl RegionAdmin {
         nodes: Option<Vec<NodeAddress>>,
         secondary: Option<Secondary>,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let nodes = self.nodes_for(region, nodes)?;
         let adding = self.membership.change(deadline, |list| {
             let added = list.add(region, nodes.clone())?;
@@ -154,7 +154,7 @@ impl RegionAdmin {
         secondary: Option<Secondary>,
         is_forced: bool,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let transition = |list: &RegionList| list.set_role(region, secondary);
         transition(self.peers.list())?;
         if self.peers.list().secondary(&region) == secondary {
@@ -165,10 +165,10 @@ impl RegionAdmin {
             false => self.membership.change(deadline, transition).await,
         };
         changed.map(drop).map_err(|error| match error {
-            RegionError::Unavailable {
+            RequestError::Unavailable {
                 reason,
                 outcome_unknown: false,
-            } if secondary.is_none() && !is_forced => RegionError::unavailable(format!(
+            } if secondary.is_none() && !is_forced => RequestError::unavailable(format!(
                 "{reason}; if the other regions are down, promote {region} with --force"
             )),
             error => error,

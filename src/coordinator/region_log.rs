@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::coordinator::execution::POLL_INTERVAL;
 use crate::coordinator::replicas::Replicas;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feed::Position;
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
@@ -19,7 +19,7 @@ use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::region_list::MemberState;
 use crate::model::tick::Tick;
 use crate::partition::events;
-use crate::partition::reading::Reader;
+use crate::partition::reading::LiveRowReader;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::region::{CallKind, Router};
 use crate::storage::Database;
@@ -35,7 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The ends of all logs in the region.
 #[derive(Debug)]
-pub(crate) struct Frontier {
+pub(crate) struct RegionLogEnds {
     /// Covers every write that the region had acknowledged when the frontier was requested.
     pub(crate) position: Position,
     /// The position covers every change, from any region, up to this timestamp.
@@ -44,7 +44,7 @@ pub(crate) struct Frontier {
     pub(crate) latest: Hlc,
 }
 
-impl Frontier {
+impl RegionLogEnds {
     pub(crate) fn is_covered_by(&self, position: &Position) -> bool {
         position
             .iter()
@@ -73,7 +73,7 @@ impl RegionLog {
         &self,
         partition: PartitionId,
         request: LogRequest,
-    ) -> Result<LogPage, RegionError> {
+    ) -> Result<LogPage, RequestError> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let attempt = async {
@@ -84,7 +84,7 @@ impl RegionLog {
                             let request = PeerRequest::Log(partition, Box::new(request.clone())).encode();
                             let response = router.call(leader, CallKind::AnyReplica, request, TIMEOUT).await;
                             decode_response(
-                                &response.map_err(|error| RegionError::unavailable(error.to_string()))?,
+                                &response.map_err(|error| RequestError::unavailable(error.to_string()))?,
                             )?
                         }
                     },
@@ -104,7 +104,7 @@ impl RegionLog {
         &self,
         partition: PartitionId,
         request: LogRequest,
-    ) -> Result<LogPage, RegionError> {
+    ) -> Result<LogPage, RequestError> {
         let generation = self
             .usable_replica(partition)
             .ok_or_else(|| unavailable(partition))?;
@@ -117,7 +117,7 @@ impl RegionLog {
         let now = self.clock.now();
         let reading = self.database.run(move |store| {
             events::serve(
-                &Reader {
+                &LiveRowReader {
                     store,
                     partition,
                     now,
@@ -140,7 +140,7 @@ impl RegionLog {
     }
 
     /// Collects the end of every log from its leader.
-    pub(crate) async fn frontier(&self) -> Result<Frontier, RegionError> {
+    pub(crate) async fn frontier(&self) -> Result<RegionLogEnds, RequestError> {
         let (deadline, mut ends) = (Instant::now() + TIMEOUT, BTreeMap::new());
         let missing = |ends: &BTreeMap<_, _>| {
             self.partitions
@@ -174,7 +174,7 @@ impl RegionLog {
                 Some(_) => sleep(POLL_INTERVAL).await,
             }
         }
-        Ok(Frontier {
+        Ok(RegionLogEnds {
             resolved: ends.values().map(|end| end.resolved).min().unwrap_or_default(),
             latest: ends.values().map(|end| end.latest).max().unwrap_or_default(),
             position: ends
@@ -240,8 +240,8 @@ impl RegionLog {
     }
 }
 
-fn unavailable(partition: PartitionId) -> RegionError {
-    RegionError::unavailable(format!(
+fn unavailable(partition: PartitionId) -> RequestError {
+    RequestError::unavailable(format!(
         "partition {partition} is resyncing or has no leader in this region: try again, or use another region"
     ))
 }

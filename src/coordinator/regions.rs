@@ -12,7 +12,7 @@ use crate::coordinator::execution::{Subrequests, barrier};
 use crate::coordinator::response::{Response, decode_call_response, no_response_error, peer_request};
 use crate::model::access::{Principal, Resource};
 use crate::model::decider::Decider;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Key, Namespace, RegionId};
 use crate::model::object;
 use crate::model::partitioning::partition_of;
@@ -51,13 +51,13 @@ impl RegionRoute {
         Self { advice, ..self }
     }
 
-    fn unreachable(&self) -> RegionError {
+    fn unreachable(&self) -> RequestError {
         let Self {
             region,
             description,
             advice,
         } = self;
-        RegionError::unavailable(format!(
+        RequestError::unavailable(format!(
             "{region}, {description}, cannot be reached from here: nothing was changed; {advice}"
         ))
     }
@@ -68,7 +68,7 @@ impl RegionRoute {
         connection: &dyn Connection,
         request: &PeerRequest,
         timeout: Duration,
-    ) -> Result<T, RegionError> {
+    ) -> Result<T, RequestError> {
         let result = query::send_request(connection, request.encode(), timeout).await;
         result
             .and_then(|response| decode_call_response(&response))
@@ -76,7 +76,7 @@ impl RegionRoute {
     }
 
     /// Converts the failure of a call into an error for the client.
-    fn call_error(&self, request: &PeerRequest, error: &CallError) -> RegionError {
+    fn call_error(&self, request: &PeerRequest, error: &CallError) -> RequestError {
         let is_change = matches!(request, PeerRequest::Execute(request) | PeerRequest::ExecuteIn(_, request) if !request.is_read());
         let outcome_unknown = is_change && error.may_have_run;
         let outcome = if outcome_unknown {
@@ -99,12 +99,12 @@ impl From<Decider> for RegionRoute {
 }
 
 /// Lists the cluster's regions and sends requests to them.
-pub(crate) struct Regions {
+pub(crate) struct ClusterRegions {
     pub(crate) identity: NodeIdentity,
     pub(crate) peers: Arc<PeerRegions>,
 }
 
-impl Regions {
+impl ClusterRegions {
     /// Returns the regions that count in global quorums, with the local region last.
     pub(crate) fn all(&self) -> Vec<RegionId> {
         let epoch = self.peers.current();
@@ -123,9 +123,9 @@ impl Regions {
     }
 
     /// Rejects client requests until this region has been added and promoted.
-    pub(super) fn check_has_joined(&self, request: &Request) -> Result<(), RegionError> {
+    pub(super) fn check_has_joined(&self, request: &Request) -> Result<(), RequestError> {
         match self.peers.current().join_status(self.identity.region) {
-            Some(status) if is_client_request(request) => Err(RegionError::unavailable(format!(
+            Some(status) if is_client_request(request) => Err(RequestError::unavailable(format!(
                 "{status}; nothing was changed, so use another region"
             ))),
             _ => Ok(()),
@@ -135,7 +135,7 @@ impl Regions {
     /// Rejects writes while this region is being decommissioned, and all client requests once it is
     /// fenced. Writes that other regions forward are served until the region is sealed, so that a
     /// decommission affects only this region's own clients.
-    pub(super) fn check_has_not_left(&self, request: &Request) -> Result<(), RegionError> {
+    pub(super) fn check_has_not_left(&self, request: &Request) -> Result<(), RequestError> {
         let (list, local) = (self.peers.list(), self.identity.region);
         let Some(status) = list.departure_status(&local) else {
             return Ok(());
@@ -149,13 +149,13 @@ impl Regions {
             Some(_) if request.is_read() || !list.is_sealed(&local) => Ok(()),
             None if request.is_read() && !list.is_fenced(&local) => Ok(()),
             // The forwarding region retries until the successor has taken over.
-            Some(origin) if origin != local => Err(RegionError::NotHome(reason())),
-            _ => Err(RegionError::unavailable(reason())),
+            Some(origin) if origin != local => Err(RequestError::NotHome(reason())),
+            _ => Err(RequestError::unavailable(reason())),
         }
     }
 
     /// Returns the route for a client's request to reclaim rights, unless this region executes it.
-    pub(super) fn reclaim_route(&self, request: &Request) -> Result<Option<RegionRoute>, RegionError> {
+    pub(super) fn reclaim_route(&self, request: &Request) -> Result<Option<RegionRoute>, RequestError> {
         let Some(region) = request.reclaimed_region().filter(|_| request.origin.is_client()) else {
             return Ok(None);
         };
@@ -194,7 +194,7 @@ impl Regions {
         route: &RegionRoute,
         request: &PeerRequest,
         timeout: Duration,
-    ) -> Result<T, RegionError> {
+    ) -> Result<T, RequestError> {
         let connections = self.peers.connections(&route.region);
         let best = connections.first().ok_or_else(|| route.unreachable())?;
         route.call(best.as_ref(), request, timeout).await
@@ -209,7 +209,7 @@ impl Regions {
         route: &RegionRoute,
         request: &Request,
         timeout: Duration,
-    ) -> Result<Response, RegionError> {
+    ) -> Result<Response, RequestError> {
         let (started_at, mut last_error) = (Instant::now(), None);
         for connection in self.peers.connections(&route.region) {
             let waited = started_at.elapsed();
@@ -221,11 +221,11 @@ impl Regions {
                 // A serving node returns `NotLeader` only after the timeout, and then the error is
                 // final.
                 Ok(Response {
-                    result: Err(RegionError::NotLeader { .. }),
+                    result: Err(RequestError::NotLeader { .. }),
                     ..
                 }) if started_at.elapsed() < request.timeout => {}
                 Err(
-                    error @ RegionError::Unavailable {
+                    error @ RequestError::Unavailable {
                         outcome_unknown: false,
                         ..
                     },
@@ -246,7 +246,7 @@ impl Regions {
         namespace: &Namespace,
         timeout: Duration,
         subrequests: Subrequests<'_>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         Box::pin(self.catch_up_in(self.identity.region, namespace, timeout, subrequests)).await
     }
 
@@ -257,7 +257,7 @@ impl Regions {
         namespace: &Namespace,
         timeout: Duration,
         subrequests: Subrequests<'_>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let request = barrier(namespace, None, timeout);
         let catching_up = async {
             let request = &request;
@@ -268,7 +268,7 @@ impl Regions {
                 let route =
                     route.with_advice("this operation needs every region; try again when all are reachable");
                 let response = self.execute_in(&route, request, timeout).await?;
-                Ok::<_, RegionError>((peer.region(), response.result?.session.timestamp(peer.region())))
+                Ok::<_, RequestError>((peer.region(), response.result?.session.timestamp(peer.region())))
             });
             let mut wait = Request {
                 session: try_join_all(querying).await?.into_iter().collect(),
@@ -284,7 +284,7 @@ impl Regions {
             self.execute_in(&route, &wait, timeout).await?.result.map(drop)
         };
         let timed_out = |_| {
-            RegionError::unavailable(
+            RequestError::unavailable(
                 "the latest writes of the other regions did not arrive in time and nothing was changed: try again",
             )
         };

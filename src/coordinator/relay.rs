@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::coordinator::response::{decode_call_response, no_response_error};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NameError, NodeId, RegionId};
 use crate::peers::{PeerConnections, query};
@@ -23,27 +23,27 @@ use crate::wire::requests::PeerRequest;
 
 /// The destination of a relayed request, written as `REGION` or `REGION/NODE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Target {
+pub(crate) struct RelayTarget {
     pub(crate) region: RegionId,
     /// `None` selects any node of the region.
     pub(crate) node: Option<NodeId>,
 }
 
-impl Target {
+impl RelayTarget {
     pub(crate) fn matches(self, peer: PeerNode) -> bool {
         self.region == peer.region && self.node.is_none_or(|node| node == peer.node)
     }
 
     /// Returns the error for a request that the target has not executed.
-    pub(crate) fn unreachable(self, cause: &str) -> RegionError {
-        RegionError::unavailable(format!(
+    pub(crate) fn unreachable(self, cause: &str) -> RequestError {
+        RequestError::unavailable(format!(
             "{self} cannot be reached from here because {cause}: nothing was changed; try again, \
              or send the request there directly"
         ))
     }
 }
 
-impl FromStr for Target {
+impl FromStr for RelayTarget {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
@@ -55,7 +55,7 @@ impl FromStr for Target {
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for RelayTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.region)?;
         self.node.map_or(Ok(()), |node| write!(f, "/{node}"))
@@ -77,10 +77,10 @@ impl RelayRouter {
     ///
     /// # Errors
     /// Fails immediately if the target is unknown or has stopped sending heartbeats.
-    pub(crate) fn connection(&self, target: Target) -> Result<Arc<dyn Connection>, RegionError> {
+    pub(crate) fn connection(&self, target: RelayTarget) -> Result<Arc<dyn Connection>, RequestError> {
         let cluster = self.identity.cluster;
         let unknown =
-            || RegionError::NotFound(format!("{target} does not exist in {cluster}: see /v1/topology"));
+            || RequestError::NotFound(format!("{target} does not exist in {cluster}: see /v1/topology"));
         let down = || target.unreachable("the link is down");
         if target.region == self.identity.region {
             let node = self
@@ -119,7 +119,7 @@ pub(crate) async fn send(
     request: Bytes,
     is_write: bool,
     timeout: Duration,
-) -> Result<RelayOutcome, RegionError> {
+) -> Result<RelayOutcome, RequestError> {
     let result = query::send_request(connection, PeerRequest::Relay(request).encode(), timeout).await;
     result
         .and_then(|response| decode_call_response(&response))

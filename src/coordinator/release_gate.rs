@@ -20,7 +20,7 @@ use crate::coordinator::reader::Reader;
 use crate::coordinator::replicas::Replicas;
 use crate::model::access::Principal;
 use crate::model::bucket::Versioning;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::frontier::Frontier;
 use crate::model::ids::{Incarnation, Namespace, PartitionId};
 use crate::model::partition_set::PartitionScope;
@@ -67,7 +67,7 @@ impl ReleaseGate {
         reader: &Arc<Reader>,
         execution: &Execution<'_>,
         query: &Query,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         let request = execution.request;
         let is_ordered = execution.level != Some(Consistency::Eventual)
             && request.principal != Principal::Store
@@ -84,7 +84,7 @@ impl ReleaseGate {
     }
 
     /// Waits for the frontiers of all releases in the partition of `request`, from any node.
-    pub(super) async fn check_key(&self, request: &Request, deadline: Instant) -> Result<(), RegionError> {
+    pub(super) async fn check_key(&self, request: &Request, deadline: Instant) -> Result<(), RequestError> {
         if self.peers.is_empty() {
             return Ok(());
         }
@@ -110,7 +110,7 @@ impl ReleaseGate {
     }
 
     /// Waits for the frontiers of those replicas in a read's scope that have releases of its bucket.
-    async fn check_replicas(&self, execution: &Execution<'_>) -> Result<(), RegionError> {
+    async fn check_replicas(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
         let mut pending: Vec<(PartitionId, Arc<Releases>)> = Vec::new();
         for partition in execution.scope.partitions(self.identity.partitions) {
             let releases = self.partitions.read(partition, |view| Arc::clone(&view.releases));
@@ -147,7 +147,7 @@ impl ReleaseGate {
         Ok(())
     }
 
-    async fn wait_for_read(&self, frontier: &Frontier, scope: PartitionScope) -> Result<(), RegionError> {
+    async fn wait_for_read(&self, frontier: &Frontier, scope: PartitionScope) -> Result<(), RequestError> {
         let was_incomplete = self.wait(frontier).await?;
         match scope {
             PartitionScope::Partition(_) => Ok(()),
@@ -164,7 +164,7 @@ impl ReleaseGate {
     ///
     /// # Errors
     /// Fails if changes are missing and this region is isolated, or if their partition has no quorum.
-    async fn wait(&self, frontier: &Frontier) -> Result<bool, RegionError> {
+    async fn wait(&self, frontier: &Frontier) -> Result<bool, RequestError> {
         let mut missing = self.frontiers.missing(frontier).await?;
         if !missing.is_empty() {
             missing = missing.beyond(&self.recorded_losses()?);
@@ -185,7 +185,7 @@ impl ReleaseGate {
 
     /// Returns the changes in `missing` that no region has, once this region has applied their
     /// surviving predecessors. Returns no changes while any region is unreachable.
-    async fn find_losses(&self, missing: &Frontier) -> Result<Frontier, RegionError> {
+    async fn find_losses(&self, missing: &Frontier) -> Result<Frontier, RequestError> {
         let unreported = missing.filter(|id, change| !self.peers.reachable_changes(id).covers(change));
         if unreported.is_empty() || self.peers.shipping().count() < self.peers.len() {
             return Ok(Frontier::default());
@@ -210,7 +210,7 @@ impl ReleaseGate {
         Ok(unreported.beyond(&surviving))
     }
 
-    fn recorded_losses(&self) -> Result<Frontier, RegionError> {
+    fn recorded_losses(&self) -> Result<Frontier, RequestError> {
         let store = self.database.store.as_ref();
         let lost = read_value(
             store,
@@ -222,7 +222,7 @@ impl ReleaseGate {
     }
 
     /// Stores lost changes, so that they do not block reads again while a region is unreachable.
-    fn record_losses(&self, lost: &Frontier) -> Result<(), RegionError> {
+    fn record_losses(&self, lost: &Frontier) -> Result<(), RequestError> {
         tracing::warn!(
             ?lost,
             "serving conditional writes without some earlier writes, which all regions have lost"
@@ -241,8 +241,8 @@ impl ReleaseGate {
     }
 }
 
-fn incomplete() -> RegionError {
-    RegionError::unavailable(
+fn incomplete() -> RequestError {
+    RequestError::unavailable(
         "this region is recovering the writes that precede a conditional write: try again, use another \
          region, or read with Atoll-Consistency: eventual",
     )

@@ -16,7 +16,7 @@ use crate::coordinator::execution::Execution;
 use crate::coordinator::forwarded_writes::ForwardedWrites;
 use crate::coordinator::response::{QueryOutput, Response};
 use crate::model::consensus::REGION_GROUP;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, PartitionId, RegionId};
 use crate::model::partition_set::{PartitionScope, PartitionSet};
 use crate::model::raft::RaftIndex;
@@ -132,16 +132,16 @@ impl Replicas {
     /// # Errors
     /// Fails immediately if too few nodes of the region are reachable, and otherwise after
     /// [`CATCH_UP_TIMEOUT`].
-    pub(crate) async fn catch_up_with_region(&self, scope: PartitionScope) -> Result<(), RegionError> {
+    pub(crate) async fn catch_up_with_region(&self, scope: PartitionScope) -> Result<(), RequestError> {
         let catching_up = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up_with_leaders(scope));
         Box::pin(catching_up).await.map_err(|_| {
-            RegionError::unavailable(
+            RequestError::unavailable(
                 "this node cannot catch up with the rest of its region: use another node",
             )
         })?
     }
 
-    async fn catch_up_with_leaders(&self, scope: PartitionScope) -> Result<(), RegionError> {
+    async fn catch_up_with_leaders(&self, scope: PartitionScope) -> Result<(), RequestError> {
         let Some(read_index) = &self.read_index else {
             return Ok(());
         };
@@ -162,14 +162,14 @@ impl Replicas {
         &self,
         scope: PartitionScope,
         admission: Option<&Admission>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let _permit = catch_up_permit(scope, admission).await;
         self.catch_up_with_leaders(scope).await
     }
 
     /// Runs [`Self::catch_up_with_region`] for the partition that stores a namespace's
     /// configuration.
-    pub(crate) async fn catch_up_with_configuration(&self, namespace: &Namespace) -> Result<(), RegionError> {
+    pub(crate) async fn catch_up_with_configuration(&self, namespace: &Namespace) -> Result<(), RequestError> {
         let partition = self.homes.setting_partition(namespace);
         self.catch_up_with_region(PartitionScope::Partition(partition))
             .await
@@ -212,7 +212,7 @@ impl Replicas {
     pub(super) fn response(
         &self,
         execution: &Execution<'_>,
-        result: Result<QueryOutput, RegionError>,
+        result: Result<QueryOutput, RequestError>,
     ) -> Response {
         let (mut leader, mut applied) = (None, RaftIndex::default());
         if let PartitionScope::Partition(partition) = execution.scope

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::catalog::link_caps::LinkCaps;
 use crate::coordinator::iam::IamRecords;
 use crate::health::scrub::ScrubState;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::RegionId;
 use crate::model::repair::ScrubProgress;
@@ -25,10 +25,10 @@ pub(crate) struct ReplicationAdmin {
 impl ReplicationAdmin {
     /// Pauses or resumes replication with a region in both directions. The setting survives
     /// restarts.
-    pub(crate) async fn set_paused(&self, peer: &RegionId, is_paused: bool) -> Result<(), RegionError> {
+    pub(crate) async fn set_paused(&self, peer: &RegionId, is_paused: bool) -> Result<(), RequestError> {
         self.check_peer(peer)?;
         let written = self.pauses.decide(*peer, is_paused);
-        let unavailable = |reason: String| RegionError::Unavailable {
+        let unavailable = |reason: String| RequestError::Unavailable {
             reason,
             outcome_unknown: true,
         };
@@ -40,17 +40,17 @@ impl ReplicationAdmin {
     }
 
     /// Sets or removes the bandwidth cap of the link to a region, in Mbit/s per direction.
-    pub(crate) async fn set_cap(&self, peer: RegionId, mbit: Option<u32>) -> Result<(), RegionError> {
+    pub(crate) async fn set_cap(&self, peer: RegionId, mbit: Option<u32>) -> Result<(), RequestError> {
         self.check_peer(&peer)?;
         let local = self.identity.region;
         if mbit.is_some() && self.peers.levels.active() < FeatureLevel::V3 {
-            return Err(RegionError::Conflict(
+            return Err(RequestError::Conflict(
                 "bandwidth caps require feature level 3: upgrade all nodes and run `atoll upgrade finalize`"
                     .to_owned(),
             ));
         }
         if mbit.is_some() && !self.peers.routing.layout.are_neighbors(local, peer) {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "{local} reaches {peer} only through a hub: cap the link to the hub that `atoll status` shows"
             )));
         }
@@ -64,7 +64,7 @@ impl ReplicationAdmin {
 
     /// Starts a scrub immediately. If `trusted` names a region, differences between regions are
     /// resolved in favor of that region's rows.
-    pub(crate) fn start_scrub(&self, trusted: Option<RegionId>) -> Result<ScrubProgress, RegionError> {
+    pub(crate) fn start_scrub(&self, trusted: Option<RegionId>) -> Result<ScrubProgress, RequestError> {
         if let Some(trusted) = trusted.filter(|trusted| *trusted != self.identity.region) {
             self.check_peer(&trusted)?;
             let is_up = self
@@ -73,20 +73,20 @@ impl ReplicationAdmin {
                 .is_some_and(|peer| peer.links().iter().any(|link| link.outbound().is_some()));
             if !is_up {
                 let reason = format!("the link to {trusted} is down, so its rows cannot be fetched");
-                return Err(RegionError::unavailable(reason));
+                return Err(RequestError::unavailable(reason));
             }
         }
         self.scrub.request(trusted);
         Ok(self.scrub())
     }
 
-    fn check_peer(&self, peer: &RegionId) -> Result<(), RegionError> {
+    fn check_peer(&self, peer: &RegionId) -> Result<(), RequestError> {
         if self.peers.region(peer).is_some() {
             return Ok(());
         }
         let peers = self.peers.iter().map(|peer| peer.region().to_string());
         let peers: Vec<String> = peers.collect();
-        Err(RegionError::NotFound(format!(
+        Err(RequestError::NotFound(format!(
             "there is no link to {peer}; this region's peers are {}",
             peers.join(", ")
         )))

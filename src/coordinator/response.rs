@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::model::change::ConflictPolicy;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::footprint::Footprint;
 use crate::model::ids::{NodeId, RegionId};
@@ -29,7 +29,7 @@ pub(crate) struct Response {
     pub(crate) level: Option<Consistency>,
     /// Raft index that other nodes of the region must apply before the write is visible on them.
     pub(super) applied: RaftIndex,
-    pub(crate) result: Result<QueryOutput, RegionError>,
+    pub(crate) result: Result<QueryOutput, RequestError>,
 }
 
 impl Response {
@@ -82,9 +82,9 @@ pub(crate) struct QueryOutput {
 }
 
 /// Builds the error for a call that timed out or failed without a response.
-pub(super) fn no_response_error(reason: String, is_timeout: bool, outcome_unknown: bool) -> RegionError {
+pub(super) fn no_response_error(reason: String, is_timeout: bool, outcome_unknown: bool) -> RequestError {
     if !is_timeout {
-        return RegionError::Unavailable {
+        return RequestError::Unavailable {
             reason,
             outcome_unknown,
         };
@@ -94,7 +94,7 @@ pub(super) fn no_response_error(reason: String, is_timeout: bool, outcome_unknow
     } else {
         Committed::No
     };
-    RegionError::TimedOut { reason, committed }
+    RequestError::TimedOut { reason, committed }
 }
 
 pub(super) fn decode_call_response<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CallError> {

@@ -11,9 +11,9 @@ use crate::admission::pools::Queue;
 use crate::coordinator::execution::barrier;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::lookups;
-use crate::coordinator::regions::{RegionRoute, Regions};
+use crate::coordinator::regions::{RegionRoute, ClusterRegions};
 use crate::model::access::Principal;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::idempotency::{Idempotency, Outcome};
 use crate::model::ids::{Key, Namespace, RegionId};
 use crate::model::limits;
@@ -37,7 +37,7 @@ pub(crate) struct Retry<'a> {
 }
 
 impl Retry<'_> {
-    fn regions(&self) -> &Regions {
+    fn regions(&self) -> &ClusterRegions {
         &self.executor.forwarder.regions
     }
 
@@ -53,7 +53,7 @@ impl Retry<'_> {
         request: &Request,
         earlier: Option<RegionId>,
         catching_up: impl Future<Output = Vec<RegionId>>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let Action::Write(transaction) = &request.action else {
             return Ok(());
         };
@@ -198,7 +198,7 @@ impl Retry<'_> {
         &self,
         key: &Key,
         keyed: Idempotency,
-    ) -> Result<Option<Outcome>, RegionError> {
+    ) -> Result<Option<Outcome>, RequestError> {
         let mut request = self.outcome_lookup(self.executor.identity.region, key, keyed);
         // A replayed success must be as durable as the namespace requires.
         request.consistency = None;
@@ -208,14 +208,14 @@ impl Retry<'_> {
         match self.executor.subrequests(self.admission).execute(request).await? {
             QueryResult::Written(written) if written.pinned_region().is_some() => Ok(None),
             QueryResult::Written(written) => Ok(Some(written.outcome)),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 }
 
 /// Builds the error for a retry whose earlier attempt may have run in an unavailable region.
-pub(crate) fn unknown_outcome(region: RegionId) -> RegionError {
-    RegionError::Unavailable {
+pub(crate) fn unknown_outcome(region: RegionId) -> RequestError {
+    RequestError::Unavailable {
         reason: format!(
             "an earlier attempt of this write may have been applied in {region}, which is \
              unavailable: retry when that region returns, or read the data if it is permanently lost"

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::coordinator::global_quorum::query_region_vectors;
 use crate::coordinator::writer::Writer;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{Incarnation, NodeId, PartitionId};
@@ -73,7 +73,7 @@ impl RollbackSurvey {
 
     /// Returns the latest incarnation of this region that has lost data, according to any node or
     /// region.
-    pub(super) async fn lost_incarnation(&self) -> Result<Option<Incarnation>, RegionError> {
+    pub(super) async fn lost_incarnation(&self) -> Result<Option<Incarnation>, RequestError> {
         // A partition records the loss when it recovers a change of its own region.
         self.wait_for_changes(|change| change.replica.region == self.identity.region)
             .await?;
@@ -86,7 +86,7 @@ impl RollbackSurvey {
     pub(crate) async fn wait_for_changes(
         &self,
         filter: impl Fn(&Dot) -> bool + Send + Sync,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let reports = self.reports().await?;
         let mut wanted: Vec<_> = reports.into_iter().flat_map(|report| report.vectors).collect();
         let ids = Vec::from_iter(self.partitions.ids());
@@ -116,12 +116,12 @@ impl RollbackSurvey {
         };
         let recovered = timeout(RECOVERY_TIMEOUT, recovering).await;
         recovered.map_err(|_| {
-            RegionError::unavailable("this region has not caught up with all regions: see `atoll status`")
+            RequestError::unavailable("this region has not caught up with all regions: see `atoll status`")
         })?
     }
 
     /// Returns the reports of all nodes of this region, except for nodes that run Atoll 1.0.
-    async fn reports(&self) -> Result<Vec<RollbackReport>, RegionError> {
+    async fn reports(&self) -> Result<Vec<RollbackReport>, RequestError> {
         let Some(raft) = &self.raft else {
             return Ok(vec![self.report()]);
         };
@@ -134,12 +134,12 @@ impl RollbackSurvey {
         &self,
         raft: &RaftHandles,
         node: NodeId,
-    ) -> Result<Option<RollbackReport>, RegionError> {
+    ) -> Result<Option<RollbackReport>, RequestError> {
         if node == self.identity.node {
             return Ok(Some(self.report()));
         }
         let unreachable = || {
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "node {node} is unreachable and may have newer writes: start it, or remove it if it is lost"
             ))
         };

@@ -14,7 +14,7 @@ use crate::coordinator::executor::Executor;
 use crate::coordinator::regions::RegionRoute;
 use crate::coordinator::response::Response;
 use crate::coordinator::sessions::Sessions;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::footprint::Footprint;
 use crate::model::hlc::Hlc;
@@ -106,7 +106,7 @@ impl<'a> SessionRequest<'a> {
             }
             // The response does not always identify the region that committed, so every region in
             // the issued token counts as a server.
-            Err(RegionError::TimedOut {
+            Err(RequestError::TimedOut {
                 committed: Committed::Locally { session, .. },
                 ..
             }) => {

@@ -19,7 +19,7 @@ use crate::admission::Admission;
 use crate::catalog::scope::EngineScope;
 use crate::coordinator::replicas::{Replicas, SHIPMENT_TIMEOUT};
 use crate::model::consensus::REGION_GROUP;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::footprint::{self, Footprint};
 use crate::model::hlc::{Hlc, HybridClock, check_timestamp};
 use crate::model::ids::{PartitionId, RegionId};
@@ -265,12 +265,12 @@ impl Sessions {
         region: RegionId,
         session: &SessionToken,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let waiting = self.wait_for_session(PartitionScope::Partition(SYSTEM_PARTITION), session, None);
         if timeout_at(deadline, waiting).await.is_ok() {
             return Ok(());
         }
-        Err(RegionError::TimedOut {
+        Err(RequestError::TimedOut {
             reason: format!(
                 "{region} changed the namespace configuration, but the change did not reach this \
                  region within {} ms: it will be replicated once the regions can communicate",
@@ -319,7 +319,7 @@ impl Sessions {
         &self,
         scope: PartitionScope,
         has_written: bool,
-    ) -> Result<SessionToken, RegionError> {
+    ) -> Result<SessionToken, RequestError> {
         let mut token = SessionToken::default();
         for partition in scope.partitions(self.identity.partitions) {
             let is_writing = self.partitions.read(partition, |view| {

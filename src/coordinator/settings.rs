@@ -12,16 +12,16 @@ use crate::catalog::quotas::Quotas;
 use crate::coordinator::bindings::Bindings;
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::confirmations::Confirmations;
-use crate::coordinator::elections::Elections;
+use crate::coordinator::elections::ArbiterElections;
 use crate::coordinator::execution::{Execution, Subrequests};
 use crate::coordinator::handovers::Handovers;
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::ClusterRegions;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::settings_store::{SettingsStore, setting_write, store_settings};
 use crate::model::bucket::{BucketChange, BucketRejection};
 use crate::model::change::ConflictPolicy;
 use crate::model::decider::Decider;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::idempotency::{Fingerprint, Idempotency};
 use crate::model::ids::Namespace;
 use crate::model::merge::MergeHandler;
@@ -50,13 +50,13 @@ pub(crate) struct Settings {
     pub(crate) identity: NodeIdentity,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) quotas: Arc<Quotas>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) settings_store: Arc<SettingsStore>,
     pub(crate) confirmations: Arc<Confirmations>,
     pub(crate) buckets: Arc<Buckets>,
     pub(crate) handovers: Arc<Handovers>,
-    pub(crate) elections: Arc<Elections>,
+    pub(crate) elections: Arc<ArbiterElections>,
     /// The global engine's store, which has the merge handlers.
     pub(crate) handler_store: Arc<dyn Store>,
     pub(crate) bindings: Arc<Bindings>,
@@ -68,7 +68,7 @@ impl Settings {
         execution: &Execution<'_>,
         change: &NamespaceChange,
         mut idempotency: Option<Idempotency>,
-    ) -> Result<Configured, RegionError> {
+    ) -> Result<Configured, RequestError> {
         let (namespace, subrequests) = (&execution.request.namespace, execution.subrequests());
         // Only the retry of a drop must be recognized across generations.
         if let Some(keyed) = idempotency.as_mut().filter(|_| !change.is_drop) {
@@ -117,7 +117,7 @@ impl Settings {
         namespace: &Namespace,
         change: &NamespaceChange,
         idempotency: Option<&Idempotency>,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let is_creation = matches!(change.bucket.as_deref(), Some(BucketChange::Create(_)));
         if !is_creation || !self.settings_store.is_retry(idempotency).await? {
             return Ok(false);
@@ -136,7 +136,7 @@ impl Settings {
         idempotency: Option<Idempotency>,
         deadline: Instant,
         subrequests: Subrequests<'_>,
-    ) -> Result<Configured, RegionError> {
+    ) -> Result<Configured, RequestError> {
         self.replicas.catch_up_with_configuration(namespace).await?;
         let (current, admission) = (self.namespaces.get(namespace), subrequests.admission);
         self.check_home_role(change, &current)?;
@@ -149,7 +149,7 @@ impl Settings {
             let until = fraction_of(deadline, 0.4);
             let confirmed = self.confirmations.confirm_settings(until, admission).await;
             confirmed.map_err(|regions| {
-                RegionError::unavailable(format!(
+                RequestError::unavailable(format!(
                     "this setting must take effect in every region, but {regions} did not respond: \
                      nothing was changed; try again when all regions are reachable"
                 ))
@@ -184,7 +184,7 @@ impl Settings {
             return Ok(configured);
         }
         let confirmed = self.confirmations.confirm_settings(until, admission).await;
-        confirmed.map_err(|regions| RegionError::Unavailable {
+        confirmed.map_err(|regions| RequestError::Unavailable {
             reason: format!(
                 "the setting was stored, but {regions} did not confirm it and may still use the \
                  previous setting: repeat the request until it succeeds"
@@ -207,7 +207,7 @@ impl Settings {
         namespace: &Namespace,
         deadline: Instant,
         subrequests: Subrequests<'_>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let Some(home) = self.namespaces.read(namespace, |config| config.home_region) else {
             return Ok(());
         };
@@ -216,7 +216,7 @@ impl Settings {
             .regions
             .catch_up_in(home, namespace, timeout, subrequests)
             .await;
-        collected.map_err(|_| RegionError::Unavailable {
+        collected.map_err(|_| RequestError::Unavailable {
             reason: format!(
                 "the setting is in effect, but earlier writes have not all reached {home}, the home region: \
                  repeat the request until it succeeds"
@@ -231,7 +231,7 @@ impl Settings {
         bucket: &Namespace,
         deadline: Instant,
         subrequests: Subrequests<'_>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
         let catching_up = self
             .regions
@@ -239,7 +239,7 @@ impl Settings {
         if catching_up.await.is_ok() && self.namespaces.has_object_lock(bucket) {
             return Ok(());
         }
-        Err(RegionError::Unavailable {
+        Err(RequestError::Unavailable {
             reason: "Object Lock was stored, but the bucket may have been dropped concurrently: set the \
                      Object Lock configuration again until the request succeeds"
                 .to_owned(),
@@ -258,7 +258,7 @@ impl Settings {
         idempotency: Option<Idempotency>,
         election_deadline: Instant,
         subrequests: Subrequests<'_>,
-    ) -> Result<Option<Configured>, RegionError> {
+    ) -> Result<Option<Configured>, RequestError> {
         if change.is_drop {
             let dropping = self.drop_namespace(namespace, change, idempotency, subrequests);
             return dropping.await.map(Some);
@@ -306,7 +306,7 @@ impl Settings {
             // With an explicit idempotency key, repeating would only return the recorded conflict.
             let can_repeat = change.bucket.is_some() && idempotency.iter().all(Idempotency::is_implicit);
             match store_settings(writes, idempotency, subrequests).await {
-                Err(RegionError::Conflict(_)) if can_repeat => return Ok(None),
+                Err(RequestError::Conflict(_)) if can_repeat => return Ok(None),
                 stored => stored?,
             }
         }
@@ -327,7 +327,7 @@ impl Settings {
     pub(super) async fn assign_home(
         &self,
         execution: &Execution<'_>,
-    ) -> Result<Option<Decider>, RegionError> {
+    ) -> Result<Option<Decider>, RequestError> {
         let namespace = &execution.request.namespace;
         let subrequests = execution.subrequests();
         let tags = self.settings_store.configuration_tags(namespace).await?;
@@ -354,7 +354,7 @@ impl Settings {
         let write = setting_write(namespace, &setting, &tags, None);
         match store_settings(vec![write], None, subrequests).await {
             // A conflict means that a concurrent request has assigned a home.
-            Ok(()) | Err(RegionError::Conflict(_)) => Ok(None),
+            Ok(()) | Err(RequestError::Conflict(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -367,7 +367,7 @@ impl Settings {
         change: &NamespaceChange,
         idempotency: Option<Idempotency>,
         subrequests: Subrequests<'_>,
-    ) -> Result<Configured, RegionError> {
+    ) -> Result<Configured, RequestError> {
         self.namespaces.check_no_object_lock(namespace)?;
         let home = self.namespaces.read(namespace, |config| config.home_region);
         if let Some(home) = home.filter(|home| *home != self.identity.region && !change.is_forced) {
@@ -385,13 +385,13 @@ impl Settings {
         &self,
         change: &NamespaceChange,
         current: &NamespaceConfiguration,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if let Some(Some(home)) = change.home_region
             && !change.is_forced
             && current.home_region != Some(home)
             && self.regions.peers.secondary_of(home).is_some()
         {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "region {home} is a secondary and cannot become a home region; use a primary, or run \
                  `atoll region promote {home}` first"
             )));
@@ -403,11 +403,11 @@ impl Settings {
         &self,
         current: &NamespaceConfiguration,
         proposed: &NamespaceConfiguration,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if let Some(home) = &proposed.home_region
             && !self.regions.contains(home)
         {
-            return Err(RegionError::Invalid(format!(
+            return Err(RequestError::Invalid(format!(
                 "home_region {home:?} is not a region of this cluster; use a region from \
                  `atoll region list`, or null"
             )));
@@ -416,12 +416,12 @@ impl Settings {
             && current.home_region != Some(home)
             && self.regions.peers.list().state(&home) == Some(MemberState::Leaving)
         {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "region {home} is being decommissioned and cannot become a home region; use another region"
             )));
         }
         if proposed.writes_at_home && proposed.home_region.is_none() {
-            return Err(RegionError::Invalid(
+            return Err(RequestError::Invalid(
                 "mode \"home_writes\" needs a home_region to execute the writes; specify a \
                  region from `atoll region list`, or set mode to null"
                     .to_owned(),
@@ -435,17 +435,17 @@ impl Settings {
         namespace: &Namespace,
         current: &NamespaceConfiguration,
         proposed: &NamespaceConfiguration,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if proposed.merge_handler.is_some() != (proposed.conflict_policy == ConflictPolicy::Custom) {
             let reason = "a merge handler and the custom conflict policy must be set together";
-            return Err(RegionError::Invalid(reason.to_owned()));
+            return Err(RequestError::Invalid(reason.to_owned()));
         }
         if let Some(MergeHandler::Module(name)) = proposed.merge_handler.as_deref()
             && proposed.merge_handler != current.merge_handler
         {
             let record = merge_handler::record_of(&self.namespaces.handler_prefix(namespace.tenant()), *name);
             if merge_handlers::find(self.handler_store.as_ref(), &record)?.is_none() {
-                return Err(RegionError::Invalid(format!(
+                return Err(RequestError::Invalid(format!(
                     "no handler named \"{name}\" is registered: upload it with `atoll handler add`, or \
                      use a name from `atoll handler list`"
                 )));
@@ -460,9 +460,9 @@ impl Settings {
         namespace: &Namespace,
         current: &NamespaceConfiguration,
         proposed: &NamespaceConfiguration,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if !namespace.is_whole_tenant() && proposed.limit.is_some() {
-            return Err(RegionError::Invalid(
+            return Err(RequestError::Invalid(
                 "a namespace cannot have a rate limit: limit its tenant or individual keys \
                  (`atoll key limit`)"
                     .to_owned(),
@@ -478,7 +478,7 @@ impl Settings {
         &self,
         namespace: &Namespace,
         change: &NamespaceChange,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let defaults = NamespaceConfiguration::default();
         match change.applied_to(defaults.clone()) {
             Ok(proposed) if change.bucket.is_none() => {
@@ -495,14 +495,14 @@ impl Settings {
         current: &NamespaceConfiguration,
         proposed: &NamespaceConfiguration,
         subrequests: Subrequests<'_>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let tenant_settings = || NamespaceConfiguration {
             quota: proposed.quota,
             limit: proposed.limit,
             ..NamespaceConfiguration::default()
         };
         if namespace.is_whole_tenant() && *proposed != tenant_settings() {
-            return Err(RegionError::Invalid(
+            return Err(RequestError::Invalid(
                 "a tenant supports only quotas and a rate limit: configure other settings on \
                  each of its namespaces"
                     .to_owned(),
@@ -510,7 +510,7 @@ impl Settings {
         }
         let is_tenant = subrequests.admission.is_tenant_request();
         if is_tenant && !self.namespaces.fits_settings_limit(namespace, proposed) {
-            return Err(RegionError::Conflict(
+            return Err(RequestError::Conflict(
                 "the tenant has reached its size limit for namespace and bucket settings: reuse \
                  existing namespaces, remove bucket configuration documents, or have a cluster \
                  admin make this change"
@@ -519,7 +519,7 @@ impl Settings {
         }
         let enables_index = current.search_index() == Some(false) && proposed.search_index() == Some(true);
         if is_tenant && enables_index && !self.quotas.has_room_for_index(namespace) {
-            return Err(RegionError::QuotaExceeded(
+            return Err(RequestError::QuotaExceeded(
                 "the search index was not enabled, because indexing the existing objects could exceed \
                  the quota: delete objects, or have a cluster admin raise the quota or enable the index"
                     .to_owned(),
@@ -530,7 +530,7 @@ impl Settings {
         let changes_policy = (current.conflict_policy == ConflictPolicy::Lww)
             != (proposed.conflict_policy == ConflictPolicy::Lww);
         if changes_policy && subrequests.usage(namespace).await?.records > 0 {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "the conflict policy of the namespace is {} and cannot change once it has data; use another namespace",
                 namespace::format_policy(current)
             )));
@@ -577,26 +577,26 @@ fn settings_to_write(
 }
 
 /// Converts a rejected bucket configuration change into a region error.
-fn bucket_error(rejection: BucketRejection) -> RegionError {
+fn bucket_error(rejection: BucketRejection) -> RequestError {
     let reason = rejection.to_string();
     match rejection {
-        BucketRejection::Exists | BucketRejection::ObjectLock => RegionError::Conflict(reason),
-        BucketRejection::NotFound => RegionError::NotFound(reason),
-        BucketRejection::TooLarge(_) => RegionError::Invalid(reason),
+        BucketRejection::Exists | BucketRejection::ObjectLock => RequestError::Conflict(reason),
+        BucketRejection::NotFound => RequestError::NotFound(reason),
+        BucketRejection::TooLarge(_) => RequestError::Invalid(reason),
     }
 }
 
-fn wrong_region_error(decider: Decider) -> RegionError {
+fn wrong_region_error(decider: Decider) -> RequestError {
     let (region, advice) = (decider.region(), decider.advice());
-    RegionError::unavailable(format!(
+    RequestError::unavailable(format!(
         "the namespace configuration can only be changed by {region}, {decider}: send the \
          request there; {advice}"
     ))
 }
 
 /// Builds the error for a handover whose first step committed and whose second step failed.
-fn handover_started_error(reason: &RegionError) -> RegionError {
-    RegionError::Unavailable {
+fn handover_started_error(reason: &RequestError) -> RequestError {
+    RequestError::Unavailable {
         reason: format!(
             "the namespace currently has no home region: the handover has started and continues \
              automatically once this region's in-flight writes have completed or been aborted; \

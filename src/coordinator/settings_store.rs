@@ -9,7 +9,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::Subrequests;
 use crate::coordinator::replicas::Replicas;
 use crate::model::change::Content;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::Hlc;
 use crate::model::idempotency::{Fingerprint, Idempotency};
 use crate::model::ids::Namespace;
@@ -62,7 +62,7 @@ impl SettingsStore {
     /// Returns the ETags of a namespace's settings from the store. The in-memory catalog lags
     /// slightly behind the store, so this also waits until the catalog has caught up with these
     /// versions.
-    pub(super) async fn configuration_tags(&self, namespace: &Namespace) -> Result<SettingTags, RegionError> {
+    pub(super) async fn configuration_tags(&self, namespace: &Namespace) -> Result<SettingTags, RequestError> {
         loop {
             let stored = self.namespaces.settings_name(namespace);
             let records = Setting::ALL.map(|setting| namespace::record_of(&stored, setting));
@@ -81,12 +81,12 @@ impl SettingsStore {
         namespace: &Namespace,
         idempotency: Option<Idempotency>,
         subrequests: Subrequests<'_>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let dropped = self
             .namespaces
             .generations(|known| known.others_in_tenant(namespace));
         if subrequests.admission.is_tenant_request() && dropped >= limits::TENANT_DROPPED_NAMES_MAX {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "the tenant has reached the limit of {} dropped namespace names: nothing was \
                  changed; reuse names, or have a cluster admin drop the namespace",
                 limits::TENANT_DROPPED_NAMES_MAX
@@ -105,7 +105,7 @@ impl SettingsStore {
     }
 
     /// Returns whether this region has stored the outcome of a change with the same idempotency key.
-    pub(crate) async fn is_retry(&self, idempotency: Option<&Idempotency>) -> Result<bool, RegionError> {
+    pub(crate) async fn is_retry(&self, idempotency: Option<&Idempotency>) -> Result<bool, RequestError> {
         let Some(keyed) = idempotency else {
             return Ok(false);
         };
@@ -116,7 +116,7 @@ impl SettingsStore {
     pub(super) async fn stored_fingerprint(
         &self,
         keyed: &Idempotency,
-    ) -> Result<Option<Fingerprint>, RegionError> {
+    ) -> Result<Option<Fingerprint>, RequestError> {
         self.catch_up().await?;
         let key = OutcomeKey {
             partition: SYSTEM_PARTITION,
@@ -129,7 +129,7 @@ impl SettingsStore {
 
     /// Returns a write that reserves a bucket's name among all tenants. Concurrent claims for one
     /// name write the same record, so only one of them commits.
-    pub(super) async fn claim_global_name(&self, bucket: &Namespace) -> Result<WriteRequest, RegionError> {
+    pub(super) async fn claim_global_name(&self, bucket: &Namespace) -> Result<WriteRequest, RequestError> {
         let record = namespace::name_claim_of(bucket);
         let [tag] = self.system_tags(std::array::from_ref(&record)).await?;
         if self.namespaces.bucket_named(bucket.unqualified_name()).is_some() {
@@ -139,13 +139,13 @@ impl SettingsStore {
     }
 
     /// Waits until this node has the system records that any node of this region has written.
-    pub(super) async fn catch_up(&self) -> Result<(), RegionError> {
+    pub(super) async fn catch_up(&self) -> Result<(), RequestError> {
         let scope = PartitionScope::Partition(SYSTEM_PARTITION);
         self.replicas.catch_up_with_region(scope).await
     }
 
     /// Reads a system record from this node's store. Returns `None` if it does not exist.
-    pub(super) fn read(&self, record: &RecordId) -> Result<Option<StoredRecord>, RegionError> {
+    pub(super) fn read(&self, record: &RecordId) -> Result<Option<StoredRecord>, RequestError> {
         let (store, partition) = (self.database.store.as_ref(), SYSTEM_PARTITION);
         let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.clone().row())? else {
             return Ok(None);
@@ -164,12 +164,12 @@ impl SettingsStore {
     pub(super) async fn system_tags<const N: usize>(
         &self,
         records: &[RecordId; N],
-    ) -> Result<[Option<String>; N], RegionError> {
+    ) -> Result<[Option<String>; N], RequestError> {
         let partition = SYSTEM_PARTITION;
         self.catch_up().await?;
         let store = self.database.store.as_ref();
         let rows = StoredRows { store, partition };
-        let tags_now = || -> Result<[Option<String>; N], RegionError> {
+        let tags_now = || -> Result<[Option<String>; N], RequestError> {
             let mut tags = [const { None }; N];
             for (tag, record) in tags.iter_mut().zip(records) {
                 let row = rows.row(&record.clone().row())?;
@@ -189,8 +189,8 @@ impl SettingsStore {
     }
 }
 
-pub(super) fn name_taken() -> RegionError {
-    RegionError::Conflict("the bucket name is taken: choose another name".to_owned())
+pub(super) fn name_taken() -> RequestError {
+    RequestError::Conflict("the bucket name is taken: choose another name".to_owned())
 }
 
 /// Builds a conditional write of a namespace setting. The write succeeds only if the setting
@@ -214,7 +214,7 @@ pub(super) async fn touch(
     record: RecordId,
     idempotency: Option<Idempotency>,
     subrequests: Subrequests<'_>,
-) -> Result<(), RegionError> {
+) -> Result<(), RequestError> {
     let write = WriteRequest {
         precondition: Precondition::None,
         ..system_write(record, b"{}".to_vec(), None, None)
@@ -227,7 +227,7 @@ pub(super) async fn store_settings(
     writes: Vec<WriteRequest>,
     idempotency: Option<Idempotency>,
     subrequests: Subrequests<'_>,
-) -> Result<(), RegionError> {
+) -> Result<(), RequestError> {
     let transaction = Transaction {
         writes,
         idempotency,
@@ -240,16 +240,16 @@ pub(super) async fn store_settings(
         ..Request::new(Namespace::system(), Action::Write(transaction))
     };
     let QueryResult::Written(written) = subrequests.execute(request).await? else {
-        return Err(RegionError::unexpected());
+        return Err(RequestError::unexpected());
     };
     match written.outcome.map_err(|rejected| rejected.rejection) {
         Ok(_) => Ok(()),
-        Err(WriteRejection::PreconditionFailed { .. }) => Err(RegionError::Conflict(
+        Err(WriteRejection::PreconditionFailed { .. }) => Err(RequestError::Conflict(
             "the namespace configuration was modified concurrently: nothing was changed; try again"
                 .to_owned(),
         )),
         // Other rejections concern counters or siblings, which settings do not use.
-        Err(rejection) => Err(RegionError::Internal(rejection.to_string())),
+        Err(rejection) => Err(RequestError::Internal(rejection.to_string())),
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use crate::coordinator::execution::Execution;
 use crate::coordinator::lookups::is_lookup;
 use crate::health::monitor::HealthMonitor;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::{Action, Query};
@@ -39,7 +39,7 @@ impl Staleness {
     pub(super) async fn wait_for_staleness(
         &self,
         execution: &Execution<'_>,
-    ) -> Result<Option<Duration>, RegionError> {
+    ) -> Result<Option<Duration>, RequestError> {
         loop {
             let staleness = self.staleness(execution.scope);
             // Re-read the bound on each iteration, because the region may become degraded during
@@ -57,7 +57,7 @@ impl Staleness {
                 let current = staleness.map_or("unknown since this node started".to_owned(), |staleness| {
                     format!("up to {} ms", staleness.as_millis())
                 });
-                return Err(RegionError::unavailable(format!(
+                return Err(RequestError::unavailable(format!(
                     "data in this region may be staler than the {} ms allowed by {setting}: \
                      staleness is {current}; try another region, or allow more with \
                      Atoll-Max-Staleness-Ms",

@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep};
 use crate::catalog::iam_values;
 use crate::catalog::quotas::Quotas;
 use crate::catalog::tenant_names::TenantName;
-use crate::coordinator::access_keys::AccessKeys;
-use crate::model::errors::RegionError;
+use crate::coordinator::access_keys::AccessKeyAdmin;
+use crate::model::errors::RequestError;
 use crate::model::ids::Tenant;
 use crate::model::partition_set::PartitionScope;
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -18,9 +18,9 @@ use crate::model::rows::RegisterRow;
 const DROP_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl AccessKeys {
+impl AccessKeyAdmin {
     /// Returns whether a name is retired, according to the region's latest state.
-    pub(crate) async fn is_name_retired(&self, tenant: Tenant) -> Result<bool, RegionError> {
+    pub(crate) async fn is_name_retired(&self, tenant: Tenant) -> Result<bool, RequestError> {
         self.replicas
             .catch_up_with_region(PartitionScope::Partition(SYSTEM_PARTITION))
             .await?;
@@ -28,7 +28,7 @@ impl AccessKeys {
     }
 
     /// Invalidates all credentials of a tenant, including those that other regions still issue.
-    pub(super) async fn retire_name(&self, tenant: Tenant) -> Result<(), RegionError> {
+    pub(super) async fn retire_name(&self, tenant: Tenant) -> Result<(), RequestError> {
         let row = self.iam.read(TenantName::record(tenant)).await?;
         let state = TenantName {
             generation: self.authorizer.namespaces.tenant_generation(tenant),
@@ -45,7 +45,7 @@ impl AccessKeys {
     }
 
     /// Starts a new tenant under a retired name, after the drop has completed.
-    pub(crate) async fn reuse_name(&self, tenant: Tenant, quotas: &Quotas) -> Result<(), RegionError> {
+    pub(crate) async fn reuse_name(&self, tenant: Tenant, quotas: &Quotas) -> Result<(), RequestError> {
         let row = self.iam.read(TenantName::record(tenant)).await?;
         if !self.is_name_retired(tenant).await? {
             return Ok(());
@@ -53,7 +53,7 @@ impl AccessKeys {
         let deadline = Instant::now() + DROP_TIMEOUT;
         while let Some(obstacle) = self.obstacle_to_reuse(tenant, &row, quotas) {
             if Instant::now() >= deadline {
-                return Err(RegionError::Conflict(format!(
+                return Err(RequestError::Conflict(format!(
                     "the name of the dropped tenant {tenant} cannot be reused yet, because {obstacle}: \
                      try again later, or choose another name"
                 )));

@@ -11,8 +11,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::coordinator::membership::Membership;
-use crate::model::errors::RegionError;
+use crate::coordinator::membership::RegionListManager;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::{FeatureLevel, LevelState};
 use crate::model::hubs::routes::PeerNode;
 use crate::model::mutation::{self, Mutation};
@@ -49,7 +49,7 @@ pub(crate) struct NodeLevel {
 
 /// The releases and feature levels of all nodes in the cluster.
 #[derive(Debug)]
-pub(crate) struct Survey {
+pub(crate) struct UpgradeSurvey {
     /// The merged state of the nodes that responded.
     pub(crate) state: LevelState,
     /// The highest level that any responding node supports.
@@ -57,7 +57,7 @@ pub(crate) struct Survey {
     pub(crate) nodes: Vec<NodeLevel>,
 }
 
-impl Survey {
+impl UpgradeSurvey {
     /// Lists the names of the nodes that match `condition`, or returns `None` if no node matches.
     fn names(&self, condition: impl Fn(&NodeLevel) -> bool) -> Option<String> {
         let nodes = self.nodes.iter().filter(|node| condition(node));
@@ -107,12 +107,12 @@ pub(crate) struct Upgrades {
     pub(crate) identity: NodeIdentity,
     pub(crate) levels: Arc<FeatureLevels>,
     pub(crate) region_table: Arc<RegionTable>,
-    pub(crate) membership: Arc<Membership>,
+    pub(crate) membership: Arc<RegionListManager>,
 }
 
 impl Upgrades {
     /// Sends the local level to all nodes, and collects their levels.
-    pub(crate) async fn survey(&self) -> Survey {
+    pub(crate) async fn survey(&self) -> UpgradeSurvey {
         let report = self.region_table.level_report();
         let epoch = report.epoch;
         let mut requests = Vec::new();
@@ -143,7 +143,7 @@ impl Upgrades {
         let reported: BTreeSet<_> = members.iter().map(|id| id.region).collect();
         members.extend(reports.keys().filter(|id| !reported.contains(&id.region)));
 
-        let mut survey = Survey {
+        let mut survey = UpgradeSurvey {
             state: self.levels.state(),
             target: self.levels.supported,
             nodes: Vec::new(),
@@ -173,10 +173,10 @@ impl Upgrades {
     /// # Errors
     /// Fails without changes if a node is outdated or unreachable. If a node fails after that
     /// check, returns an unknown outcome at `deadline` and continues in the background.
-    pub(crate) async fn finalize(&self, deadline: Instant) -> Result<Survey, RegionError> {
+    pub(crate) async fn finalize(&self, deadline: Instant) -> Result<UpgradeSurvey, RequestError> {
         let survey = self.survey().await;
         if let Some(obstacle) = survey.obstacle().filter(|_| !survey.state.is_finalizing()) {
-            return Err(RegionError::Conflict(format!("{obstacle}; nothing was changed")));
+            return Err(RequestError::Conflict(format!("{obstacle}; nothing was changed")));
         }
         // An interrupted finalization keeps its level, even if some nodes were upgraded again.
         let level = if survey.state.is_finalizing() {
@@ -198,7 +198,7 @@ impl Upgrades {
             Ok(Err(error)) => error_chain(&error),
             Err(_) => "finalization has started, and completes once every node has confirmed it".to_owned(),
         };
-        Err(RegionError::Unavailable {
+        Err(RequestError::Unavailable {
             reason: format!("{reason}: see `atoll upgrade status`"),
             outcome_unknown: true,
         })

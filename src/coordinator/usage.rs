@@ -11,7 +11,7 @@ use crate::catalog::quotas::Quotas;
 use crate::coordinator::execution::system_query;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::replicas::Replicas;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::Query;
 use crate::model::results::QueryResult;
@@ -45,7 +45,7 @@ impl UsageRefresher {
         // Bypass admission limits, because quotas fill up fastest under heavy load.
         let gathered = self.executor.execute_unlimited(request).await;
         let QueryResult::Namespaces(found) = gathered.map_err(external)? else {
-            return Err(external(RegionError::unexpected()));
+            return Err(external(RequestError::unexpected()));
         };
         let found = found.into_iter();
         let stored = found.map(|(namespace, usage)| (self.namespaces.stored_name(&namespace), usage));

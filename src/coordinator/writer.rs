@@ -8,8 +8,8 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::execution::Execution;
 use crate::coordinator::locks::LockClock;
 use crate::coordinator::replicas::Replicas;
-use crate::model::erasure::Vectors;
-use crate::model::errors::RegionError;
+use crate::model::erasure::ErasureVectors;
+use crate::model::errors::RequestError;
 use crate::model::ids::Namespace;
 use crate::model::partition_set::PartitionScope;
 use crate::model::request::{Transaction, WriteRejection};
@@ -46,7 +46,7 @@ impl Writer {
         transaction: &Transaction,
         stored: &Namespace,
         reliance: WriteRequirement,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         let partition = execution.scope.single_partition();
         if let (Some(reads), Some(node)) = (&self.replicas.read_index, execution.request.origin.node)
             && execution.request.needs_local_apply()
@@ -87,9 +87,9 @@ impl Writer {
 
     /// Waits until all writes already received by this region's partition leaders have committed or
     /// failed. Then waits until this node has applied the committed writes.
-    pub(crate) async fn settle_writes(&self) -> Result<(), RegionError> {
+    pub(crate) async fn settle_writes(&self) -> Result<(), RequestError> {
         let Some(leader_writes) = &self.leader_writes else {
-            return self.drain().await.map_err(RegionError::unavailable);
+            return self.drain().await.map_err(RequestError::unavailable);
         };
         leader_writes
             .drained_vectors(self.partitions.ids().collect())
@@ -98,10 +98,10 @@ impl Writer {
     }
 
     /// Returns version vectors that cover every write that this region has acknowledged.
-    pub(crate) async fn settled_vectors(&self) -> Result<Vectors, RegionError> {
+    pub(crate) async fn settled_vectors(&self) -> Result<ErasureVectors, RequestError> {
         if self.replicas.is_resyncing() {
             let reason = "this region is resyncing, so nothing was changed: use another region";
-            return Err(RegionError::unavailable(reason));
+            return Err(RequestError::unavailable(reason));
         }
         let vectors = match &self.leader_writes {
             Some(leader_writes) => {
@@ -110,7 +110,7 @@ impl Writer {
                     .await?
             }
             None => {
-                self.drain().await.map_err(RegionError::unavailable)?;
+                self.drain().await.map_err(RequestError::unavailable)?;
                 self.partitions.vectors()
             }
         };

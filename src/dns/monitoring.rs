@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 
 use crate::api::v1::cluster::dns::ProbedRegion;
 use crate::dns::server::Shared;
-use crate::node::metrics_page::{Page, label};
+use crate::node::metrics_page::{MetricsPage, label};
 use crate::supervision::Failure;
 
 pub(super) async fn serve(listener: Arc<std::net::TcpListener>, shared: Arc<Shared>) -> Result<(), Failure> {
@@ -41,7 +41,7 @@ async fn metrics(State(shared): State<Arc<Shared>>) -> impl IntoResponse {
     let queries = queries.map(|((transport, result), count)| {
         (label("transport", transport) + &label("result", result), count)
     });
-    let mut page = Page::with_labels(format!("zone={:?}", zone.router.config.zone));
+    let mut page = MetricsPage::with_labels(format!("zone={:?}", zone.router.config.zone));
     page.help("Received DNS messages")
         .counters("dns_queries", queries);
     page.help("Responses with the addresses of a region")

@@ -14,7 +14,7 @@ use crate::config::dns::DnsConfig;
 use crate::model::ids::RegionId;
 
 /// A load balancer or node of a region.
-pub(super) struct Endpoint {
+pub(super) struct ProbedEndpoint {
     pub(super) region: RegionId,
     pub(super) address: HostPort,
     pub(super) state: Mutex<EndpointState>,
@@ -26,13 +26,13 @@ pub(super) struct EndpointState {
     resolved: BTreeSet<IpAddr>,
     pub(super) lookup_error: Option<String>,
     /// The addresses that have been probed.
-    pub(super) addresses: BTreeMap<IpAddr, Health>,
+    pub(super) addresses: BTreeMap<IpAddr, EndpointHealth>,
     /// The drains that the endpoint last reported.
     pub(super) drains: BTreeMap<String, DnsDrain>,
 }
 
 #[derive(Clone)]
-pub(super) struct Health {
+pub(super) struct EndpointHealth {
     pub(super) is_up: bool,
     /// Number of consecutive probes that contradict `is_up`.
     streak: u32,
@@ -41,12 +41,12 @@ pub(super) struct Health {
 
 /// Marks the addresses of an endpoint as down when its probes stop, because the last results would
 /// become outdated. The next probe of any endpoint publishes the change.
-pub(super) struct DownOnDrop<'a>(pub(super) &'a Endpoint);
+pub(super) struct DownOnDrop<'a>(pub(super) &'a ProbedEndpoint);
 
 impl Drop for DownOnDrop<'_> {
     fn drop(&mut self) {
         for health in self.0.state.lock().addresses.values_mut() {
-            *health = Health {
+            *health = EndpointHealth {
                 is_up: false,
                 streak: 0,
                 error: Some("the probe crashed and is restarting: check the name server's log".to_owned()),
@@ -63,7 +63,7 @@ struct Report {
     dns_drains: BTreeMap<String, DnsDrain>,
 }
 
-impl Endpoint {
+impl ProbedEndpoint {
     pub(super) async fn resolve(&self) {
         let found = match self.address.ip() {
             Some(ip) => Ok(BTreeSet::from([ip])),
@@ -127,7 +127,7 @@ impl Endpoint {
         let passed = error.is_none();
         let mut state = self.state.lock();
         let is_new = !state.addresses.contains_key(&ip);
-        let health = state.addresses.entry(ip).or_insert(Health {
+        let health = state.addresses.entry(ip).or_insert(EndpointHealth {
             is_up: passed,
             streak: 0,
             error: None,

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use maxminddb::{LookupResult, MaxMindDbError, PathElement, Reader, WithinOptions};
 
-use crate::config::dns::{DnsRegionConfig, Location};
+use crate::config::dns::{DnsRegionConfig, GeoLocation};
 use crate::dns::DnsError;
 use crate::model::network::IpNetwork;
 
@@ -92,7 +92,7 @@ impl Locator {
     }
 
     /// Returns the location of an address, and the prefix length of its entry in the database.
-    fn lookup(&self, address: IpAddr) -> Option<(Option<Location>, u32)> {
+    fn lookup(&self, address: IpAddr) -> Option<(Option<GeoLocation>, u32)> {
         let found = self.database.as_ref()?.lookup(address).ok()?;
         // In a database without IPv4 entries, one IPv6 network covers all IPv4 addresses.
         let network = found
@@ -106,10 +106,10 @@ impl Locator {
     }
 }
 
-fn coordinates(found: &LookupResult<'_, Vec<u8>>) -> Option<Location> {
+fn coordinates(found: &LookupResult<'_, Vec<u8>>) -> Option<GeoLocation> {
     let read = |name| {
         let path = [PathElement::Key("location"), PathElement::Key(name)];
         found.decode_path::<f64>(&path).ok().flatten()
     };
-    Location::from_degrees(read("latitude")?, read("longitude")?)
+    GeoLocation::from_degrees(read("latitude")?, read("longitude")?)
 }

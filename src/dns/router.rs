@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::v1::cluster::dns::ProbedRegion;
 use crate::config::dns::{DnsConfig, DnsRegionConfig};
 use crate::dns::DnsError;
-use crate::dns::probes::Endpoint;
+use crate::dns::probes::ProbedEndpoint;
 use crate::dns::proximity::Locator;
 use crate::model::network::IpNetwork;
 
@@ -37,14 +37,14 @@ struct Candidate {
 
 /// The origin of a query.
 #[derive(Clone, Copy)]
-pub(super) struct Client {
+pub(super) struct DnsClient {
     pub(super) resolver: IpAddr,
     /// The EDNS Client Subnet, unless it is absent or empty.
     pub(super) subnet: Option<IpNetwork>,
 }
 
 #[derive(Default)]
-pub(super) struct Route {
+pub(super) struct DnsRoute {
     /// Empty if no eligible address has the requested family. That never depends on the client,
     /// because resolvers share negative responses among all clients.
     pub(super) addresses: Vec<IpAddr>,
@@ -53,19 +53,19 @@ pub(super) struct Route {
 }
 
 /// Regions are identified by their index in `config.regions`.
-pub(super) struct Router {
+pub(super) struct DnsRouter {
     pub(super) config: DnsConfig,
-    pub(super) endpoints: Vec<Endpoint>,
+    pub(super) endpoints: Vec<ProbedEndpoint>,
     tls: Option<ClientTls>,
     locator: Locator,
     candidates: RwLock<BTreeSet<Candidate>>,
     responses: Vec<AtomicU64>,
 }
 
-impl Router {
+impl DnsRouter {
     pub(super) fn new(config: DnsConfig, uses_https: bool) -> Result<Self, DnsError> {
         let endpoints = config.regions.iter().flat_map(|region| {
-            region.endpoints.iter().map(|address| Endpoint {
+            region.endpoints.iter().map(|address| ProbedEndpoint {
                 region: region.id,
                 address: address.clone(),
                 state: Mutex::default(),
@@ -102,7 +102,7 @@ impl Router {
 
     /// Probes all endpoints once, so that the first response already avoids failed regions.
     pub(super) async fn warm_up(&self) {
-        let lookups = join_all(self.endpoints.iter().map(Endpoint::resolve));
+        let lookups = join_all(self.endpoints.iter().map(ProbedEndpoint::resolve));
         // `monitor` repeats a lookup that takes too long here.
         let _ = timeout(self.config.probe_timeout, lookups).await;
         join_all(self.endpoints.iter().map(|endpoint| self.probe(endpoint))).await;
@@ -124,7 +124,7 @@ impl Router {
         futures_util::future::join(lookups, probes).await;
     }
 
-    async fn probe(&self, endpoint: &Endpoint) {
+    async fn probe(&self, endpoint: &ProbedEndpoint) {
         endpoint.probe(&self.config, self.tls.as_ref()).await;
         self.publish();
     }
@@ -156,7 +156,7 @@ impl Router {
 
     /// Uses the newest report from any region, so that a partitioned region can be drained.
     fn is_drained(&self, region: &DnsRegionConfig) -> bool {
-        let report = |endpoint: &Endpoint| endpoint.state.lock().drains.get(region.id.as_str()).copied();
+        let report = |endpoint: &ProbedEndpoint| endpoint.state.lock().drains.get(region.id.as_str()).copied();
         self.endpoints
             .iter()
             .filter_map(report)
@@ -165,7 +165,7 @@ impl Router {
     }
 
     /// Selects addresses in `region`, or in any region. Returns `None` if no address is known yet.
-    pub(super) fn route(&self, region: Option<usize>, is_ipv4: bool, client: Client) -> Option<Route> {
+    pub(super) fn route(&self, region: Option<usize>, is_ipv4: bool, client: DnsClient) -> Option<DnsRoute> {
         let mut eligible: Vec<Candidate> = self.candidates.read().iter().copied().collect();
         eligible.retain(|candidate| region.is_none_or(|region| region == candidate.region));
         // Most clients can fall back from IPv6 to IPv4 but not the reverse, so the state of IPv6
@@ -178,7 +178,7 @@ impl Router {
         let mut regions: Vec<usize> = eligible.iter().map(|candidate| candidate.region).collect();
         regions.dedup();
         let (chosen, scope_bits) = match regions[..] {
-            [] => return Some(Route::default()),
+            [] => return Some(DnsRoute::default()),
             [only] => (only, 0),
             _ => self.nearest(regions, client),
         };
@@ -189,14 +189,14 @@ impl Router {
         let offset = hash(&count.to_be_bytes()) as usize % addresses.len();
         addresses.rotate_left(offset);
         addresses.truncate(ADDRESSES_MAX);
-        Some(Route {
+        Some(DnsRoute {
             addresses,
             scope_bits,
         })
     }
 
     /// Returns the nearest of `regions`, and the scope of that result.
-    fn nearest(&self, mut regions: Vec<usize>, client: Client) -> (usize, u32) {
+    fn nearest(&self, mut regions: Vec<usize>, client: DnsClient) -> (usize, u32) {
         let (configs, resolver) = (&self.config.regions, IpNetwork::host(client.resolver));
         let network = client.subnet.unwrap_or(resolver);
         let proximity = self.locator.locate(configs, network);

@@ -16,7 +16,7 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 use crate::config::ClusterConfig;
 use crate::config::dns::S3_LABEL;
 use crate::dns::DnsError;
-use crate::dns::router::{Client, Router};
+use crate::dns::router::{DnsClient, DnsRouter};
 use crate::model::network::IpNetwork;
 
 /// Largest UDP response that is not fragmented on any IPv6 path.
@@ -26,7 +26,7 @@ const STATIC_TTL_SECONDS: u32 = 3600;
 
 /// The records of the delegated zone.
 pub(crate) struct Zone {
-    pub(super) router: Router,
+    pub(super) router: DnsRouter,
     origin: Name,
     soa: Record,
     name_servers: Vec<Record>,
@@ -85,7 +85,7 @@ impl Zone {
             name_servers,
             glue,
             acme_alias: config.acme_alias.as_deref().map(absolute).transpose()?,
-            router: Router::new(config, cluster.https.is_some())?,
+            router: DnsRouter::new(config, cluster.https.is_some())?,
         })
     }
 
@@ -141,7 +141,7 @@ impl Zone {
             address: option.addr(),
             prefix_bits: option.source_prefix().into(),
         });
-        let client = Client {
+        let client = DnsClient {
             resolver: request.src().ip().to_canonical(),
             subnet: subnet.filter(|subnet| subnet.prefix_bits > 0),
         };
@@ -165,7 +165,7 @@ impl Zone {
         (lookup, edns)
     }
 
-    fn lookup(&self, query: &Query, client: Client) -> Lookup {
+    fn lookup(&self, query: &Query, client: DnsClient) -> Lookup {
         let (name, kind) = (&query.name, query.query_type);
         let is_transfer = matches!(kind, RecordType::AXFR | RecordType::IXFR);
         if query.query_class != DNSClass::IN || is_transfer || !self.origin.zone_of(name) {

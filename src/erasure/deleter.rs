@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::coordinator::admitter::Admitter;
 use crate::erasure::records::ErasureRecords;
-use crate::model::erasure::{Deletion, Erasure, Part, Scope};
+use crate::model::erasure::{Deletion, PendingErasure, ErasurePart, ErasureScope};
 use crate::model::ids::PartitionId;
 use crate::model::record::RowId;
 use crate::model::request::{Operation, Precondition, Transaction, WriteRequest};
@@ -34,7 +34,7 @@ pub(crate) struct Deleter {
 impl Deleter {
     /// Processes the new cutoffs in the partitions that this node leads, and records the progress.
     /// A failed partition does not hold up the other partitions.
-    async fn advance(&self, erasure: &Erasure, activity: &Activity) -> Result<(), Failure> {
+    async fn advance(&self, erasure: &PendingErasure, activity: &Activity) -> Result<(), Failure> {
         let node = self.records.identity.node;
         let recorded = erasure.deletions.get(&node).cloned().unwrap_or_default();
         let (mut deletions, mut result) = (recorded.clone(), Ok(()));
@@ -56,7 +56,7 @@ impl Deleter {
             }
         }
         if deletions != recorded {
-            let parts = [Part::Deletions(node, deletions)];
+            let parts = [ErasurePart::Deletions(node, deletions)];
             self.records.write(erasure.id, &parts, &[]).await?;
         }
         Ok(result?)
@@ -65,7 +65,7 @@ impl Deleter {
     /// Returns `None` if there is no progress to record, for example because no cutoff is ready.
     async fn delete_in(
         &self,
-        erasure: &Erasure,
+        erasure: &PendingErasure,
         partition: PartitionId,
     ) -> Result<Option<Deletion>, Failure> {
         let (database, generation) = (&self.records.database, self.groups.replica_generation(partition));
@@ -98,7 +98,7 @@ impl Deleter {
     async fn delete_rows(
         &self,
         partition: PartitionId,
-        scope: &Scope,
+        scope: &ErasureScope,
         cutoff: &VersionVector,
     ) -> Result<u64, Failure> {
         let (mut rest, mut deleted) = (Some(RowKey::partition_range(partition)), 0);

@@ -12,16 +12,16 @@ use crate::coordinator::writer::Writer;
 use crate::erasure::records::ErasureRecords;
 use crate::model::access::Grant;
 use crate::model::erasure::{
-    Erasure, ErasureId, Job, Keys, NodeProgress, Part, Receipt, RegionProgress, RegionState, RegionStatus,
-    Scope, Stage, Vectors,
+    PendingErasure, ErasureId, ErasureJob, ErasureKeys, NodeProgress, ErasurePart, Receipt, RegionProgress, RegionErasureState, RegionStatus,
+    ErasureScope, Stage, ErasureVectors,
 };
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Namespace, RegionId, Tenant};
 use crate::model::limits;
 use crate::model::partition_set::PartitionScope;
 use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::placement::Placement;
+use crate::model::placement::PlacementRecord;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::entropy::Entropy;
 use crate::storage::NodeChunks;
@@ -37,7 +37,7 @@ const OBSOLETE_RECORDS_MAX: usize = 256;
 #[derive(Debug)]
 pub(crate) struct ErasureView {
     pub(crate) id: ErasureId,
-    pub(crate) job: Job,
+    pub(crate) job: ErasureJob,
     /// Whether the erasure has a receipt.
     pub(crate) is_complete: bool,
     /// Number of deleted rows.
@@ -49,7 +49,7 @@ impl From<(ErasureId, Receipt)> for ErasureView {
     fn from((id, receipt): (ErasureId, Receipt)) -> Self {
         let regions = receipt.regions.into_iter().map(|(region, at)| RegionStatus {
             region,
-            state: RegionState::Complete,
+            state: RegionErasureState::Complete,
             completed_at: Some(at),
             waiting_for: Vec::new(),
         });
@@ -64,7 +64,7 @@ impl From<(ErasureId, Receipt)> for ErasureView {
 }
 
 /// Starts and lists erasures.
-pub(crate) struct Erasures {
+pub(crate) struct ErasureService {
     pub(crate) records: Arc<ErasureRecords>,
     pub(crate) engine: EngineScope,
     /// The global engine's records. `None` in the global engine itself.
@@ -78,11 +78,11 @@ pub(crate) struct Erasures {
     pub(crate) writer: Arc<Writer>,
 }
 
-impl Erasures {
+impl ErasureService {
     /// Durably records an erasure of `scope`. The caller must have checked the client's access.
-    pub(crate) async fn request(&self, scope: Scope, admin: &Grant) -> Result<ErasureView, RegionError> {
+    pub(crate) async fn request(&self, scope: ErasureScope, admin: &Grant) -> Result<ErasureView, RequestError> {
         if !self.records.is_active() {
-            return Err(RegionError::unavailable(
+            return Err(RequestError::unavailable(
                 "this region is not an active member of the cluster, so nothing was changed: use another region",
             ));
         }
@@ -109,8 +109,8 @@ impl Erasures {
     }
 
     /// Rejects an erasure that would store a key outside its placement, and miss its records.
-    fn check_engine(&self, Scope { namespace, keys }: &Scope) -> Result<(), RegionError> {
-        if *keys == Keys::All {
+    fn check_engine(&self, ErasureScope { namespace, keys }: &ErasureScope) -> Result<(), RequestError> {
+        if *keys == ErasureKeys::All {
             return Ok(());
         }
         if !namespace.is_whole_tenant() {
@@ -124,7 +124,7 @@ impl Erasures {
             .is_empty()
         {
             true => Ok(()),
-            false => Err(RegionError::Conflict(
+            false => Err(RequestError::Conflict(
                 "a key or prefix cannot be erased across a tenant that has placed namespaces, so \
                  nothing was changed: erase it in each namespace"
                     .to_owned(),
@@ -132,45 +132,45 @@ impl Erasures {
         }
     }
 
-    async fn start(&self, id: ErasureId, scope: Scope, vectors: Vectors) -> Result<ErasureView, RegionError> {
+    async fn start(&self, id: ErasureId, scope: ErasureScope, vectors: ErasureVectors) -> Result<ErasureView, RequestError> {
         let (identity, now) = (&self.records.identity, self.clock.now());
-        let job = Job {
+        let job = ErasureJob {
             scope,
             origin: identity.region,
             requested_at: now,
             regions: self.records.writers(),
         };
-        let mut erasure = Erasure::new(id, job.clone(), identity.partitions);
+        let mut erasure = PendingErasure::new(id, job.clone(), identity.partitions);
         let mut parts = vec![
-            Part::Job(job),
-            Part::Cutoff(identity.region, erasure.cutoff_from(identity.region, vectors)),
-            Part::Region(identity.region, self.progress(&erasure)),
+            ErasurePart::Job(job),
+            ErasurePart::Cutoff(identity.region, erasure.cutoff_from(identity.region, vectors)),
+            ErasurePart::Region(identity.region, self.progress(&erasure)),
         ];
         // Bindings are ignored, because a placement can still have the files of a dropped namespace.
-        if erasure.job.scope.keys == Keys::All {
+        if erasure.job.scope.keys == ErasureKeys::All {
             let placements = self.records.peers.list().placements().iter();
-            parts.extend(placements.map(|placement| Part::Placement(placement.id, None)));
+            parts.extend(placements.map(|placement| ErasurePart::Placement(placement.id, None)));
         }
         self.records.write(id, &parts, &[]).await?;
         parts.into_iter().for_each(|part| erasure.add(part));
         Ok(self.view(&erasure))
     }
 
-    /// Durably records a [repeat](Job::is_repeat) of the completed erasures of `scope`.
-    pub(super) async fn repeat(&self, scope: Scope) -> Result<ErasureId, RegionError> {
-        let job = Job {
+    /// Durably records a [repeat](ErasureJob::is_repeat) of the completed erasures of `scope`.
+    pub(super) async fn repeat(&self, scope: ErasureScope) -> Result<ErasureId, RequestError> {
+        let job = ErasureJob {
             scope,
             origin: self.records.identity.region,
             requested_at: self.clock.now(),
             regions: BTreeSet::new(),
         };
         let id = ErasureId::new(job.requested_at, self.entropy.next_u64());
-        self.records.write(id, &[Part::Job(job)], &[]).await?;
+        self.records.write(id, &[ErasurePart::Job(job)], &[]).await?;
         Ok(id)
     }
 
     /// Returns an erasure, or `None` if this region has no record of it.
-    pub(crate) async fn get(&self, id: ErasureId) -> Result<Option<ErasureView>, RegionError> {
+    pub(crate) async fn get(&self, id: ErasureId) -> Result<Option<ErasureView>, RequestError> {
         self.catch_up().await;
         // Read the receipt last, because it replaces the pending records.
         let pending = self.records.pending()?.erasures;
@@ -185,7 +185,7 @@ impl Erasures {
         admin: &Grant,
         after: Option<ErasureId>,
         limit: usize,
-    ) -> Result<Vec<ErasureView>, RegionError> {
+    ) -> Result<Vec<ErasureView>, RequestError> {
         self.catch_up().await;
         let after = after.max(self.dropped_through(admin.tenant));
         let pending = self.records.pending()?.erasures;
@@ -200,7 +200,7 @@ impl Erasures {
             .run(move || records.receipts(&grant, after, limit));
         let receipts = receipts
             .await
-            .map_err(|error| RegionError::Internal(error.to_string()))??;
+            .map_err(|error| RequestError::Internal(error.to_string()))??;
         let completed = receipts.into_iter().map(ErasureView::from);
         let mut views: Vec<_> = completed
             .chain(pending.map(|erasure| self.view(erasure)))
@@ -218,7 +218,7 @@ impl Erasures {
     }
 
     /// Returns the placements that still have a copy and have not completed an erasure.
-    fn awaited_placements(&self, erasure: &Erasure) -> Vec<&Placement> {
+    fn awaited_placements(&self, erasure: &PendingErasure) -> Vec<&PlacementRecord> {
         let placements = self.records.peers.list().placements().iter();
         placements
             .filter(|placement| erasure.awaits(placement.id) && !placement.members.is_empty())
@@ -226,7 +226,7 @@ impl Erasures {
     }
 
     /// Starts the global erasures that this placement must repeat, and reports their receipts.
-    async fn repeat_global(&self, pending: &[Erasure]) -> Result<(), RegionError> {
+    async fn repeat_global(&self, pending: &[PendingErasure]) -> Result<(), RequestError> {
         let (Some(placement), Some(global)) = (self.engine.placement, &self.global_records) else {
             return Ok(());
         };
@@ -238,7 +238,7 @@ impl Erasures {
             }
             if let Some((_, receipt)) = self.records.receipt(id)? {
                 global
-                    .write(id, &[Part::Placement(placement, Some(receipt))], &[])
+                    .write(id, &[ErasurePart::Placement(placement, Some(receipt))], &[])
                     .await?;
             } else if pending.iter().all(|started| started.id != id)
                 && self
@@ -254,7 +254,7 @@ impl Erasures {
         Ok(())
     }
 
-    fn view(&self, erasure: &Erasure) -> ErasureView {
+    fn view(&self, erasure: &PendingErasure) -> ErasureView {
         let mut regions = erasure.status(&self.records.regions());
         for placement in self.awaited_placements(erasure) {
             let (name, id) = (placement.id.name, erasure.id);
@@ -262,7 +262,7 @@ impl Erasures {
                 .iter_mut()
                 .filter(|status| placement.is_linked(&status.region))
             {
-                (status.state, status.completed_at) = (RegionState::Unconfirmed, None);
+                (status.state, status.completed_at) = (RegionErasureState::Unconfirmed, None);
                 let reason =
                     format!("placement {name} has not finished: see `atoll erase status {name}.{id}`");
                 status.waiting_for.push(reason);
@@ -277,7 +277,7 @@ impl Erasures {
         }
     }
 
-    fn progress(&self, erasure: &Erasure) -> RegionProgress {
+    fn progress(&self, erasure: &PendingErasure) -> RegionProgress {
         let nodes = self.records.nodes();
         let is_complete = erasure.have_reached(&nodes, Stage::Compacted);
         let recorded = erasure.regions.get(&self.records.identity.region);
@@ -289,7 +289,7 @@ impl Erasures {
     }
 
     /// Writes the records that this region owes for an erasure.
-    async fn advance(&self, erasure: &Erasure) -> Result<(), RegionError> {
+    async fn advance(&self, erasure: &PendingErasure) -> Result<(), RequestError> {
         let (local, members) = (self.records.identity.region, self.records.regions());
         let is_executor = erasure.executor(&members) == Some(local);
         // A placement that this node has not received yet must not be mistaken for a deleted one.
@@ -301,9 +301,9 @@ impl Erasures {
                 .all(|placement| placement.created <= epoch)
             && self.awaited_placements(erasure).is_empty();
         if let Some(receipt) = erasure.receipt(&members).filter(|_| may_complete) {
-            let job = key_of(erasure.id, &Part::Job(erasure.job.clone()));
+            let job = key_of(erasure.id, &ErasurePart::Job(erasure.job.clone()));
             self.records
-                .write(erasure.id, &[Part::Receipt(receipt)], &[job])
+                .write(erasure.id, &[ErasurePart::Receipt(receipt)], &[job])
                 .await?;
             tracing::info!(region = %local, erasure = %erasure.id, "completed an erasure in all regions");
             return Ok(());
@@ -314,11 +314,11 @@ impl Erasures {
         let owed: Vec<RegionId> = erasure.unconfirmed().filter(is_owed).collect();
         for region in owed {
             let vectors = self.writer.settled_vectors().await?;
-            parts.push(Part::Cutoff(region, erasure.cutoff_from(region, vectors)));
+            parts.push(ErasurePart::Cutoff(region, erasure.cutoff_from(region, vectors)));
         }
         let (recorded, progress) = (erasure.regions.get(&local), self.progress(erasure));
         if recorded.is_none_or(|recorded| recorded.completed_at.is_none() && *recorded != progress) {
-            parts.push(Part::Region(local, progress));
+            parts.push(ErasurePart::Region(local, progress));
         }
         match parts.is_empty() {
             true => Ok(()),
@@ -326,15 +326,15 @@ impl Erasures {
         }
     }
 
-    fn publish(&self, pending: &[Erasure]) {
+    fn publish(&self, pending: &[PendingErasure]) {
         // Chunks are swept only after all regions have confirmed.
         let is_sweeping =
-            |erasure: &Erasure| erasure.unconfirmed().next().is_none() && !self.has_compacted(erasure);
+            |erasure: &PendingErasure| erasure.unconfirmed().next().is_none() && !self.has_compacted(erasure);
         self.chunks.sweeps.set_erasing(pending.iter().any(is_sweeping));
         let counts = &self.counters.erasures;
         // An overdue erasure truncates the log that backups and sinks still need.
         let now = self.clock.passed_time();
-        let age_ms = |erasure: &Erasure| now.millis_since(erasure.job.requested_at);
+        let age_ms = |erasure: &PendingErasure| now.millis_since(erasure.job.requested_at);
         let ages = pending.iter().map(age_ms);
         counts
             .oldest_age_ms
@@ -353,7 +353,7 @@ impl Erasures {
     }
 
     /// Returns whether every node of the region has finished, or waits only for its quarantine.
-    fn has_compacted(&self, erasure: &Erasure) -> bool {
+    fn has_compacted(&self, erasure: &PendingErasure) -> bool {
         self.records
             .nodes()
             .iter()
@@ -363,14 +363,14 @@ impl Erasures {
 
 /// Checks that `requester` may add an erasure. One tenant's share is reserved for cluster admins.
 fn check_limits(
-    pending: &[Erasure],
+    pending: &[PendingErasure],
     requester: Option<Tenant>,
     dropped: Option<ErasureId>,
-) -> Result<(), RegionError> {
+) -> Result<(), RequestError> {
     let tenant = requester.map(Namespace::for_tenant);
     let cluster_max =
         limits::ERASURES_PENDING_MAX - requester.map_or(0, |_| limits::TENANT_ERASURES_PENDING_MAX);
-    let is_of_tenant = |erasure: &&Erasure| {
+    let is_of_tenant = |erasure: &&PendingErasure| {
         tenant.is_some() && Some(erasure.id) > dropped && erasure.job.scope.namespace.whole_tenant() == tenant
     };
     let of_tenant = pending.iter().filter(is_of_tenant).count();
@@ -386,7 +386,7 @@ fn check_limits(
     } else {
         return Ok(());
     };
-    Err(RegionError::Conflict(format!(
+    Err(RequestError::Conflict(format!(
         "the {holder} has reached its limit of {limit} pending erasures, so nothing was changed: run \
          `atoll erase list` to see what they are waiting for, and try again when one has completed"
     )))
@@ -395,7 +395,7 @@ fn check_limits(
 /// Polls for pending erasures. The leader of the system partition also writes the region's records.
 #[derive(Clone)]
 pub(super) struct JobWorker {
-    pub(super) erasures: Arc<Erasures>,
+    pub(super) erasures: Arc<ErasureService>,
     /// Wakes the other workers while an erasure is pending.
     pub(super) workers: [Arc<Notify>; 2],
 }
@@ -438,18 +438,18 @@ mod tests {
         let tenant = |number: usize| format!("tenant{number}").parse::<Tenant>().unwrap();
         let id = ErasureId::new(WallTime::from_millis(1), 0);
         let erasure = |number: usize| {
-            let job = Job {
-                scope: Scope {
+            let job = ErasureJob {
+                scope: ErasureScope {
                     namespace: Namespace::for_tenant(tenant(number)),
-                    keys: Keys::All,
+                    keys: ErasureKeys::All,
                 },
                 origin: "us".parse().unwrap(),
                 requested_at: WallTime::from_millis(1),
                 regions: BTreeSet::new(),
             };
-            Erasure::new(id, job, PartitionCount::new(2).unwrap())
+            PendingErasure::new(id, job, PartitionCount::new(2).unwrap())
         };
-        let mut pending: Vec<Erasure> = (0..limits::ERASURES_PENDING_MAX)
+        let mut pending: Vec<PendingErasure> = (0..limits::ERASURES_PENDING_MAX)
             .map(|index| erasure(index % 8))
             .collect();
         assert!(check_limits(&pending, None, None).is_ok());

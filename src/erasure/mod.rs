@@ -26,8 +26,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 pub(crate) use deleter::Deleter;
-pub(crate) use jobs::{ErasureView, Erasures};
-pub(crate) use purger::Purger;
+pub(crate) use jobs::{ErasureView, ErasureService};
+pub(crate) use purger::ErasurePurger;
 pub(crate) use records::ErasureRecords;
 pub(crate) use repeater::{Repeater, track_rollbacks};
 
@@ -45,9 +45,9 @@ const ON_DEMAND: Schedule = Schedule::every(Duration::MAX)
 /// Starts the workers. They are separate so that a long compaction delays neither the cutoffs nor
 /// the deletes of later erasures.
 pub(crate) fn start(
-    erasures: Arc<Erasures>,
+    erasures: Arc<ErasureService>,
     deleter: Deleter,
-    purger: Purger,
+    purger: ErasurePurger,
     repeater: Repeater,
     supervisor: &Supervisor,
 ) {

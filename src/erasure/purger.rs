@@ -17,9 +17,9 @@ use crate::coordinator::replicas::Replicas;
 use crate::erasure::records::ErasureRecords;
 use crate::erasure::repeater::markers;
 use crate::maintenance::holds::{ERASURE_DELAY_MS_MAX, REGISTRATION_TIME, RETENTION_DURING_ERASURE};
-use crate::maintenance::redaction::{Readers, Redactor, Selection};
+use crate::maintenance::redaction::{Readers, Redactor, RedactionSelection};
 use crate::model::chunk::{ChunkId, ChunkOwner};
-use crate::model::erasure::{Erasure, ErasureId, Job, Keys, NodeProgress, Part, Scope, Stage, Vectors};
+use crate::model::erasure::{PendingErasure, ErasureId, ErasureJob, ErasureKeys, NodeProgress, ErasurePart, ErasureScope, Stage, ErasureVectors};
 use crate::model::ids::{LogIndex, Namespace, PartitionId};
 use crate::model::partition_set::PartitionScope;
 use crate::model::quarantine::{Remainder, Uptime};
@@ -110,7 +110,7 @@ struct Round {
 }
 
 /// Purges deleted values from one node.
-pub(crate) struct Purger {
+pub(crate) struct ErasurePurger {
     pub(crate) records: Arc<ErasureRecords>,
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
@@ -127,13 +127,13 @@ pub(crate) struct Purger {
     pub(crate) raft_logs: Option<LogPurger>,
 }
 
-impl Purger {
+impl ErasurePurger {
     fn store(&self) -> &dyn Store {
         self.records.database.store.as_ref()
     }
 
     /// Advances an erasure as far as possible. Returns `true` if the files must be compacted.
-    async fn advance(&self, erasure: &Erasure, round: &mut Round) -> Result<bool, Failure> {
+    async fn advance(&self, erasure: &PendingErasure, round: &mut Round) -> Result<bool, Failure> {
         let Some(barriers) = erasure.barriers() else {
             // An unreachable region can delay the barriers for days.
             if !round.has_hidden_conflicts {
@@ -206,8 +206,8 @@ impl Purger {
     /// Removes the erased values from everything that the store can still read.
     async fn clear(
         &self,
-        erasure: &Erasure,
-        barriers: &Vectors,
+        erasure: &PendingErasure,
+        barriers: &ErasureVectors,
         round: &mut Round,
     ) -> Result<Blocker, Failure> {
         if round.is_cleared {
@@ -246,7 +246,7 @@ impl Purger {
 
     /// Checks that the partitions have applied their barriers, and have no staged data. A resync
     /// cleans up on its own schedule.
-    async fn check_partitions(&self, barriers: &Vectors) -> Result<Blocker, Failure> {
+    async fn check_partitions(&self, barriers: &ErasureVectors) -> Result<Blocker, Failure> {
         if self.replicas.is_resyncing() {
             return Ok(Some("waiting for a resync to finish".to_owned()));
         }
@@ -268,7 +268,7 @@ impl Purger {
     }
 
     /// Removes the scope's changes up to the barriers from the logs. Returns whether none remain.
-    async fn clear_logs(&self, job: &Job, barriers: &Vectors, round: &mut Round) -> Result<bool, Failure> {
+    async fn clear_logs(&self, job: &ErasureJob, barriers: &ErasureVectors, round: &mut Round) -> Result<bool, Failure> {
         let waited = round.deleted_at.get_or_insert_with(Instant::now).elapsed();
         let readers = self.awaited_readers(job, waited)?;
         let deadline = Instant::now() + REDACTION_TIME_MAX;
@@ -283,7 +283,7 @@ impl Purger {
                 round.unredacted.remove(&partition);
                 continue;
             }
-            let selection = Selection {
+            let selection = RedactionSelection {
                 partition,
                 scope: job.scope.clone(),
                 through: barrier.clone(),
@@ -300,7 +300,7 @@ impl Purger {
     }
 
     /// Returns the readers that can still delay an erasure whose deletes were applied `waited` ago.
-    fn awaited_readers(&self, job: &Job, waited: Duration) -> Result<Readers, Failure> {
+    fn awaited_readers(&self, job: &ErasureJob, waited: Duration) -> Result<Readers, Failure> {
         let now = self.clock.passed_time();
         let consumers = &self.redactor.consumers;
         let uses_feeds = match job.scope.namespace.tenant() {
@@ -345,7 +345,7 @@ impl Purger {
 
     /// Fails if a local row still has an erased value, which means that the replica has diverged.
     /// Otherwise returns the Raft index of each partition that has one.
-    async fn verify_rows(&self, erasure: &Erasure) -> Result<BTreeMap<PartitionId, RaftIndex>, Failure> {
+    async fn verify_rows(&self, erasure: &PendingErasure) -> Result<BTreeMap<PartitionId, RaftIndex>, Failure> {
         let mut indexes = BTreeMap::new();
         for &partition in &erasure.partitions {
             let cutoff = erasure.cutoff(partition, &erasure.job.regions);
@@ -370,12 +370,12 @@ impl Purger {
 
     /// Requests the removal of idempotency records that hold erased values, and returns whether none
     /// remain. A record does not name its key, so this applies only if all keys are erased.
-    async fn clear_outcomes(&self, erasure: &Erasure) -> Result<bool, Failure> {
+    async fn clear_outcomes(&self, erasure: &PendingErasure) -> Result<bool, Failure> {
         let (job, mut is_clear) = (&erasure.job, true);
         let confirmed = erasure.regions.get(&self.records.identity.region);
         let confirmed_at = confirmed.map_or(job.requested_at, |region| region.confirmed_at);
         let until = self.records.repeated_until(job).await?.unwrap_or(confirmed_at);
-        for &partition in erasure.partitions.iter().filter(|_| job.scope.keys == Keys::All) {
+        for &partition in erasure.partitions.iter().filter(|_| job.scope.keys == ErasureKeys::All) {
             let namespace = job.scope.namespace.clone();
             let find = move |store: &dyn Store| erasable_outcomes(store, partition, &namespace, until);
             let outcomes = self.records.database.run(find).await??;
@@ -388,7 +388,7 @@ impl Purger {
         Ok(is_clear)
     }
 
-    async fn clear_conflicts(&self, job: &Job) -> Result<(), Failure> {
+    async fn clear_conflicts(&self, job: &ErasureJob) -> Result<(), Failure> {
         let until = self.records.repeated_until(job).await?;
         let (database, mut rest) = (&self.records.database, Some(ConflictLogKey::full_range()));
         while let Some(range) = rest.take() {
@@ -405,7 +405,7 @@ impl Purger {
 
     /// Returns every owner that the scope's chunks may have been charged to. The owner depends on
     /// the quotas at the time of each upload.
-    async fn chunk_owners(&self, scope: &Scope) -> Result<BTreeSet<ChunkOwner>, Failure> {
+    async fn chunk_owners(&self, scope: &ErasureScope) -> Result<BTreeSet<ChunkOwner>, Failure> {
         let owners_of = |namespace: &Namespace| {
             let tenant = namespace.whole_tenant();
             let shared = tenant.as_ref().map(ChunkOwner::for_namespace).unwrap_or_default();
@@ -426,7 +426,7 @@ impl Purger {
 
     /// Rewrites the files once for all of `erasures`, and records those in `finished` as complete on
     /// this node.
-    async fn compact(&self, erasures: &[&Erasure], finished: &[&Erasure]) -> Result<(), Failure> {
+    async fn compact(&self, erasures: &[&PendingErasure], finished: &[&PendingErasure]) -> Result<(), Failure> {
         let partitions = || {
             erasures
                 .iter()
@@ -453,18 +453,18 @@ impl Purger {
     }
 
     /// Records this node's progress if it has changed.
-    async fn report(&self, erasure: &Erasure, stage: Stage, detail: &str) -> Result<(), Failure> {
+    async fn report(&self, erasure: &PendingErasure, stage: Stage, detail: &str) -> Result<(), Failure> {
         let (node, detail) = (self.records.identity.node, detail.to_owned());
         let progress = NodeProgress { stage, detail };
         if erasure.nodes.get(&node) != Some(&progress) {
-            let parts = [Part::Node(node, progress)];
+            let parts = [ErasurePart::Node(node, progress)];
             self.records.write(erasure.id, &parts, &[]).await?;
         }
         Ok(())
     }
 
     /// Makes a failure visible in the erasure's status, if the store still accepts writes.
-    async fn report_failure(&self, erasure: &Erasure, failure: &Failure) {
+    async fn report_failure(&self, erasure: &PendingErasure, failure: &Failure) {
         let detail = format!("failed and will retry: {}", error_chain(&**failure));
         let stage = erasure.stage(self.records.identity.node);
         let _ = self.report(erasure, stage, &detail).await;
@@ -473,7 +473,7 @@ impl Purger {
 
 #[derive(Clone)]
 pub(super) struct PurgeWorker {
-    purger: Arc<Purger>,
+    purger: Arc<ErasurePurger>,
     /// Notified while an erasure is pending.
     pending: Arc<Notify>,
     rounds: BTreeMap<(ErasureId, Stage), Round>,
@@ -481,7 +481,7 @@ pub(super) struct PurgeWorker {
 }
 
 impl PurgeWorker {
-    pub(super) fn new(purger: Purger, pending: Arc<Notify>) -> Self {
+    pub(super) fn new(purger: ErasurePurger, pending: Arc<Notify>) -> Self {
         Self {
             purger: Arc::new(purger),
             pending,

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crate::catalog::iam_values;
 use crate::coordinator::iam::IamRecords;
 use crate::model::access::Grant;
-use crate::model::erasure::{Erasure, ErasureId, Job, Part, Receipt, Scope};
-use crate::model::errors::RegionError;
+use crate::model::erasure::{PendingErasure, ErasureId, ErasureJob, ErasurePart, Receipt, ErasureScope};
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, NodeId, PartitionId, RegionId};
@@ -29,7 +29,7 @@ use crate::wire::keys::row::RowKey;
 #[derive(Default)]
 pub(super) struct Pending {
     /// The erasures, oldest first.
-    pub(super) erasures: Vec<Erasure>,
+    pub(super) erasures: Vec<PendingErasure>,
     /// Keys of the parts that belong to completed erasures.
     pub(super) obsolete: Vec<Key>,
 }
@@ -84,9 +84,9 @@ impl ErasureRecords {
         for (id, part) in self.read(PENDING_PREFIX, None, usize::MAX, |_| true)? {
             let current = pending.erasures.last_mut().filter(|erasure| erasure.id == id);
             match (part, current) {
-                (Part::Job(job), _) => pending
+                (ErasurePart::Job(job), _) => pending
                     .erasures
-                    .push(Erasure::new(id, job, self.identity.partitions)),
+                    .push(PendingErasure::new(id, job, self.identity.partitions)),
                 (part, Some(erasure)) => erasure.add(part),
                 (part, None) => pending.obsolete.push(erasure::key_of(id, &part)),
             }
@@ -103,7 +103,7 @@ impl ErasureRecords {
     ) -> Result<Vec<(ErasureId, Receipt)>, ReadError> {
         let after = after.map(|id| format!("{RECEIPT_PREFIX}{id}"));
         let is_visible =
-            |part: &Part| matches!(part, Part::Receipt(receipt) if receipt.job.is_visible_to(admin));
+            |part: &ErasurePart| matches!(part, ErasurePart::Receipt(receipt) if receipt.job.is_visible_to(admin));
         let parts = self.read(RECEIPT_PREFIX, after.as_deref(), limit, is_visible)?;
         Ok(parts.into_iter().filter_map(as_receipt).collect())
     }
@@ -115,7 +115,7 @@ impl ErasureRecords {
 
     /// Returns the time at which the erasure that `job` repeats was completed, or `None` if `job` is
     /// not a repeat. A repeat must keep the history of later writes.
-    pub(super) async fn repeated_until(&self, job: &Job) -> Result<Option<WallTime>, Failure> {
+    pub(super) async fn repeated_until(&self, job: &ErasureJob) -> Result<Option<WallTime>, Failure> {
         if !job.is_repeat() {
             return Ok(None);
         }
@@ -138,8 +138,8 @@ impl ErasureRecords {
         prefix: &str,
         after: Option<&str>,
         limit: usize,
-        filter: impl Fn(&Part) -> bool,
-    ) -> Result<Vec<(ErasureId, Part)>, ReadError> {
+        filter: impl Fn(&ErasurePart) -> bool,
+    ) -> Result<Vec<(ErasureId, ErasurePart)>, ReadError> {
         iam_values::page(
             self.database.store.as_ref(),
             (prefix, after),
@@ -152,7 +152,7 @@ impl ErasureRecords {
     pub(super) async fn has_row(
         &self,
         partition: PartitionId,
-        scope: &Scope,
+        scope: &ErasureScope,
         filter: impl Fn(&RowId, &Row) -> bool + Clone + Send + 'static,
     ) -> Result<bool, Failure> {
         let mut rest = Some(RowKey::partition_range(partition));
@@ -172,13 +172,13 @@ impl ErasureRecords {
     pub(super) async fn write(
         &self,
         id: ErasureId,
-        parts: &[Part],
+        parts: &[ErasurePart],
         deleted: &[Key],
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let puts = parts.iter().map(|part| {
             // A cutoff must never move, or it would cover writes that were promised to survive.
             let precondition = match part {
-                Part::Job(_) | Part::Cutoff(..) => Precondition::Absent,
+                ErasurePart::Job(_) | ErasurePart::Cutoff(..) => Precondition::Absent,
                 _ => Precondition::None,
             };
             let stored: erasure::StoredPart = (id, part.clone());
@@ -191,7 +191,7 @@ impl ErasureRecords {
         self.iam.write_all(writes).await
     }
 
-    pub(super) async fn delete(&self, keys: &[Key]) -> Result<(), RegionError> {
+    pub(super) async fn delete(&self, keys: &[Key]) -> Result<(), RequestError> {
         self.iam.write_all(keys.iter().map(delete).collect()).await
     }
 }
@@ -200,9 +200,9 @@ fn delete(key: &Key) -> WriteRequest {
     iam_values::delete(key.as_str())
 }
 
-fn as_receipt((id, part): (ErasureId, Part)) -> Option<(ErasureId, Receipt)> {
+fn as_receipt((id, part): (ErasureId, ErasurePart)) -> Option<(ErasureId, Receipt)> {
     match part {
-        Part::Receipt(receipt) => Some((id, receipt)),
+        ErasurePart::Receipt(receipt) => Some((id, receipt)),
         _ => None,
     }
 }

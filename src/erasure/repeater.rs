@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use crate::catalog::iam_values;
 use crate::coordinator::rollback_survey::RollbackSurvey;
-use crate::erasure::jobs::Erasures;
+use crate::erasure::jobs::ErasureService;
 use crate::health::conditions::Conditions;
-use crate::model::erasure::{ErasureId, Part, Scope, Stage};
+use crate::model::erasure::{ErasureId, ErasurePart, ErasureScope, Stage};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::limits;
@@ -47,9 +47,9 @@ pub(crate) fn track_rollbacks(store: &dyn Store, identity: &NodeIdentity) -> Res
     if is_empty {
         return Ok(());
     }
-    let mut parts: Vec<(ErasureId, Part)> = iam_values::all(store, PENDING_PREFIX)?;
+    let mut parts: Vec<(ErasureId, ErasurePart)> = iam_values::all(store, PENDING_PREFIX)?;
     parts.retain(|(_, part)| {
-        matches!(part, Part::Node(node, progress) if *node == identity.node && progress.stage == Stage::Compacted)
+        matches!(part, ErasurePart::Node(node, progress) if *node == identity.node && progress.stage == Stage::Compacted)
     });
     parts.extend(iam_values::all(store, RECEIPT_PREFIX)?);
     let mut set = markers(parts.iter().map(|(id, _)| *id));
@@ -72,10 +72,10 @@ pub(super) fn markers(erasures: impl IntoIterator<Item = ErasureId>) -> WriteSet
 }
 
 /// Returns the completed erasures that have no marker.
-fn undone_erasures(store: &dyn Store) -> Result<Vec<(ErasureId, Scope)>, ReadError> {
+fn undone_erasures(store: &dyn Store) -> Result<Vec<(ErasureId, ErasureScope)>, ReadError> {
     let mut undone = Vec::new();
     for (id, part) in iam_values::all(store, RECEIPT_PREFIX)? {
-        if let Part::Receipt(receipt) = part
+        if let ErasurePart::Receipt(receipt) = part
             && store.get(Family::Meta, &meta::erasure_marker(id))?.is_none()
         {
             undone.push((id, receipt.job.scope));
@@ -87,7 +87,7 @@ fn undone_erasures(store: &dyn Store) -> Result<Vec<(ErasureId, Scope)>, ReadErr
 /// Starts a repeat for each receipt that has no marker on this node.
 #[derive(Clone)]
 pub(crate) struct Repeater {
-    pub(crate) erasures: Arc<Erasures>,
+    pub(crate) erasures: Arc<ErasureService>,
     pub(crate) survey: Arc<RollbackSurvey>,
     pub(crate) conditions: Arc<Conditions>,
     /// The version vector of the system partition when every receipt last had a marker.
@@ -119,7 +119,7 @@ impl Repeater {
         Ok(pause)
     }
 
-    async fn repeat(&self, undone: Vec<(ErasureId, Scope)>) -> Result<(), Failure> {
+    async fn repeat(&self, undone: Vec<(ErasureId, ErasureScope)>) -> Result<(), Failure> {
         let records = &self.erasures.records;
         // A repeat deletes no rows, so its barriers must cover the original deletes.
         self.survey.wait_for_changes(|_| true).await?;

@@ -14,10 +14,10 @@ use futures_util::future::try_join_all;
 use tokio::time::Instant;
 
 use crate::admission::reservation::Reservation;
-use crate::coordinator::region_log::Frontier;
-use crate::feeds::json::Checkpoint;
+use crate::coordinator::region_log::RegionLogEnds;
+use crate::feeds::json::CheckpointJson;
 use crate::feeds::service::Feeds;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feed::{Cursor, Event, Selector, position_bytes};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{PartitionId, ReplicaId};
@@ -38,7 +38,7 @@ const CONCURRENT_SEEKS_MAX: usize = 32;
 
 /// The point at which a feed starts.
 #[derive(Debug)]
-pub(crate) enum Start {
+pub(crate) enum FeedStart {
     Now,
     /// The current values of all rows, followed by all later changes.
     Snapshot,
@@ -62,9 +62,9 @@ pub(crate) struct Feed {
     /// The storage key at which the snapshot of the current partition continues.
     scan_key: Bytes,
     /// The ends of the logs when the feed was opened.
-    opened_at: Arc<Frontier>,
+    opened_at: Arc<RegionLogEnds>,
     /// The frontier whose timestamp is resolved next.
-    pending_frontier: Arc<Frontier>,
+    pending_frontier: Arc<RegionLogEnds>,
     resolved: Hlc,
     /// Time since which no region has had one of the cursor's unconfirmed changes.
     missing_since: Option<Instant>,
@@ -79,19 +79,19 @@ impl Feed {
     /// feed and for the `request_bytes` that the caller keeps with it.
     ///
     /// # Errors
-    /// Fails with [`RegionError::CursorExpired`] if the log does not reach back to `start`.
+    /// Fails with [`RequestError::CursorExpired`] if the log does not reach back to `start`.
     pub(crate) async fn open(
         feeds: &Arc<Feeds>,
         mut selector: Selector,
-        start: Start,
+        start: FeedStart,
         mut memory: Reservation,
         request_bytes: usize,
-    ) -> Result<Self, RegionError> {
+    ) -> Result<Self, RequestError> {
         let log = &feeds.log;
         let fixed_bytes = limits::FEED_BASE_BYTES + request_bytes;
         let end_bytes = usize::from(log.identity.partitions.get()) * position_bytes(&[VersionVector::new()]);
         let start_bytes = match &start {
-            Start::Cursor(cursor) => cursor_bytes(cursor),
+            FeedStart::Cursor(cursor) => cursor_bytes(cursor),
             _ => end_bytes,
         };
         memory.grow_to(fixed_bytes + start_bytes + end_bytes)?;
@@ -126,24 +126,24 @@ impl Feed {
             fixed_bytes,
         };
         match start {
-            Start::Now => {}
-            Start::Snapshot => feed.cursor.snapshot_from = Some(PartitionId(0)),
-            Start::Time(time) => feed.seek(time).await?,
-            Start::Cursor(cursor) => feed.resume(cursor).await?,
+            FeedStart::Now => {}
+            FeedStart::Snapshot => feed.cursor.snapshot_from = Some(PartitionId(0)),
+            FeedStart::Time(time) => feed.seek(time).await?,
+            FeedStart::Cursor(cursor) => feed.resume(cursor).await?,
         }
         feed.feeds.iam.executor.confirm_restored().await?;
         feed.check_namespace()?;
         Ok(feed)
     }
 
-    async fn seek(&mut self, time: WallTime) -> Result<(), RegionError> {
+    async fn seek(&mut self, time: WallTime) -> Result<(), RequestError> {
         self.cursor.started_at = time;
         let timestamp = Hlc::from_wall(time).max(Hlc(1));
         self.reposition(vec![LogRequest::Seek(timestamp); self.cursor.position.len()])
             .await
     }
 
-    async fn resume(&mut self, cursor: Cursor) -> Result<(), RegionError> {
+    async fn resume(&mut self, cursor: Cursor) -> Result<(), RequestError> {
         self.cursor = cursor;
         let mut requests = Vec::new();
         for (index, partition) in self.feeds.log.partitions.ids().enumerate() {
@@ -159,13 +159,13 @@ impl Feed {
     }
 
     /// Charges the client for any growth. Later frontiers are shared by all feeds.
-    fn charge_memory(&mut self) -> Result<(), RegionError> {
+    fn charge_memory(&mut self) -> Result<(), RequestError> {
         let positions = cursor_bytes(&self.cursor) + position_bytes(&self.opened_at.position);
         self.memory.grow_to(self.fixed_bytes + positions)
     }
 
     /// Moves the cursor to the results of `requests`, which has one element per partition.
-    async fn reposition(&mut self, requests: Vec<LogRequest>) -> Result<(), RegionError> {
+    async fn reposition(&mut self, requests: Vec<LogRequest>) -> Result<(), RequestError> {
         let requests: Vec<_> = self.feeds.log.partitions.ids().zip(requests).collect();
         for batch in requests.chunks(CONCURRENT_SEEKS_MAX) {
             let mut calls = Vec::new();
@@ -189,7 +189,7 @@ impl Feed {
         Ok(())
     }
 
-    async fn request(&self, partition: PartitionId, request: LogRequest) -> Result<LogPage, RegionError> {
+    async fn request(&self, partition: PartitionId, request: LogRequest) -> Result<LogPage, RequestError> {
         let page = self.feeds.log.request(partition, request).await?;
         let reason = if page.has_gap {
             "unread changes were removed from the log in this region, by an erasure or because they \
@@ -199,21 +199,21 @@ impl Feed {
         } else {
             return Ok(page);
         };
-        Err(RegionError::CursorExpired(reason.to_owned()))
+        Err(RequestError::CursorExpired(reason.to_owned()))
     }
 
     /// Checks that this region still serves the generation of the namespace that the feed follows.
-    fn check_namespace(&self) -> Result<(), RegionError> {
+    fn check_namespace(&self) -> Result<(), RequestError> {
         let Feeds { namespaces, log, .. } = &*self.feeds;
         self.feeds.scope.check_read(&self.selector.namespace)?;
         if let Some(reason) = log.peers.list().exclusion(&log.identity.region) {
-            return Err(RegionError::unavailable(reason));
+            return Err(RequestError::unavailable(reason));
         }
         let current = namespaces.generations(|generations| generations.current(&self.selector.namespace));
         match self.cursor.generation.cmp(&current) {
-            Ordering::Less => Err(RegionError::CursorExpired("the namespace was dropped".to_owned())),
+            Ordering::Less => Err(RequestError::CursorExpired("the namespace was dropped".to_owned())),
             Ordering::Equal if current == self.selector.namespace.generation() => Ok(()),
-            _ => Err(RegionError::unavailable(
+            _ => Err(RequestError::unavailable(
                 "this region has not received the latest drop of the namespace: try again",
             )),
         }
@@ -221,14 +221,14 @@ impl Feed {
 
     /// Fails if this node may have stopped receiving changes. Called when the feed is idle, because
     /// the client could not distinguish further checkpoints from those of a quiet namespace.
-    pub(crate) fn check_progress(&self) -> Result<(), RegionError> {
+    pub(crate) fn check_progress(&self) -> Result<(), RequestError> {
         if let Some(reason) = self.feeds.log.groups.expelled() {
-            return Err(RegionError::unavailable(reason));
+            return Err(RequestError::unavailable(reason));
         }
         if self.feeds.health.unhealthy_ms() < UNHEALTHY_MS_MAX {
             return Ok(());
         }
-        Err(RegionError::unavailable(
+        Err(RequestError::unavailable(
             "this node is unhealthy and may be missing changes: resume from the last cursor on another node",
         ))
     }
@@ -247,7 +247,7 @@ impl Feed {
 
     /// Returns the next events of one partition, which may be none. The feed must not be used after
     /// an error or a cancellation.
-    pub(crate) async fn read(&mut self) -> Result<Vec<Event>, RegionError> {
+    pub(crate) async fn read(&mut self) -> Result<Vec<Event>, RequestError> {
         self.feeds.iam.executor.confirm_restored().await?;
         self.check_namespace()?;
         let log = &self.feeds.log;
@@ -287,7 +287,7 @@ impl Feed {
     }
 
     /// Returns the cursor after the events that were read so far.
-    pub(crate) fn checkpoint(&mut self) -> Result<Checkpoint, RegionError> {
+    pub(crate) fn checkpoint(&mut self) -> Result<CheckpointJson, RequestError> {
         // An unconfirmed closure may only mean that this node lags behind its leader.
         let restore = &self.feeds.namespaces.restore;
         if restore.is_closure_confirmed.load(Relaxed) {
@@ -307,7 +307,7 @@ impl Feed {
                 self.pending_frontier = Arc::clone(latest.as_ref().unwrap_or(&self.pending_frontier));
             }
         }
-        Ok(Checkpoint::new(self.encode_cursor(), self.resolved, is_snapshot))
+        Ok(CheckpointJson::new(self.encode_cursor(), self.resolved, is_snapshot))
     }
 
     /// Advances past the changes to other namespaces without reading them.
@@ -328,7 +328,7 @@ impl Feed {
     }
 
     /// Fails if the consumer has received a change that no region has anymore.
-    fn check_unconfirmed(&mut self) -> Result<(), RegionError> {
+    fn check_unconfirmed(&mut self) -> Result<(), RequestError> {
         let Cursor {
             position,
             unconfirmed,
@@ -350,7 +350,7 @@ impl Feed {
         {
             return Ok(());
         }
-        Err(RegionError::CursorExpired(format!(
+        Err(RequestError::CursorExpired(format!(
             "the feed delivered changes from {region} that were lost before they replicated"
         )))
     }

@@ -25,7 +25,7 @@ pub(crate) fn format_timestamp(timestamp: Hlc) -> String {
 /// The point from which a consumer resumes after it has processed all earlier events.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename = "checkpoint")]
-pub(crate) struct Checkpoint {
+pub(crate) struct CheckpointJson {
     pub(crate) cursor: String,
     /// Every change before this time has been delivered.
     resolved: Option<String>,
@@ -33,7 +33,7 @@ pub(crate) struct Checkpoint {
     pub(crate) snapshot: bool,
 }
 
-impl Checkpoint {
+impl CheckpointJson {
     pub(super) fn new(cursor: String, resolved: Hlc, snapshot: bool) -> Self {
         let resolved = (resolved > Hlc::ZERO).then(|| format_timestamp(resolved));
         Self {
@@ -47,7 +47,7 @@ impl Checkpoint {
 /// A change event.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename = "change")]
-pub(crate) struct Change<'a> {
+pub(crate) struct ChangeJson<'a> {
     op: &'static str,
     namespace: &'a str,
     r#type: &'static str,
@@ -117,7 +117,7 @@ struct Object<'a> {
     metadata: BTreeMap<&'a str, &'a str>,
 }
 
-impl<'a> Change<'a> {
+impl<'a> ChangeJson<'a> {
     /// Converts an event. `namespace` is the name by which the recipient refers to the namespace.
     pub(crate) fn new(event: &'a Event, namespace: &'a str, placement: Option<PlacementId>) -> Self {
         let record = &event.row.record;

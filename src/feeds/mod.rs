@@ -10,5 +10,5 @@ mod feeds_test;
 pub(crate) mod json;
 mod service;
 
-pub(crate) use feed::{Feed, Start};
+pub(crate) use feed::{Feed, FeedStart};
 pub(crate) use service::Feeds;

@@ -13,9 +13,9 @@ use crate::catalog::iam_values;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::scope::EngineScope;
 use crate::coordinator::iam::IamRecords;
-use crate::coordinator::region_log::{Frontier, RegionLog};
+use crate::coordinator::region_log::{RegionLogEnds, RegionLog};
 use crate::health::monitor::HealthMonitor;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::feed::Cursor;
 use crate::model::hlc::WallTime;
@@ -24,7 +24,7 @@ use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementId;
 use crate::model::vector::VersionVector;
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
-use crate::wire::consumer::{self, Consumer, ConsumerId, FeedUser};
+use crate::wire::consumer::{self, ConsumerRecord, ConsumerId, FeedUser};
 
 /// Interval at which resolved timestamps advance.
 const FRONTIER_INTERVAL: Duration = Duration::from_millis(500);
@@ -54,11 +54,11 @@ pub(crate) struct Feeds {
     pub(crate) iam: Arc<IamRecords>,
     pub(crate) retention: Duration,
     /// A recent frontier, or `None` while nothing on this node follows the log.
-    pub(crate) frontier: Arc<Mutex<Option<Arc<Frontier>>>>,
+    pub(crate) frontier: Arc<Mutex<Option<Arc<RegionLogEnds>>>>,
 }
 
 /// Returns whether a consumer belongs to a dropped namespace and only awaits deletion.
-fn is_dropped(namespaces: &NamespaceCatalog, consumer: &Consumer) -> bool {
+fn is_dropped(namespaces: &NamespaceCatalog, consumer: &ConsumerRecord) -> bool {
     matches!(&consumer.id, ConsumerId::Feed(namespace, _) if namespaces.is_dropped(&namespace.with_generation(consumer.cursor.generation)))
 }
 
@@ -84,7 +84,7 @@ impl Feeds {
             .database
             .blocking
             .run(move || consumers.refresh_statuses().and_then(|()| consumers.all()));
-        for Consumer { id, cursor, .. } in refreshing.await?.map_err(external)?.iter() {
+        for ConsumerRecord { id, cursor, .. } in refreshing.await?.map_err(external)?.iter() {
             if let ConsumerId::Feed(namespace, _) = id
                 && self.log.groups.leads(SYSTEM_PARTITION)
                 && self
@@ -102,7 +102,7 @@ impl Feeds {
             .map_err(external)
     }
 
-    async fn unregister_dropped_tenants(&self) -> Result<(), RegionError> {
+    async fn unregister_dropped_tenants(&self) -> Result<(), RequestError> {
         if !self.log.groups.leads(SYSTEM_PARTITION) {
             return Ok(());
         }
@@ -122,7 +122,7 @@ impl Feeds {
     }
 
     /// Records that the namespace's tenant uses feeds, so that its erasures wait for them.
-    pub(super) async fn register_tenant(&self, namespace: &Namespace) -> Result<(), RegionError> {
+    pub(super) async fn register_tenant(&self, namespace: &Namespace) -> Result<(), RequestError> {
         let Some(tenant) = namespace.tenant() else {
             return Ok(());
         };
@@ -137,7 +137,7 @@ impl Feeds {
     }
 
     /// Makes all regions retain their logs for at least the retention period from now on.
-    pub(super) async fn renew_lease(&self) -> Result<(), RegionError> {
+    pub(super) async fn renew_lease(&self) -> Result<(), RequestError> {
         // The deadline depends on whether a lease existed before sealing started.
         if self.sealing_key().is_some() && self.consumers.unsealed_deadline()?.is_none() {
             let record = iam_values::put(consumer::UNSEALED_DEADLINE, &self.unsealed_deadline()?);
@@ -173,7 +173,7 @@ impl Feeds {
     }
 
     /// Returns the time until which unsealed cursors are valid, or zero if none were ever issued.
-    fn unsealed_deadline(&self) -> Result<WallTime, RegionError> {
+    fn unsealed_deadline(&self) -> Result<WallTime, RequestError> {
         // The lease is read first, because it is written last. Without retention, feeds take no lease.
         let had_feeds = self.retention.is_zero() || self.consumers.feed_lease()? > WallTime::default();
         let proposed = had_feeds.then(|| self.log.clock.latest_time().plus(UNSEALED_GRACE_PERIOD));
@@ -208,34 +208,34 @@ impl Feeds {
     }
 
     /// Returns `None` if the cursor was not issued for `scope`.
-    fn open_cursor(&self, scope: &str, text: &str) -> Result<Option<Cursor>, RegionError> {
+    fn open_cursor(&self, scope: &str, text: &str) -> Result<Option<Cursor>, RequestError> {
         let Some(key) = self.access.rules.auth_key.as_deref() else {
             return Ok(consumer::decode_cursor(text, scope));
         };
         match token::open(key, &format!("feed {scope}"), text) {
             Ok(content) => Ok(consumer::decode_content(&content)),
             Err(OpenError::Invalid) => self.open_unsealed_cursor(scope, text),
-            Err(OpenError::UnknownKeyVersion) => Err(RegionError::CursorExpired(
+            Err(OpenError::UnknownKeyVersion) => Err(RequestError::CursorExpired(
                 "the cursor was sealed with a version of auth.key that this node does not have".to_owned(),
             )),
         }
     }
 
-    fn open_unsealed_cursor(&self, scope: &str, text: &str) -> Result<Option<Cursor>, RegionError> {
+    fn open_unsealed_cursor(&self, scope: &str, text: &str) -> Result<Option<Cursor>, RequestError> {
         let deadline = self.sealing_key().map(|_| self.unsealed_deadline()).transpose()?;
         if deadline == Some(WallTime::default()) {
             return Ok(None);
         }
         let cursor = consumer::decode_cursor(text, scope).filter(|cursor| self.is_plausible(cursor));
         if cursor.is_some() && deadline.is_some_and(|deadline| deadline < self.log.clock.passed_time()) {
-            return Err(RegionError::CursorExpired(
+            return Err(RequestError::CursorExpired(
                 "the cursor was issued before the cluster started to seal cursors".to_owned(),
             ));
         }
         Ok(cursor)
     }
 
-    pub(crate) fn decode_cursor(&self, namespace: &Namespace, text: &str) -> Result<Cursor, RegionError> {
+    pub(crate) fn decode_cursor(&self, namespace: &Namespace, text: &str) -> Result<Cursor, RequestError> {
         let count = self.log.identity.partitions.get();
         let cursor = self
             .open_cursor(&self.cursor_scope(namespace), text)?
@@ -244,7 +244,7 @@ impl Feeds {
                     && cursor.snapshot_from.is_none_or(|from| from.0 < count)
             });
         cursor.ok_or_else(|| {
-            RegionError::Invalid(
+            RequestError::Invalid(
                 "the cursor was altered, or belongs to another namespace or cluster: pass the cursor \
                  of a checkpoint from this feed, or start from a snapshot if the cluster was restored \
                  or the namespace has a new placement"
@@ -258,12 +258,12 @@ impl Feeds {
         &self,
         namespace: &Namespace,
         name: ConsumerName,
-    ) -> Result<Cursor, RegionError> {
+    ) -> Result<Cursor, RequestError> {
         self.log.replicas.catch_up_with_configuration(namespace).await?;
         let found = self.consumers.get(&ConsumerId::Feed(namespace.clone(), name))?;
         let found = found.filter(|consumer| !is_dropped(&self.namespaces, consumer));
         found.map(|consumer| consumer.cursor).ok_or_else(|| {
-            RegionError::NotFound(format!(
+            RequestError::NotFound(format!(
                 "the namespace has no consumer {name}: create it by storing a cursor under that name"
             ))
         })
@@ -275,9 +275,9 @@ impl Feeds {
         namespace: &Namespace,
         name: ConsumerName,
         text: &str,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if text.len() > STORED_CURSOR_BYTES_MAX {
-            return Err(RegionError::Invalid(format!(
+            return Err(RequestError::Invalid(format!(
                 "the cursor is longer than {STORED_CURSOR_BYTES_MAX} bytes"
             )));
         }
@@ -285,7 +285,7 @@ impl Feeds {
             self.decode_cursor(namespace, text)?,
             ConsumerId::Feed(namespace.clone(), name),
         );
-        let is_of_tenant = |other: &&Consumer| match &other.id {
+        let is_of_tenant = |other: &&ConsumerRecord| match &other.id {
             ConsumerId::Feed(owner, _) => {
                 owner.whole_tenant() == namespace.whole_tenant() && !is_dropped(&self.namespaces, other)
             }
@@ -294,7 +294,7 @@ impl Feeds {
         if self.consumers.get(&id)?.is_none()
             && self.consumers.all()?.iter().filter(is_of_tenant).count() >= TENANT_CONSUMERS_MAX
         {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "consumer {name} was not created, because the limit of {TENANT_CONSUMERS_MAX} named \
                  consumers has been reached: delete unused consumers"
             )));
@@ -308,7 +308,7 @@ impl Feeds {
     pub(crate) async fn statuses(
         &self,
         filter: impl Fn(&ConsumerId) -> bool + Send + 'static,
-    ) -> Result<Vec<ConsumerStatus>, RegionError> {
+    ) -> Result<Vec<ConsumerStatus>, RequestError> {
         self.log
             .replicas
             .catch_up_with_configuration(&Namespace::iam())
@@ -326,9 +326,9 @@ impl Feeds {
     }
 
     /// Deletes a consumer, which releases the log entries that it holds.
-    pub(crate) async fn delete_consumer(&self, id: String) -> Result<(), RegionError> {
+    pub(crate) async fn delete_consumer(&self, id: String) -> Result<(), RequestError> {
         let missing =
-            RegionError::NotFound(format!("there is no consumer {id:?}: see `atoll consumer list`"));
+            RequestError::NotFound(format!("there is no consumer {id:?}: see `atoll consumer list`"));
         let found = self
             .statuses(move |other| other.to_string() == id)
             .await?

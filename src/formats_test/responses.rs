@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::PartitionId;
 use crate::model::object::ChunkId;
 use crate::model::pack::ShardState;
@@ -39,7 +39,7 @@ async fn start(class: &str) -> ClusterNode {
 }
 
 async fn call<T: DeserializeOwned>(node: &ClusterNode, request: PeerRequest) -> T {
-    let response: Result<T, RegionError> = node.request_from(node, &request).await;
+    let response: Result<T, RequestError> = node.request_from(node, &request).await;
     response.unwrap()
 }
 

@@ -15,7 +15,7 @@ pub(super) const TEXT_FORMATS: &[&str] = &[
     "atoll::health::problems::HealthProblem",
     "atoll::model::durability::findings::DurabilityState",
     // Flattened or untagged JSON, pinned by `samples.rs` or by the tests of its module.
-    "atoll::auth::audit::line::Line",
+    "atoll::auth::audit::line::AuditLine",
     "atoll::node::encryption::DataKeyFile",
     "atoll::node::encryption::root_key::WrappedKey",
     "atoll::wire::namespace::StoredHome",
@@ -24,15 +24,15 @@ pub(super) const TEXT_FORMATS: &[&str] = &[
 
 pub(super) fn sample() -> Sampler {
     let mut sampler = Sampler::default();
-    sampler.add::<api::s3::access_log::configuration::Logging>();
+    sampler.add::<api::s3::access_log::configuration::AccessLogConfig>();
     sampler.add::<api::v1::auth::code_flow::Approved>();
-    sampler.add::<auth::audit::Call>();
+    sampler.add::<auth::audit::AuditCall>();
     sampler.add::<auth::oidc::Refresh>();
     sampler.add::<auth::revocation::SignedRevocations>();
-    sampler.add::<auth::session::Origin>();
+    sampler.add::<auth::session::SessionOrigin>();
     sampler.add::<auth::session::Session>();
     sampler.add::<auth::temporary::TemporaryKey>();
-    sampler.add::<backup::Job>();
+    sampler.add::<backup::BackupJobRecord>();
     sampler.add::<backup::batch::Blob>();
     sampler.add::<backup::manifest::Reference>();
     sampler.add::<backup::manifest::Root>();
@@ -41,15 +41,15 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<catalog::tenant_names::TenantName>();
     sampler.add::<cli::recovery_secrets::RecoverySecrets>();
     sampler.add::<coordinator::departure_survey::UnshippedRange>();
-    sampler.add::<coordinator::elections::Candidate>();
-    sampler.add::<coordinator::elections::Reservation>();
+    sampler.add::<coordinator::elections::ArbiterCandidate>();
+    sampler.add::<coordinator::elections::BucketNameReservation>();
     sampler.add::<coordinator::proxied::member::BucketAccess>();
     sampler.add::<coordinator::proxied::record::DependencyUpdate>();
     sampler.add::<coordinator::response::Response>();
     sampler.add::<coordinator::rollback_survey::RollbackReport>();
     sampler.add::<health::status::StatusView>();
     sampler.add::<model::footprint::Footprint>();
-    sampler.add::<model::access::AccessKey>();
+    sampler.add::<model::access::AccessKeyRecord>();
     sampler.add::<model::bandwidth::LinkUsage>();
     sampler.add::<model::access::SealedSecret>();
     sampler.add::<model::backup_state::BackupState>();
@@ -60,17 +60,17 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<model::consensus::bootstrap::BootstrapState>();
     sampler.add::<model::entry::Entry>();
     sampler.add::<model::erasure::ErasureId>();
-    sampler.add::<model::erasure::Part>();
+    sampler.add::<model::erasure::ErasurePart>();
     sampler.add::<model::exposure::ExposureReport>();
     sampler.add::<model::feed::Resolution>();
     sampler.add::<model::idempotency::IdempotencyRecord>();
     sampler.add::<model::lineage::Lineage>();
-    sampler.add::<model::notification::Rule>();
+    sampler.add::<model::notification::NotificationRule>();
     sampler.add::<model::object::ObjectValue>();
-    sampler.add::<model::ownership::Owner>();
+    sampler.add::<model::ownership::TargetOwner>();
     sampler.add::<model::ownership::Site>();
     sampler.add::<model::pack::CatalogTotals>();
-    sampler.add::<model::pack::Contents>();
+    sampler.add::<model::pack::PackContents>();
     sampler.add::<model::pack::Extent>();
     sampler.add::<model::pack::Pack>();
     sampler.add::<model::pack::PackDescription>();
@@ -84,7 +84,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<model::quarantine::HeldChunk>();
     sampler.add::<model::quarantine::HeldPack>();
     sampler.add::<model::quarantine::QuarantineReport>();
-    sampler.add::<model::quarantine::Release>();
+    sampler.add::<model::quarantine::ChunkRelease>();
     sampler.add::<model::quarantine::UnknownKind>();
     sampler.add::<model::region_list::RegionList>();
     sampler.add::<model::frontier::Frontier>();
@@ -99,19 +99,19 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<model::usage::Usage>();
     sampler.add::<model::witnesses::Witnesses>();
     sampler.add::<objects::ScanPosition>();
-    sampler.add::<sinks::DeadLetter>();
+    sampler.add::<sinks::DeadLetterRecord>();
     sampler.add::<storage::Identity>();
-    sampler.add::<storage::disks::marker::Registry>();
+    sampler.add::<storage::disks::marker::DiskRegistry>();
     sampler.add::<storage::pack_catalog::IndexEntry>();
     sampler.add::<supervision::ActivityStatus>();
     sampler.add::<wire::access_key::SignedKey>();
     sampler.add::<wire::chunks::ChunkLocation>();
     sampler.add::<wire::chunks::SegmentUsage>();
-    sampler.add::<wire::consumer::Consumer>();
+    sampler.add::<wire::consumer::ConsumerRecord>();
     sampler.add::<wire::consumer::FeedUser>();
     sampler.add::<wire::consumer::SinkProgress>();
     sampler.add::<wire::durability::HeldPartitions>();
-    sampler.add::<wire::durability::NodeReport>();
+    sampler.add::<wire::durability::NodeDurabilityReport>();
     sampler.add::<wire::erasure::StoredPart>();
     sampler.add::<wire::fenced::FencedMembers>();
     sampler.add::<wire::group::BatchHeader>();
@@ -123,7 +123,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<wire::messages::Message>();
     sampler.add::<wire::namespace::StoredTakeover>();
     sampler.add::<wire::packs::ReleaseSurvey>();
-    sampler.add::<wire::packs::Survey>();
+    sampler.add::<wire::packs::ReferenceSurvey>();
     sampler.add::<wire::raft::StoredApplied>();
     sampler.add::<wire::raft::StoredDrop>();
     sampler.add::<wire::raft::StoredEntry>();
@@ -134,8 +134,8 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<wire::relay::RelayedRequest>();
     sampler.add::<wire::relay::RelayedResponse>();
     sampler.add::<wire::requests::PeerRequest>();
-    sampler.add::<wire::snapshot::Chunk>();
-    sampler.add::<wire::snapshot::StoredJoin>();
+    sampler.add::<wire::snapshot::SnapshotChunk>();
+    sampler.add::<wire::snapshot::PendingRowMerge>();
     sampler.add::<wire::snapshot::StoredProgress>();
     sampler.add::<wire::values::CommitHeader>();
     sampler.add::<wire::values::ConflictLogEntry>();

@@ -4,7 +4,7 @@ use data_encoding::HEXLOWER;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::auth::audit::Line;
+use crate::auth::audit::AuditLine;
 use crate::catalog::iam_values;
 use crate::catalog::restore::RestoreState;
 use crate::wire::namespace::StoredSetting;
@@ -18,13 +18,13 @@ fn assert_json_round_trips<T: Serialize + DeserializeOwned>(text: &str) {
 
 #[test]
 fn audit_line_is_unchanged() {
-    assert_json_round_trips::<Line>(concat!(
+    assert_json_round_trips::<AuditLine>(concat!(
         r#"{"sequence":7,"time":"2026-01-02T03:04:05.678Z","node":"us-1","who":"key","subject":"a","#,
         r#""name":"b","tenant":"acme","session":"c","claimed_key":"d","error":"e","#,
         r#""address":"192.0.2.1","forwarded_for":"f","target":"g","via":"h","action":"key.create","#,
         r#""resource":"i","parameters":{"role":"admin"},"request":"j","outcome":"ok","previous":"00"}"#,
     ));
-    assert_json_round_trips::<Line>(
+    assert_json_round_trips::<AuditLine>(
         r#"{"sequence":1,"time":"t","node":"us-1","who":"node","action":"a","resource":"","outcome":"ok","previous":""}"#,
     );
 }

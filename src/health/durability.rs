@@ -25,7 +25,7 @@ pub(crate) struct DatedSurvey {
 
 /// One engine's view of its region, which the durability worker keeps current.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RegionView {
+pub(crate) struct RegionDurabilityView {
     pub(crate) survey: Option<DatedSurvey>,
     /// The conditions of the other nodes.
     pub(crate) conditions: Vec<(NodeId, Condition)>,
@@ -35,11 +35,11 @@ pub(crate) struct RegionView {
     pub(crate) is_among_oldest: bool,
 }
 
-/// Shared access to a [`RegionView`].
+/// Shared access to a [`RegionDurabilityView`].
 #[derive(Debug)]
 pub(crate) struct DurabilityCache {
     pub(crate) created_at: Instant,
-    pub(crate) view: Mutex<RegionView>,
+    pub(crate) view: Mutex<RegionDurabilityView>,
 }
 
 impl DurabilityCache {

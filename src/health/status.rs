@@ -15,7 +15,7 @@ use crate::model::ids::{ClusterName, NodeId, RegionId};
 use crate::model::limits;
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::ports::clock::Clock as _;
-use crate::ports::link::Credentials;
+use crate::ports::link::TlsCredentialStatus;
 use crate::ports::store::DiskSpace;
 use crate::storage::NodeChunks;
 use crate::supervision::ActivityStatus;
@@ -51,7 +51,7 @@ pub struct StatusView {
     /// The tombstones on this node that are waiting to be purged.
     pub purge: PurgeBacklog,
     /// This node's certificate and trusted CAs.
-    pub credentials: Credentials,
+    pub credentials: TlsCredentialStatus,
     /// The nodes of this region, as observed by this node.
     pub nodes: Vec<RegionNodeStatus>,
     /// Partitions without a leader in this region.
@@ -120,7 +120,7 @@ pub struct StatusReporter {
 
 impl StatusReporter {
     /// Returns the status of this node and its links.
-    pub(crate) fn status(&self, credentials: Credentials, requests: RequestTotals) -> StatusView {
+    pub(crate) fn status(&self, credentials: TlsCredentialStatus, requests: RequestTotals) -> StatusView {
         let checker = &self.checker;
         let report = checker.check();
         let region = checker.overview();

@@ -18,12 +18,12 @@ use crate::api::DevCluster;
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::cli::error::note;
 use crate::cli::node;
-use crate::cli::node::signals::Signals;
+use crate::cli::node::signals::ProcessSignals;
 use crate::cli::node::telemetry::{TelemetryArgs, Traces};
 use crate::cli::output::print_line;
 use crate::config::{ClusterConfig, ConfigError};
 use crate::coordinator::configuration::FixedConfiguration;
-use crate::lab::wan::{self, DEFAULT_CONTROL, Relay, RelayOptions};
+use crate::lab::wan::{self, DEFAULT_CONTROL, WanRelay, RelayOptions};
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::node::{Node, NodeOptions, StartError, version_of};
@@ -121,7 +121,7 @@ impl DevArgs {
         node::run(|| telemetry.start_logs(), |signals| self.dev(signals))
     }
 
-    async fn dev(self, mut signals: Signals) -> Result<(), Box<dyn Error>> {
+    async fn dev(self, mut signals: ProcessSignals) -> Result<(), Box<dyn Error>> {
         let config = self.load()?;
         prepare_dir(&self.data, self.fresh)?;
         let certificates = self.data.join("certs");
@@ -140,7 +140,7 @@ impl DevArgs {
             seed: None,
         };
         let relay = match self.wan {
-            true => Some(Relay::start(&config, &options).await?),
+            true => Some(WanRelay::start(&config, &options).await?),
             false => None,
         };
         let nodes = tokio::select! {
@@ -173,7 +173,7 @@ impl DevArgs {
     async fn start_all(
         &self,
         config: &ClusterConfig,
-        relay: Option<&Relay>,
+        relay: Option<&WanRelay>,
         certificates: &Path,
         traces: &Traces,
     ) -> Result<Vec<Node>, Box<dyn Error>> {
@@ -354,7 +354,7 @@ fn s3_text(write_url: &str, read_url: &str) -> String {
     )
 }
 
-fn relay_text(relay: &Relay) -> String {
+fn relay_text(relay: &WanRelay) -> String {
     format!(
         "\nTraffic between regions passes through a relay:\n\n{}\n\n{}\n",
         wan::table_with_addresses(&relay.links()),

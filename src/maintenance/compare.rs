@@ -31,7 +31,7 @@ use crate::peers::fetch_rows::{RowFetcher, fetch_digest};
 use crate::ports::error_chain;
 use crate::ports::store::{Family, Store};
 use crate::storage::Database;
-use crate::storage::partition::{ReadError, Scrub, rows_changed};
+use crate::storage::partition::{ReadError, PartitionScrubber, rows_changed};
 use crate::topology::group_table::GroupTable;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
@@ -187,7 +187,7 @@ impl Comparer {
             return Ok(found);
         }
         let read =
-            move |store: &dyn Store| Scrub::open(store, partition).map(|local| (local.vector, local.digest));
+            move |store: &dyn Store| PartitionScrubber::open(store, partition).map(|local| (local.vector, local.digest));
         let (local, digest) = self.database.run(read).await??;
         for other in &replicas.others {
             let sums = digest.sums(|leaf| is_wanted(other.id, leaf));
@@ -221,7 +221,7 @@ impl Comparer {
         let generation = self.groups.replica_generation(partition);
         let wanted = leaves.clone();
         let read = move |store: &dyn Store| -> Result<_, ReadError> {
-            let local = Scrub::open(store, partition)?;
+            let local = PartitionScrubber::open(store, partition)?;
             let rows = local.rows_in(&wanted)?;
             Ok((local.vector, Arc::new(rows)))
         };

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::catalog::consumers::ConsumerCatalog;
 use crate::config::ReplicationOptions;
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId};
-use crate::model::replication::retention::{Hold, LogAges};
+use crate::model::replication::retention::{ConsumerHold, LogAges};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::storage::partition::{NextEntry, ReadError};
 use crate::telemetry::counts::NodeCounters;
@@ -69,9 +69,9 @@ impl Holds {
         partition: PartitionId,
         view: &PartitionView,
         total_bytes: u64,
-    ) -> Result<Vec<Hold>, ReadError> {
+    ) -> Result<Vec<ConsumerHold>, ReadError> {
         let (erasures, limit) = (&self.counters.erasures, self.options.consumer_retention_bytes);
-        let hold = |from, limit| Hold::new(from, (view.log_bytes, total_bytes), limit, self.count);
+        let hold = |from, limit| ConsumerHold::new(from, (view.log_bytes, total_bytes), limit, self.count);
         let younger_than = |age: Duration| {
             let age = age.min(self.options.feed_retention);
             self.ages

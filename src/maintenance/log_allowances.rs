@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::maintenance::holds::Holds;
-use crate::maintenance::redaction::{Readers, Redactor, Selection};
+use crate::maintenance::redaction::{Readers, Redactor, RedactionSelection};
 use crate::model::change::{Change, Commit};
-use crate::model::erasure::{Keys, Scope};
+use crate::model::erasure::{ErasureKeys, ErasureScope};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{LogIndex, Namespace, PartitionId};
 use crate::ports::store::Store;
@@ -226,11 +226,11 @@ impl LogAllowances {
                 idle_steps += 1;
                 continue;
             }
-            let selection = Selection {
+            let selection = RedactionSelection {
                 partition: span.partition,
-                scope: Scope {
+                scope: ErasureScope {
                     namespace: id.owner.clone(),
-                    keys: Keys::All,
+                    keys: ErasureKeys::All,
                 },
                 through: self
                     .redactor

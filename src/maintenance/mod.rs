@@ -28,7 +28,7 @@ pub(crate) use conflict_log::ConflictLogTrimmer;
 pub(crate) use log_allowances::LogAllowances;
 pub(crate) use purge::Purger;
 pub(crate) use replicas::ReplicaFinder;
-pub(crate) use retention::Retention;
+pub(crate) use retention::RetentionPlanner;
 pub(crate) use scrubber::Scrubber;
 pub(crate) use search_index::SearchIndexer;
 pub(crate) use search_usage::SearchMeter;

@@ -17,7 +17,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::record::RowId;
 use crate::model::region_list::MemberState;
-use crate::model::stability::{AppliedReport, Stability, are_predecessors_stable};
+use crate::model::stability::{MemberVector, Stability, are_predecessors_stable};
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle};
@@ -138,7 +138,7 @@ impl Purger {
     }
 
     /// Returns the stable changes of a partition, and publishes the regions that hold them back.
-    fn observe(&self, progress: &mut PartitionProgress, mut reports: Vec<AppliedReport>) -> VersionVector {
+    fn observe(&self, progress: &mut PartitionProgress, mut reports: Vec<MemberVector>) -> VersionVector {
         let partition = progress.partition;
         let mut stable = self.partitions.read(partition, |view| {
             // A region with a forked history reports sequence numbers that denote other changes.
@@ -208,7 +208,7 @@ impl Purger {
     }
 
     /// Returns the region that purges a partition: the local region or a reachable, active region.
-    fn assigned_region(&self, partition: PartitionId, reports: &[AppliedReport]) -> RegionId {
+    fn assigned_region(&self, partition: PartitionId, reports: &[MemberVector]) -> RegionId {
         let is_active = |region: &RegionId| self.peers.list().state(region) == Some(MemberState::Active);
         let reachable = reports.iter().filter(|(_, report)| report.is_some());
         let mut regions: Vec<RegionId> = reachable.map(|(region, _)| *region).filter(is_active).collect();

@@ -9,7 +9,7 @@ use crate::config::SinkConfig;
 use crate::maintenance::repair::run_maintenance;
 use crate::model::change::Commit;
 use crate::model::entry::Redaction;
-use crate::model::erasure::Scope;
+use crate::model::erasure::ErasureScope;
 use crate::model::ids::{LogIndex, PartitionId};
 use crate::model::vector::VersionVector;
 use crate::partition::{Maintenance, PartitionHandle};
@@ -36,9 +36,9 @@ pub(crate) enum Readers {
 
 /// The changes to redact in one partition.
 #[derive(Debug, Clone)]
-pub(crate) struct Selection {
+pub(crate) struct RedactionSelection {
     pub(crate) partition: PartitionId,
-    pub(crate) scope: Scope,
+    pub(crate) scope: ErasureScope,
     /// Later commits are kept.
     pub(crate) through: VersionVector,
     pub(crate) readers: Readers,
@@ -62,7 +62,7 @@ impl Redactor {
     /// Requires feature level 3.
     pub(crate) async fn step(
         self: &Arc<Self>,
-        selection: &Selection,
+        selection: &RedactionSelection,
         entries: &mut Range<LogIndex>,
     ) -> Result<bool, Failure> {
         if entries.start >= entries.end {
@@ -87,7 +87,7 @@ impl Redactor {
     fn plan(
         &self,
         store: &dyn Store,
-        selection: &Selection,
+        selection: &RedactionSelection,
         entries: Range<LogIndex>,
     ) -> Result<(Vec<Redaction>, LogIndex), ReadError> {
         let partition = selection.partition;
@@ -163,7 +163,7 @@ impl Redactor {
 fn tenant_position(
     store: &dyn Store,
     id: &ConsumerId,
-    selection: &Selection,
+    selection: &RedactionSelection,
 ) -> Result<Option<VersionVector>, ReadError> {
     let ConsumerId::Sink(name, region) = id else {
         return Ok(None);

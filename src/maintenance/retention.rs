@@ -40,7 +40,7 @@ const ENTRIES_PER_PASS_MAX: u32 = 100_000;
 type Plan = Result<Option<Maintenance>, ReadError>;
 
 /// Determines the log entries and idempotency records that partitions can remove.
-pub(crate) struct Retention {
+pub(crate) struct RetentionPlanner {
     pub(crate) identity: NodeIdentity,
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) database: Database,
@@ -53,7 +53,7 @@ pub(crate) struct Retention {
     pub(crate) holds: Holds,
 }
 
-impl Retention {
+impl RetentionPlanner {
     pub(crate) fn start(
         self,
         conflict_log: ConflictLogTrimmer,
@@ -126,7 +126,7 @@ impl Retention {
 }
 
 struct RetentionWorker {
-    retention: Arc<Retention>,
+    retention: Arc<RetentionPlanner>,
     pass: u32,
     next_checkpoint: Instant,
     was_time_uncertain: bool,
@@ -145,11 +145,11 @@ impl Worker for RetentionWorker {
         self.retention.holds.sample();
         let pass = self.pass;
         self.pass = pass.wrapping_add(1);
-        let plan = move |retention: &Retention, partition| retention.plan_truncation(partition, pass);
+        let plan = move |retention: &RetentionPlanner, partition| retention.plan_truncation(partition, pass);
         let truncated = self.maintain("the log", plan).await;
         self.flag_log_gaps();
         let purged = self
-            .maintain("the idempotency records", Retention::plan_purge)
+            .maintain("the idempotency records", RetentionPlanner::plan_purge)
             .await;
         let expired = self.conflict_log.expire(self.retention.clock.passed_time()).await;
         let trimmed = self.conflict_log.trim_if_due().await.and(expired);
@@ -166,7 +166,7 @@ impl Worker for RetentionWorker {
 impl RetentionWorker {
     /// Stores the steady time if that is due, and logs when it starts to differ from the clock.
     fn store_steady_time(&mut self) {
-        let Retention {
+        let RetentionPlanner {
             clock,
             database,
             peers,
@@ -202,7 +202,7 @@ impl RetentionWorker {
     async fn maintain(
         &self,
         subject: &str,
-        plan: impl Fn(&Retention, PartitionId) -> Plan + Send + 'static,
+        plan: impl Fn(&RetentionPlanner, PartitionId) -> Plan + Send + 'static,
     ) -> Result<(), Failure> {
         let retention = Arc::clone(&self.retention);
         let plan_all = move || -> Vec<(PartitionId, Plan)> {

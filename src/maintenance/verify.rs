@@ -21,7 +21,7 @@ use crate::peers::fetch_rows::RowFetcher;
 use crate::ports::error_chain;
 use crate::ports::store::Store;
 use crate::storage::Database;
-use crate::storage::partition::{Scrub, counters_in};
+use crate::storage::partition::{PartitionScrubber, counters_in};
 use crate::supervision::Throttle;
 use crate::topology::group_table::GroupTable;
 
@@ -80,14 +80,14 @@ impl Verifier {
     }
 
     /// Scans all rows of a partition. Returns `None` if this node does not currently hold it.
-    async fn read(&self, partition: PartitionId) -> Result<Option<Scrub>, ScanError> {
+    async fn read(&self, partition: PartitionId) -> Result<Option<PartitionScrubber>, ScanError> {
         let generation = self.groups.replica_generation(partition);
         if generation.is_none() {
             // The replica may have moved to another node.
             self.scrub.progress().record_corrupt(partition, 0);
             return Ok(None);
         }
-        let open = move |store: &dyn Store| Scrub::open(store, partition);
+        let open = move |store: &dyn Store| PartitionScrubber::open(store, partition);
         let mut scrub = self.database.run(open).await??;
         // The rows of a replica that is being installed do not match its digest yet.
         if self.groups.replica_generation(partition) != generation {
@@ -114,10 +114,10 @@ impl Verifier {
     async fn repair(
         &self,
         partition: PartitionId,
-        scrub: Scrub,
+        scrub: PartitionScrubber,
         mut corruptions: Vec<LeafCorruption>,
         written: &mut BTreeSet<LeafId>,
-    ) -> Result<Scrub, ScanError> {
+    ) -> Result<PartitionScrubber, ScanError> {
         let region = self.region;
         let leaves: BTreeSet<LeafId> = corruptions.iter().map(|corruption| corruption.leaf).collect();
         let has_trusted_region = self.scrub.progress().trusted.is_some();

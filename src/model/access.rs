@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::{NameError, Namespace, Tenant};
 use crate::model::policy::Policy;
 
-pub use key::{AccessKey, AccessKeyId, KeySecret, LimitLocked, SealedSecret};
+pub use key::{AccessKeyRecord, AccessKeyId, KeySecret, LimitLocked, SealedSecret};
 pub use revocation::{Revocation, RevocationScope, RevokedSessions, SessionOwner, SessionSelector};
 pub use user::{RuleId, UserId, UserPrincipal};
 

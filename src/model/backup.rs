@@ -56,7 +56,7 @@ pub enum BatchKind {
 
 /// An entry of the manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Batch {
+pub struct BackupBatch {
     pub id: BatchId,
     pub kind: BatchKind,
     /// Total size of the batch's files.
@@ -129,7 +129,7 @@ impl Timeline {
 
 /// Returns, for each partition, the index of the snapshot from which a restore to `at` starts.
 #[must_use]
-pub fn bases_at(batches: &[Batch], at: Hlc) -> BTreeMap<PartitionId, usize> {
+pub fn bases_at(batches: &[BackupBatch], at: Hlc) -> BTreeMap<PartitionId, usize> {
     let bases = batches
         .iter()
         .enumerate()
@@ -144,7 +144,7 @@ pub fn bases_at(batches: &[Batch], at: Hlc) -> BTreeMap<PartitionId, usize> {
 
 /// Removes the snapshots and log batches that only restore points before `cutoff` need. The newest
 /// restorable point is always kept. Returns whether anything was removed.
-pub fn expire(batches: &mut Vec<Batch>, timeline: &mut Timeline, cutoff: Hlc) -> bool {
+pub fn expire(batches: &mut Vec<BackupBatch>, timeline: &mut Timeline, cutoff: Hlc) -> bool {
     let kept_from = timeline
         .ranges
         .iter()
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     /// Returns the batches that a restore to `at` reads.
-    fn needed(batches: &[Batch], at: Hlc) -> Vec<Batch> {
+    fn needed(batches: &[BackupBatch], at: Hlc) -> Vec<BackupBatch> {
         let bases = bases_at(batches, at);
         assert_eq!(bases.len(), 2, "a partition has no base at {at}");
         let of_base = |base: usize| {
@@ -206,7 +206,7 @@ mod tests {
                     _ if follows_gap => timeline.interrupt(through),
                     _ => {}
                 }
-                batches.push(Batch { id: BatchId { created_at: WallTime::default(), random: time }, kind, bytes: 0, root: [0; 32] });
+                batches.push(BackupBatch { id: BatchId { created_at: WallTime::default(), random: time }, kind, bytes: 0, root: [0; 32] });
             }
             let (mut kept, mut pruned) = (batches.clone(), timeline.clone());
             expire(&mut kept, &mut pruned, Hlc(cutoff));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::backup::{Batch, BatchId, BatchKind};
+use crate::model::backup::{BackupBatch, BatchId, BatchKind};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::PartitionId;
 use crate::model::ownership::Tenure;
@@ -40,7 +40,7 @@ pub enum Damage {
 pub struct BackupState {
     /// The [writer](BatchId::writer) that stored this state.
     pub writer: u32,
-    /// The [generation](crate::model::ownership::Owner::generation) that the archived log continues.
+    /// The [generation](crate::model::ownership::TargetOwner::generation) that the archived log continues.
     pub generation: u64,
     /// The retention that a confirmed owner last applied.
     pub retention_ms: Option<u64>,
@@ -135,7 +135,7 @@ impl BackupState {
 
     /// Removes the restore points that need a damaged snapshot or log batch from inclusive ranges.
     #[must_use]
-    pub fn intact_ranges(&self, batches: &[Batch], mut ranges: Vec<(Hlc, Hlc)>) -> Vec<(Hlc, Hlc)> {
+    pub fn intact_ranges(&self, batches: &[BackupBatch], mut ranges: Vec<(Hlc, Hlc)>) -> Vec<(Hlc, Hlc)> {
         for (index, batch) in batches.iter().enumerate() {
             if !self.damaged.contains_key(&batch.id) {
                 continue;
@@ -174,7 +174,7 @@ impl BackupState {
     }
 }
 
-fn snapshot_of(batch: &Batch) -> Option<(PartitionId, Hlc)> {
+fn snapshot_of(batch: &BackupBatch) -> Option<(PartitionId, Hlc)> {
     match batch.kind {
         BatchKind::Snapshot {
             partition, through, ..

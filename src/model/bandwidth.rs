@@ -24,14 +24,14 @@ pub struct LinkUsage {
 
 /// One node's part of a cap.
 #[derive(Debug, Default)]
-pub struct Share {
+pub struct BandwidthShare {
     limit: u64,
     usage: LinkUsage,
     /// Bytes that the region has sent in excess of the cap.
     debt_bytes: u64,
 }
 
-impl Share {
+impl BandwidthShare {
     #[must_use]
     pub fn usage(&self) -> LinkUsage {
         self.usage
@@ -89,7 +89,7 @@ mod tests {
 
     /// Returns the region's traffic in percent of the cap. `demand` takes a node and a round.
     fn utilization(nodes: usize, demand: impl Fn(usize, usize) -> u64) -> u64 {
-        let mut shares: Vec<Share> = (0..nodes).map(|_| Share::default()).collect();
+        let mut shares: Vec<BandwidthShare> = (0..nodes).map(|_| BandwidthShare::default()).collect();
         let mut total = 0;
         for round in 0..100 {
             let reports: Vec<_> = shares.iter().map(|share| Some(share.usage())).collect();
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn overhead_on_the_wire_counts_toward_the_cap() {
-        let mut share = Share::default();
+        let mut share = BandwidthShare::default();
         let mut wire_rate = 0;
         for _ in 0..3 * ROUNDS_PER_SECOND {
             wire_rate = share.update(CAP, wire_rate / ROUNDS_PER_SECOND, ROUND, &[]) * 13 / 10;
@@ -135,8 +135,8 @@ mod tests {
 
     #[test]
     fn partitioned_nodes_stay_within_the_cap() {
-        let isolated = Share::default().update(CAP, 0, ROUND, &[None, None]);
-        let connected = Share::default().update(CAP, 0, ROUND, &[None, Some(LinkUsage::default())]);
+        let isolated = BandwidthShare::default().update(CAP, 0, ROUND, &[None, None]);
+        let connected = BandwidthShare::default().update(CAP, 0, ROUND, &[None, Some(LinkUsage::default())]);
         assert_eq!([isolated, connected], [CAP / 3, CAP / 3 * 2]);
     }
 }

@@ -108,12 +108,12 @@ pub struct DigestUpdate<'a> {
 
 /// The digest of one partition: its leaves and their total.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Digest {
+pub struct DigestTree {
     leaves: Vec<DigestSum>,
     root: DigestSum,
 }
 
-impl Default for Digest {
+impl Default for DigestTree {
     fn default() -> Self {
         Self {
             leaves: vec![DigestSum::default(); LEAF_COUNT],
@@ -122,13 +122,13 @@ impl Default for Digest {
     }
 }
 
-impl fmt::Debug for Digest {
+impl fmt::Debug for DigestTree {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Digest({})", self.root)
     }
 }
 
-impl Digest {
+impl DigestTree {
     /// Sets a leaf to a sum read from disk.
     ///
     /// # Panics
@@ -233,8 +233,8 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    fn recomputed(hasher: &RowHasher, rows: &BTreeMap<Vec<u8>, Vec<u8>>) -> Digest {
-        let mut digest = Digest::default();
+    fn recomputed(hasher: &RowHasher, rows: &BTreeMap<Vec<u8>, Vec<u8>>) -> DigestTree {
+        let mut digest = DigestTree::default();
         for (key, bytes) in rows {
             digest.update(
                 hasher,
@@ -254,7 +254,7 @@ mod tests {
             steps in prop::collection::vec((0_u8..20, prop::option::of(prop::collection::vec(any::<u8>(), 0..4))), 0..200)
         ) {
             let hasher = RowHasher::default();
-            let (mut digest, mut rows) = (Digest::default(), BTreeMap::new());
+            let (mut digest, mut rows) = (DigestTree::default(), BTreeMap::new());
             for (key, after) in steps {
                 let key = vec![key];
                 let before: Option<Vec<u8>> = match &after {
@@ -284,7 +284,7 @@ mod tests {
             "7e28d14f2aa99d856f5dad79424d227e"
         );
         assert_eq!(hasher.leaf(b"key"), LeafId(494));
-        let mut digest = Digest::default();
+        let mut digest = DigestTree::default();
         for (key, bytes) in [(b"key", b"bytes"), (b"kez", b"other")] {
             let row = DigestUpdate {
                 key,
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn restored_leaves_give_the_same_digest_and_differences_are_found() {
         let hasher = RowHasher::default();
-        let mut digest = Digest::default();
+        let mut digest = DigestTree::default();
         let (leaf, sum) = digest.update(
             &hasher,
             &DigestUpdate {
@@ -313,7 +313,7 @@ mod tests {
                 after: Some(b"v"),
             },
         );
-        let mut restored = Digest::default();
+        let mut restored = DigestTree::default();
         assert_eq!(restored.differing_leaves(&digest).collect::<Vec<_>>(), [leaf]);
         let mut reported = digest.leaves_in_differing_groups(&restored.sums(|_| true));
         assert_eq!(reported.len(), LEAVES_PER_SUM);

@@ -52,7 +52,7 @@ impl FromStr for ErasureId {
 
 /// The keys that an erasure covers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Keys {
+pub enum ErasureKeys {
     All,
     Prefix(Key),
     Exact(Key),
@@ -60,20 +60,20 @@ pub enum Keys {
 
 /// The records that an erasure covers, regardless of their type.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Scope {
+pub struct ErasureScope {
     /// A namespace, or a whole tenant such as `acme/`.
     pub namespace: Namespace,
-    pub keys: Keys,
+    pub keys: ErasureKeys,
 }
 
-impl Scope {
+impl ErasureScope {
     #[must_use]
     pub fn covers(&self, record: &RecordId) -> bool {
         self.namespace.covers(&record.namespace)
             && match &self.keys {
-                Keys::All => true,
-                Keys::Prefix(prefix) => record.key.as_str().starts_with(prefix.as_str()),
-                Keys::Exact(key) => record.key == *key,
+                ErasureKeys::All => true,
+                ErasureKeys::Prefix(prefix) => record.key.as_str().starts_with(prefix.as_str()),
+                ErasureKeys::Exact(key) => record.key == *key,
             }
     }
 
@@ -81,7 +81,7 @@ impl Scope {
     #[must_use]
     pub fn partitions(&self, count: PartitionCount) -> Vec<PartitionId> {
         match &self.keys {
-            Keys::Exact(key) if !self.namespace.is_whole_tenant() => {
+            ErasureKeys::Exact(key) if !self.namespace.is_whole_tenant() => {
                 vec![partition_of(&self.namespace, key, count)]
             }
             _ => count.ids().collect(),
@@ -90,12 +90,12 @@ impl Scope {
 }
 
 /// A version vector for each partition. An absent partition has an empty version vector.
-pub type Vectors = BTreeMap<PartitionId, VersionVector>;
+pub type ErasureVectors = BTreeMap<PartitionId, VersionVector>;
 
 /// A request to erase a scope.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Job {
-    pub scope: Scope,
+pub struct ErasureJob {
+    pub scope: ErasureScope,
     /// The region that received the request.
     pub origin: RegionId,
     pub requested_at: WallTime,
@@ -104,7 +104,7 @@ pub struct Job {
     pub regions: BTreeSet<RegionId>,
 }
 
-impl Job {
+impl ErasureJob {
     /// Returns whether the job repeats an erasure after a disk snapshot was restored. A repeat has no
     /// cutoffs, so it deletes no rows and only purges logs and files.
     #[must_use]
@@ -186,7 +186,7 @@ pub struct RegionProgress {
 /// The permanent record of a completed erasure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    pub job: Job,
+    pub job: ErasureJob,
     /// Completion time in each region.
     pub regions: BTreeMap<RegionId, WallTime>,
     /// Number of deleted rows.
@@ -196,9 +196,9 @@ pub struct Receipt {
 /// One separately stored part of an erasure's state. Each part has a single writer, so concurrent
 /// updates do not conflict. Variant order is persisted, so only append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Part {
-    Job(Job),
-    Cutoff(RegionId, Vectors),
+pub enum ErasurePart {
+    Job(ErasureJob),
+    Cutoff(RegionId, ErasureVectors),
     Deletions(NodeId, BTreeMap<PartitionId, Deletion>),
     Node(NodeId, NodeProgress),
     Region(RegionId, RegionProgress),
@@ -210,7 +210,7 @@ pub enum Part {
 /// The state of an erasure in one region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub enum RegionState {
+pub enum RegionErasureState {
     /// The region has not confirmed the request. Its writes to the scope are still being erased.
     Unconfirmed,
     /// The region has recorded its cutoff, and values are being deleted.
@@ -225,7 +225,7 @@ pub enum RegionState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegionStatus {
     pub region: RegionId,
-    pub state: RegionState,
+    pub state: RegionErasureState,
     pub completed_at: Option<WallTime>,
     /// Descriptions of the regions and nodes that have not finished their current step.
     pub waiting_for: Vec<String>,
@@ -233,22 +233,22 @@ pub struct RegionStatus {
 
 /// A pending erasure, assembled from its parts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Erasure {
+pub struct PendingErasure {
     pub id: ErasureId,
-    pub job: Job,
-    pub cutoffs: BTreeMap<RegionId, Vectors>,
+    pub job: ErasureJob,
+    pub cutoffs: BTreeMap<RegionId, ErasureVectors>,
     /// Completed deletes, by the partition leader that wrote them.
     pub deletions: BTreeMap<NodeId, BTreeMap<PartitionId, Deletion>>,
     pub nodes: BTreeMap<NodeId, NodeProgress>,
     pub regions: BTreeMap<RegionId, RegionProgress>,
     pub placements: BTreeMap<PlacementId, Option<Receipt>>,
-    /// The result of [`Scope::partitions`].
+    /// The result of [`ErasureScope::partitions`].
     pub partitions: Vec<PartitionId>,
 }
 
-impl Erasure {
+impl PendingErasure {
     #[must_use]
-    pub fn new(id: ErasureId, job: Job, count: PartitionCount) -> Self {
+    pub fn new(id: ErasureId, job: ErasureJob, count: PartitionCount) -> Self {
         Self {
             id,
             partitions: job.scope.partitions(count),
@@ -262,14 +262,14 @@ impl Erasure {
     }
 
     /// Adds a part to the state. Jobs and receipts are ignored.
-    pub fn add(&mut self, part: Part) {
+    pub fn add(&mut self, part: ErasurePart) {
         match part {
-            Part::Cutoff(region, vectors) => drop(self.cutoffs.insert(region, vectors)),
-            Part::Deletions(node, deletions) => drop(self.deletions.insert(node, deletions)),
-            Part::Node(node, progress) => drop(self.nodes.insert(node, progress)),
-            Part::Region(region, progress) => drop(self.regions.insert(region, progress)),
-            Part::Placement(id, receipt) => drop(self.placements.insert(id, receipt)),
-            Part::Job(_) | Part::Receipt(_) => {}
+            ErasurePart::Cutoff(region, vectors) => drop(self.cutoffs.insert(region, vectors)),
+            ErasurePart::Deletions(node, deletions) => drop(self.deletions.insert(node, deletions)),
+            ErasurePart::Node(node, progress) => drop(self.nodes.insert(node, progress)),
+            ErasurePart::Region(region, progress) => drop(self.regions.insert(region, progress)),
+            ErasurePart::Placement(id, receipt) => drop(self.placements.insert(id, receipt)),
+            ErasurePart::Job(_) | ErasurePart::Receipt(_) => {}
         }
     }
 
@@ -288,7 +288,7 @@ impl Erasure {
     /// only the writes of its own region, because that region may already have received writes that
     /// followed the request.
     #[must_use]
-    pub fn cutoff_from(&self, region: RegionId, mut vectors: Vectors) -> Vectors {
+    pub fn cutoff_from(&self, region: RegionId, mut vectors: ErasureVectors) -> ErasureVectors {
         vectors.retain(|partition, vector| {
             if region != self.job.origin {
                 *vector = vector.iter().filter(|dot| dot.replica.region == region).collect();
@@ -344,7 +344,7 @@ impl Erasure {
 
     /// Returns the barrier of every partition in the scope, or `None` until the deletes end.
     #[must_use]
-    pub fn barriers(&self) -> Option<Vectors> {
+    pub fn barriers(&self) -> Option<ErasureVectors> {
         let barriers = self.partitions.iter().map(|partition| {
             let deletion = self.deletion(*partition);
             deletion.is_final.then_some((*partition, deletion.through))
@@ -408,14 +408,14 @@ impl Erasure {
         let status = |region: &RegionId| {
             let progress = self.regions.get(region).cloned().unwrap_or_default();
             let (state, waiting_for) = if progress.completed_at.is_some() {
-                (RegionState::Complete, Vec::new())
+                (RegionErasureState::Complete, Vec::new())
             } else if unconfirmed.contains(region) || !self.regions.contains_key(region) {
                 let reason = format!("region {region} has not confirmed the request");
-                (RegionState::Unconfirmed, vec![reason])
+                (RegionErasureState::Unconfirmed, vec![reason])
             } else if is_deleted {
-                (RegionState::Purging, self.unfinished_nodes(&progress.nodes))
+                (RegionErasureState::Purging, self.unfinished_nodes(&progress.nodes))
             } else {
-                (RegionState::Deleting, self.unfinished_deletes(members))
+                (RegionErasureState::Deleting, self.unfinished_deletes(members))
             };
             RegionStatus {
                 region: *region,

@@ -27,38 +27,38 @@ fn vector(entries: &[(&str, u64)]) -> VersionVector {
 }
 
 /// Returns an erasure that `us` requested in a cluster with one partition.
-fn erasure() -> Erasure {
-    let job = Job {
-        scope: Scope {
+fn erasure() -> PendingErasure {
+    let job = ErasureJob {
+        scope: ErasureScope {
             namespace: "shop".parse().unwrap(),
-            keys: Keys::All,
+            keys: ErasureKeys::All,
         },
         origin: region("us"),
         requested_at: WallTime::default(),
         regions: regions(&["eu", "us"]),
     };
-    Erasure::new(ErasureId(1), job, PartitionCount::new(1).unwrap())
+    PendingErasure::new(ErasureId(1), job, PartitionCount::new(1).unwrap())
 }
 
-fn confirm(erasure: &mut Erasure, name: &str, applied: &[(&str, u64)]) {
+fn confirm(erasure: &mut PendingErasure, name: &str, applied: &[(&str, u64)]) {
     let cutoff = erasure.cutoff_from(region(name), [(PARTITION, vector(applied))].into());
-    erasure.add(Part::Cutoff(region(name), cutoff));
+    erasure.add(ErasurePart::Cutoff(region(name), cutoff));
 }
 
 #[test]
 fn scopes_cover_only_their_keys_and_namespaces() {
     let key = |text| Key::new(text).unwrap();
     for (scope, keys, namespace, name, expected) in [
-        ("shop", Keys::Exact(key("a")), "shop", "a", true),
-        ("shop", Keys::Exact(key("a")), "shop", "ab", false),
-        ("shop", Keys::Prefix(key("a")), "shop", "ab", true),
-        ("shop", Keys::Prefix(key("a")), "shop", "ba", false),
-        ("shop", Keys::All, "shops", "a", false),
-        ("shop", Keys::All, "acme/shop", "a", false),
-        ("acme/", Keys::All, "acme/shop", "a", true),
-        ("acme/", Keys::All, "acme2/shop", "a", false),
+        ("shop", ErasureKeys::Exact(key("a")), "shop", "a", true),
+        ("shop", ErasureKeys::Exact(key("a")), "shop", "ab", false),
+        ("shop", ErasureKeys::Prefix(key("a")), "shop", "ab", true),
+        ("shop", ErasureKeys::Prefix(key("a")), "shop", "ba", false),
+        ("shop", ErasureKeys::All, "shops", "a", false),
+        ("shop", ErasureKeys::All, "acme/shop", "a", false),
+        ("acme/", ErasureKeys::All, "acme/shop", "a", true),
+        ("acme/", ErasureKeys::All, "acme2/shop", "a", false),
     ] {
-        let scope = Scope {
+        let scope = ErasureScope {
             namespace: Namespace::from_stored(scope).unwrap(),
             keys,
         };
@@ -79,14 +79,14 @@ fn a_late_cutoff_does_not_cover_newer_writes_of_other_regions() {
 #[test]
 fn the_barrier_waits_for_the_writes_and_deletes_of_every_region() {
     let mut erasure = erasure();
-    let delete = |erasure: &mut Erasure, node: &str, applied: VersionVector| {
+    let delete = |erasure: &mut PendingErasure, node: &str, applied: VersionVector| {
         let deletion = Deletion {
             regions: erasure.deletable(PARTITION, &applied),
             is_final: applied.covers_all(&erasure.cutoff(PARTITION, &erasure.job.regions)),
             through: applied,
             rows: 1,
         };
-        erasure.add(Part::Deletions(
+        erasure.add(ErasurePart::Deletions(
             node.parse().unwrap(),
             [(PARTITION, deletion)].into(),
         ));
@@ -111,7 +111,7 @@ fn only_current_members_execute_and_complete_an_erasure() {
         completed_at: Some(WallTime::default()),
         ..RegionProgress::default()
     };
-    erasure.add(Part::Region(region("eu"), progress));
+    erasure.add(ErasurePart::Region(region("eu"), progress));
     assert!(erasure.receipt(&regions(&["eu"])).is_some());
     assert!(erasure.receipt(&regions(&["eu", "sa"])).is_none());
 }

@@ -11,7 +11,7 @@ use crate::model::record::Version;
 /// Reason why a request failed. Error messages suggest a next step. They omit the namespace,
 /// because its internal name differs from the name that tenants use.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum RegionError {
+pub enum RequestError {
     /// The request is invalid for this cluster.
     #[error("{0}")]
     Invalid(String),
@@ -125,7 +125,7 @@ pub enum Committed {
     },
 }
 
-impl RegionError {
+impl RequestError {
     /// Builds an `Unavailable` error for a request that is known to have changed nothing.
     pub fn unavailable(reason: impl Into<String>) -> Self {
         Self::Unavailable {

@@ -17,15 +17,15 @@ pub const PARTITIONS_MAX: usize = 192;
 const REGION_PARTITIONS_MAX: usize = 128;
 
 /// A region and one of its partitions. `None` stands for all partitions.
-pub type Access = (RegionId, Option<PartitionId>);
+pub type PartitionAccess = (RegionId, Option<PartitionId>);
 
 /// For each access, an upper bound on the serving region's own changes that the session observed.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Footprint(BTreeMap<Access, Hlc>);
+pub struct Footprint(BTreeMap<PartitionAccess, Hlc>);
 
 impl Footprint {
     /// Raises the bound of an access.
-    pub fn observe(&mut self, access: Access, timestamp: Hlc) {
+    pub fn observe(&mut self, access: PartitionAccess, timestamp: Hlc) {
         let bound = self.0.entry(access).or_default();
         *bound = (*bound).max(timestamp);
     }
@@ -64,7 +64,7 @@ impl Footprint {
         }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (Access, Hlc)> + '_ {
+    pub fn iter(&self) -> impl Iterator<Item = (PartitionAccess, Hlc)> + '_ {
         self.0.iter().map(|(access, timestamp)| (*access, *timestamp))
     }
 

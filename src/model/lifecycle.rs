@@ -71,7 +71,7 @@ pub struct NoncurrentExpiration {
 
 /// A bucket lifecycle rule, consisting of an object filter and actions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rule {
+pub struct ExpirationRule {
     /// The client-visible rule ID.
     pub id: String,
     /// Key prefix that an object must have.
@@ -136,7 +136,7 @@ pub struct VersionScanState {
 
 /// An object version to evaluate for expiration, with its position in the version history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Candidate<'a> {
+pub struct ExpirationCandidate<'a> {
     pub key: &'a str,
     pub version: &'a ObjectSummary,
     /// The version's tags. `None` if they have not been read yet, which matches every tag filter.
@@ -149,7 +149,7 @@ pub struct Candidate<'a> {
     pub has_older: bool,
 }
 
-impl<'a> Candidate<'a> {
+impl<'a> ExpirationCandidate<'a> {
     /// Creates the candidate for the next version in a listing. The listing must group versions by
     /// key, newest first.
     pub fn next(
@@ -178,9 +178,9 @@ impl<'a> Candidate<'a> {
 
     /// Returns whether any rule expires this version as of `now`.
     #[must_use]
-    pub fn is_expired(&self, rules: &[Rule], now: WallTime) -> bool {
+    pub fn is_expired(&self, rules: &[ExpirationRule], now: WallTime) -> bool {
         let size = (!self.version.is_delete_marker).then_some(self.version.size);
-        let expires = |rule: &Rule| rule.matches(self.key, size, self.tags) && rule.expires(self, now);
+        let expires = |rule: &ExpirationRule| rule.matches(self.key, size, self.tags) && rule.expires(self, now);
         rules.iter().any(expires)
     }
 
@@ -189,7 +189,7 @@ impl<'a> Candidate<'a> {
     #[must_use]
     pub fn transition(
         &self,
-        rules: &[Rule],
+        rules: &[ExpirationRule],
         minimum: TransitionMinimum,
         now: WallTime,
     ) -> Option<StorageClass> {
@@ -238,7 +238,7 @@ impl<'a> Candidate<'a> {
     }
 }
 
-impl Rule {
+impl ExpirationRule {
     /// Returns whether the rule's filter matches a version. `size` is `None` for a delete marker,
     /// which has neither size nor tags. `tags` is `None` if the tags are unknown.
     fn matches(&self, key: &str, size: Option<u64>, tags: Option<&[(String, String)]>) -> bool {
@@ -254,7 +254,7 @@ impl Rule {
             && tags.is_none_or(|tags| self.tags.iter().all(|tag| tags.contains(tag)))
     }
 
-    fn expires(&self, candidate: &Candidate<'_>, now: WallTime) -> bool {
+    fn expires(&self, candidate: &ExpirationCandidate<'_>, now: WallTime) -> bool {
         let is_marker = candidate.version.is_delete_marker;
         if candidate.noncurrent_since.is_some() {
             return self
@@ -282,10 +282,10 @@ impl Rule {
 /// if no rule applies.
 #[must_use]
 pub fn earliest_expiration<'a>(
-    rules: &'a [Rule],
+    rules: &'a [ExpirationRule],
     (key, size, tags): (&str, u64, &[(String, String)]),
     written: WallTime,
-) -> Option<(WallTime, &'a Rule)> {
+) -> Option<(WallTime, &'a ExpirationRule)> {
     let rules = rules
         .iter()
         .filter(|rule| rule.matches(key, Some(size), Some(tags)));
@@ -296,7 +296,7 @@ pub fn earliest_expiration<'a>(
 /// Returns the longest key prefix shared by all rules that expire or transition objects, or `None`
 /// if there are no such rules.
 #[must_use]
-pub fn common_rule_prefix(rules: &[Rule]) -> Option<&str> {
+pub fn common_rule_prefix(rules: &[ExpirationRule]) -> Option<&str> {
     let rules = rules.iter().filter(|rule| rule.affects_objects());
     let prefixes = rules.map(|rule| rule.prefix.as_str());
     prefixes.reduce(|common, other| {
@@ -309,7 +309,7 @@ pub fn common_rule_prefix(rules: &[Rule]) -> Option<&str> {
 
 /// Returns whether a multipart upload initiated at `initiated_at` has expired.
 #[must_use]
-pub fn is_upload_expired(rules: &[Rule], key: &str, initiated_at: WallTime, now: WallTime) -> bool {
+pub fn is_upload_expired(rules: &[ExpirationRule], key: &str, initiated_at: WallTime, now: WallTime) -> bool {
     let rules = rules.iter().filter(|rule| key.starts_with(&rule.prefix));
     let ends = rules.filter_map(|rule| Some(rule.day.midnight_after(initiated_at, rule.upload_days?)));
     let default = Day::default().midnight_after(initiated_at, limits::UPLOAD_DAYS_DEFAULT);
@@ -347,48 +347,48 @@ mod tests {
     fn version_expires_at_midnight_set_by_rule() {
         let (object, marker) = (written(10, false), written(10, true));
         let tags = [("a", "1"), ("b", "2")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let current = |version| Candidate::next(&mut None, "a/b", version, false);
-        let old = |version, newer| Candidate {
+        let current = |version| ExpirationCandidate::next(&mut None, "a/b", version, false);
+        let old = |version, newer| ExpirationCandidate {
             noncurrent_since: Some(at(20, 1)),
             newer,
             ..current(version)
         };
-        let tagged = |tags| Candidate {
+        let tagged = |tags| ExpirationCandidate {
             tags: Some(tags),
             ..current(&object)
         };
-        let hiding = Candidate {
+        let hiding = ExpirationCandidate {
             has_older: true,
             ..current(&marker)
         };
-        let days = Rule {
+        let days = ExpirationRule {
             expiration: Some(Expiration::Days(3)),
-            ..Rule::default()
+            ..ExpirationRule::default()
         };
-        let date = Rule {
+        let date = ExpirationRule {
             expiration: Some(Expiration::Date(at(12, 0))),
-            ..Rule::default()
+            ..ExpirationRule::default()
         };
-        let below = |prefix: &str| Rule {
+        let below = |prefix: &str| ExpirationRule {
             prefix: prefix.to_owned(),
             ..days.clone()
         };
-        let sized = |larger_than, smaller_than| Rule {
+        let sized = |larger_than, smaller_than| ExpirationRule {
             larger_than,
             smaller_than,
             ..days.clone()
         };
-        let with_tag = Rule {
+        let with_tag = ExpirationRule {
             tags: vec![tags[1].clone()],
             ..days.clone()
         };
-        let markers = Rule {
+        let markers = ExpirationRule {
             expires_delete_markers: true,
-            ..Rule::default()
+            ..ExpirationRule::default()
         };
-        let versions = |days, retained| Rule {
+        let versions = |days, retained| ExpirationRule {
             noncurrent_expiration: Some(NoncurrentExpiration { days, retained }),
-            ..Rule::default()
+            ..ExpirationRule::default()
         };
         for (rule, candidate, first_day) in [
             (days.clone(), current(&object), Some(14)),
@@ -415,7 +415,7 @@ mod tests {
             (versions(2, 2), old(&object, 2), Some(23)),
             (versions(2, 0), current(&object), None),
         ] {
-            let rules = [Rule::default(), rule];
+            let rules = [ExpirationRule::default(), rule];
             let found = (0..99).find(|day| candidate.is_expired(&rules, at(*day, 0)));
             assert_eq!(found, first_day, "{:?} {candidate:?}", rules[1]);
         }
@@ -424,10 +424,10 @@ mod tests {
     #[test]
     fn version_moves_to_the_cheapest_due_class() {
         use StorageClass::{DeepArchive, Glacier, Standard, StandardIa};
-        let rules = [Rule {
+        let rules = [ExpirationRule {
             transitions: vec![(Expiration::Days(0), StandardIa), (Expiration::Days(3), Glacier)],
             noncurrent_transitions: vec![(NoncurrentExpiration { days: 2, retained: 0 }, DeepArchive)],
-            ..Rule::default()
+            ..ExpirationRule::default()
         }];
         for (class, noncurrent_since, (bytes, exempts_archives), today, expected) in [
             (Standard, None, (5, false), 11, Some(StandardIa)),
@@ -444,9 +444,9 @@ mod tests {
                 storage: class.into(),
                 ..written(10, false)
             };
-            let candidate = Candidate {
+            let candidate = ExpirationCandidate {
                 noncurrent_since,
-                ..Candidate::next(&mut None, "a", &version, false)
+                ..ExpirationCandidate::next(&mut None, "a", &version, false)
             };
             let minimum = TransitionMinimum {
                 bytes,
@@ -462,13 +462,13 @@ mod tests {
 
     #[test]
     fn earliest_expiration_wins() {
-        let rule = |id: &str, prefix: &str, days| Rule {
+        let rule = |id: &str, prefix: &str, days| ExpirationRule {
             id: id.to_owned(),
             prefix: prefix.to_owned(),
             expiration: Some(Expiration::Days(days)),
-            ..Rule::default()
+            ..ExpirationRule::default()
         };
-        let rules = [Rule::default(), rule("a", "a", 9), rule("b", "a/b", 3)];
+        let rules = [ExpirationRule::default(), rule("a", "a", 9), rule("b", "a/b", 3)];
         for (key, expires_at) in [("b", None), ("a/c", Some((20, "a"))), ("a/b", Some((14, "b")))] {
             let found = earliest_expiration(&rules, (key, 5, &[]), at(10, 15));
             let found =
@@ -482,7 +482,7 @@ mod tests {
         let versions = [30, 20, 15, 10].map(|day| written(day, day == 20));
         let mut scan = None;
         let mut next = |key, version| {
-            let candidate = Candidate::next(&mut scan, key, version, false);
+            let candidate = ExpirationCandidate::next(&mut scan, key, version, false);
             let noncurrent_since = candidate.noncurrent_since.map(|at| at.as_micros() / DAY_MICROS);
             (noncurrent_since, candidate.newer, candidate.kind())
         };
@@ -496,10 +496,10 @@ mod tests {
 
     #[test]
     fn uploads_expire_after_a_week_by_default() {
-        let rule = |prefix: &str, days| Rule {
+        let rule = |prefix: &str, days| ExpirationRule {
             prefix: prefix.to_owned(),
             upload_days: days,
-            ..Rule::default()
+            ..ExpirationRule::default()
         };
         let rules = [
             rule("", None),
@@ -516,12 +516,12 @@ mod tests {
     #[test]
     fn scan_prefix_is_common_prefix_of_rules() {
         let rules = |prefixes: &[&str]| {
-            let rules = prefixes.iter().map(|prefix| Rule {
+            let rules = prefixes.iter().map(|prefix| ExpirationRule {
                 prefix: (*prefix).to_owned(),
                 expires_delete_markers: true,
-                ..Rule::default()
+                ..ExpirationRule::default()
             });
-            rules.chain([Rule::default()]).collect::<Vec<_>>()
+            rules.chain([ExpirationRule::default()]).collect::<Vec<_>>()
         };
         for (prefixes, expected) in [
             (&["a/b"][..], Some("a/b")),

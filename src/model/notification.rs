@@ -99,7 +99,7 @@ pub enum RuleKind {
 
 /// One rule of a bucket's notification configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rule {
+pub struct NotificationRule {
     pub id: String,
     pub kind: RuleKind,
     pub arn: String,
@@ -110,7 +110,7 @@ pub struct Rule {
     pub suffix: Option<String>,
 }
 
-impl Rule {
+impl NotificationRule {
     /// Returns the rules of a bucket, which are stored as a JSON document.
     #[must_use]
     pub fn all_of(bucket: &Bucket) -> Vec<Self> {
@@ -155,7 +155,7 @@ impl Notification {
 
     /// Returns a notification for each rule of `bucket` that matches an event on `key`.
     pub fn matching(bucket: &Bucket, key: &Key, event: EventType, cause: impl Fn() -> Cause) -> Vec<Self> {
-        let rules = Rule::all_of(bucket)
+        let rules = NotificationRule::all_of(bucket)
             .into_iter()
             .filter(|rule| rule.matches(event, key.as_str()));
         let notifications = rules.map(|rule| Self {

@@ -46,7 +46,7 @@ impl Site {
 
 /// The contents of a target's `owner` file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Owner {
+pub struct TargetOwner {
     pub node: NodeId,
     pub site: SiteId,
     pub mark: Mark,
@@ -100,7 +100,7 @@ pub enum Relation {
 
 /// Determines the relation of the `local` site to an owner, from the locally replicated `sites`.
 #[must_use]
-pub fn relation(owner: &Owner, local: &Site, sites: &[Site]) -> Relation {
+pub fn relation(owner: &TargetOwner, local: &Site, sites: &[Site]) -> Relation {
     let covers = |mark: &Mark| mark.run == owner.mark.run && mark.epoch >= owner.mark.epoch;
     if !sites.iter().flat_map(|site| &site.marks).any(covers) {
         return Relation::Outdated;
@@ -162,7 +162,7 @@ mod tests {
             (site(8, "us", 8, &[1, 7]), Relation::Unknown),
         ];
         let sites = cases.clone().map(|(site, _)| site);
-        let owner = |run, epoch| Owner {
+        let owner = |run, epoch| TargetOwner {
             node: sites[0].node,
             site: SiteId(1),
             mark: Mark { run, epoch },

@@ -206,7 +206,7 @@ impl Extent {
 }
 
 /// The chunks of a pack, in stored order.
-pub type Contents = Vec<(ChunkId, Extent)>;
+pub type PackContents = Vec<(ChunkId, Extent)>;
 
 /// The information from which a stripe's catalog record can be rebuilt. Every shard stores a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -216,7 +216,7 @@ pub struct PackDescription {
     pub tier: Tier,
     /// The holders are those at the time when the shard was written.
     pub stripe: Stripe,
-    pub contents: Contents,
+    pub contents: PackContents,
 }
 
 impl PackDescription {
@@ -227,7 +227,7 @@ impl PackDescription {
     }
 }
 
-fn are_valid(contents: &Contents) -> bool {
+fn are_valid(contents: &PackContents) -> bool {
     let is_valid = |(_, extent): &(ChunkId, Extent)| extent.len as usize <= limits::CHUNK_BYTES_MAX;
     contents.len() <= limits::PACK_CHUNKS_MAX && contents.iter().all(is_valid)
 }
@@ -237,7 +237,7 @@ fn are_valid(contents: &Contents) -> bool {
 pub enum PackChange {
     /// Stores the next revision of a record. The change that first activates a pack carries its
     /// contents, and points the index entries of those chunks to the pack.
-    Put(Pack, Contents),
+    Put(Pack, PackContents),
     /// Removes a record. Any data of the pack that remains is unknown, and is quarantined.
     Delete {
         id: PackId,

@@ -118,7 +118,7 @@ impl CommitRejection {
 
 /// The position of an incoming commit relative to the applied changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Delivery {
+pub enum CommitOrder {
     Duplicate,
     Next,
     /// A preceding commit or a dependency must be applied first.
@@ -239,24 +239,24 @@ impl PartitionState {
 }
 
 /// Classifies `commit` relative to the changes that `vector` covers.
-pub fn delivery(vector: &VersionVector, commit: &Commit) -> Delivery {
+pub fn delivery(vector: &VersionVector, commit: &Commit) -> CommitOrder {
     let applied = vector.get(&commit.origin);
     // `<=`: all of the commit's sequence numbers have been applied.
     if commit.last_seq() <= applied {
         if mutation::is_on(Mutation::ApplyTwice) {
-            return Delivery::Next;
+            return CommitOrder::Next;
         }
-        return Delivery::Duplicate;
+        return CommitOrder::Duplicate;
     }
     if commit.first_seq <= applied {
-        return Delivery::Overlapping;
+        return CommitOrder::Overlapping;
     }
     let follows = commit.first_seq == applied + 1 || mutation::is_on(Mutation::SkipGap);
     let is_covered = vector.covers_all(&commit.deps) || mutation::is_on(Mutation::SkipDependencies);
     if follows && is_covered {
-        Delivery::Next
+        CommitOrder::Next
     } else {
-        Delivery::Early
+        CommitOrder::Early
     }
 }
 

@@ -34,19 +34,19 @@ fn state(entries: &[(&str, Seq)]) -> PartitionState {
 fn delivery_classifies_commits() {
     let state = state(&[("a", 3), ("b", 1)]);
     for (commit, expected) in [
-        (commit("a", 1, 1, &[]), Delivery::Duplicate),
-        (commit("a", 3, 1, &[]), Delivery::Duplicate),
-        (commit("a", 1, 3, &[("c", 9)]), Delivery::Duplicate),
-        (commit("a", 3, 2, &[]), Delivery::Overlapping),
-        (commit("a", 1, 9, &[]), Delivery::Overlapping),
-        (commit("a", 4, 2, &[]), Delivery::Next),
-        (commit("a", 4, 2, &[("b", 1)]), Delivery::Next),
-        (commit("a", 4, 2, &[("b", 2)]), Delivery::Early),
-        (commit("a", 5, 1, &[]), Delivery::Early),
-        (commit("c", 1, 1, &[("a", 3), ("b", 1)]), Delivery::Next),
-        (commit("c", 1, 1, &[("c", 0)]), Delivery::Next),
-        (commit("c", 2, 1, &[]), Delivery::Early),
-        (commit("c", u64::MAX - 1, 1, &[]), Delivery::Early),
+        (commit("a", 1, 1, &[]), CommitOrder::Duplicate),
+        (commit("a", 3, 1, &[]), CommitOrder::Duplicate),
+        (commit("a", 1, 3, &[("c", 9)]), CommitOrder::Duplicate),
+        (commit("a", 3, 2, &[]), CommitOrder::Overlapping),
+        (commit("a", 1, 9, &[]), CommitOrder::Overlapping),
+        (commit("a", 4, 2, &[]), CommitOrder::Next),
+        (commit("a", 4, 2, &[("b", 1)]), CommitOrder::Next),
+        (commit("a", 4, 2, &[("b", 2)]), CommitOrder::Early),
+        (commit("a", 5, 1, &[]), CommitOrder::Early),
+        (commit("c", 1, 1, &[("a", 3), ("b", 1)]), CommitOrder::Next),
+        (commit("c", 1, 1, &[("c", 0)]), CommitOrder::Next),
+        (commit("c", 2, 1, &[]), CommitOrder::Early),
+        (commit("c", u64::MAX - 1, 1, &[]), CommitOrder::Early),
     ] {
         assert_eq!(delivery(&state.vector, &commit), expected, "{commit:?}");
     }

@@ -87,7 +87,7 @@ pub struct PlacementMember {
 
 /// The definition of a placement. All epochs refer to the cluster's region list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Placement {
+pub struct PlacementRecord {
     pub id: PlacementId,
     pub transit: Transit,
     pub partitions: PartitionCount,
@@ -99,7 +99,7 @@ pub struct Placement {
     pub deleting: Option<Epoch>,
 }
 
-impl Placement {
+impl PlacementRecord {
     #[must_use]
     pub fn member(&self, region: &RegionId) -> Option<&PlacementMember> {
         self.members.iter().find(|member| member.region == *region)

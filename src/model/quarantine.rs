@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::hlc::WallTime;
-use crate::model::pack::Contents;
+use crate::model::pack::PackContents;
 
 /// Minimum number of days for which unknown data is kept.
 pub const QUARANTINE_DAYS: u32 = 7;
@@ -59,7 +59,7 @@ impl UnknownKind {
 pub struct HeldPack {
     pub since: Uptime,
     /// The chunks of a cold object, which is thus downloaded only once.
-    pub contents: Option<Contents>,
+    pub contents: Option<PackContents>,
 }
 
 /// A node's record of a replica in quarantine.
@@ -89,14 +89,14 @@ impl Evidence {
 
 /// The record that a committed change has removed a reference to a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Release {
+pub struct ChunkRelease {
     /// Time since the change was first observed.
     pub age_ms: u64,
     /// Whether an object version was deleted. Completing an upload also releases its parts' chunks.
     pub is_deleted: bool,
 }
 
-impl Release {
+impl ChunkRelease {
     #[must_use]
     pub fn age(self) -> Duration {
         Duration::from_millis(self.age_ms)

@@ -17,11 +17,11 @@ use std::collections::BTreeSet;
 use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
-use crate::model::placement::{CopyId, Placement, PlacementError};
+use crate::model::placement::{CopyId, PlacementRecord, PlacementError};
 
 pub use departure::{Departure, FinalChanges, RegionVectors};
 pub use role::{RoleError, Secondary, TAKEOVER_AFTER_MS};
@@ -154,7 +154,7 @@ pub enum RegionListError {
     Placement(#[from] PlacementError),
 }
 
-impl From<RegionListError> for RegionError {
+impl From<RegionListError> for RequestError {
     fn from(error: RegionListError) -> Self {
         let message = error.to_string();
         match error {
@@ -173,7 +173,7 @@ impl From<RegionListError> for RegionError {
     }
 }
 
-impl From<PlacementError> for RegionError {
+impl From<PlacementError> for RequestError {
     fn from(error: PlacementError) -> Self {
         RegionListError::from(error).into()
     }
@@ -181,7 +181,7 @@ impl From<PlacementError> for RegionError {
 
 /// Result of comparing a peer's list with the local list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Comparison {
+pub enum RegionListComparison {
     /// The peer's list replaces the local list.
     Newer,
     /// The peer's list is the local list or one of its predecessors.
@@ -197,10 +197,10 @@ pub struct RegionList {
     /// The regions with which the cluster was created. Distinguishes clusters of the same name.
     founders: BTreeSet<RegionId>,
     entries: Vec<RegionEntry>,
-    placements: Vec<Placement>,
+    placements: Vec<PlacementRecord>,
     /// The copies of placements that regions must delete, oldest first.
     obsolete: Vec<(RegionId, CopyId)>,
-    /// In the list of a placement's engine, the latest [`Placement::revision`] that it has acted on.
+    /// In the list of a placement's engine, the latest [`PlacementRecord::revision`] that it has acted on.
     followed: Epoch,
 }
 
@@ -315,21 +315,21 @@ impl RegionList {
     /// Compares the list of a peer with this list. Addresses are ignored, because the nodes of a
     /// new cluster may dial each other at different addresses.
     #[must_use]
-    pub fn compare(&self, remote: &Self) -> Comparison {
+    pub fn compare(&self, remote: &Self) -> RegionListComparison {
         let has_state = |entry: &RegionEntry| {
             remote.state(&entry.id) == Some(entry.state) && remote.secondary(&entry.id) == entry.secondary
         };
         match (self.is_provisional(), remote.is_provisional()) {
-            (true, false) => Comparison::Newer,
-            (false, true) => Comparison::Known,
-            _ if self.founders != remote.founders => Comparison::Conflicting,
-            _ if remote.epoch > self.epoch => Comparison::Newer,
-            _ if remote.epoch < self.epoch => Comparison::Known,
-            _ if self.placements != remote.placements => Comparison::Conflicting,
+            (true, false) => RegionListComparison::Newer,
+            (false, true) => RegionListComparison::Known,
+            _ if self.founders != remote.founders => RegionListComparison::Conflicting,
+            _ if remote.epoch > self.epoch => RegionListComparison::Newer,
+            _ if remote.epoch < self.epoch => RegionListComparison::Known,
+            _ if self.placements != remote.placements => RegionListComparison::Conflicting,
             _ if self.entries.len() == remote.entries.len() && self.entries.iter().all(has_state) => {
-                Comparison::Known
+                RegionListComparison::Known
             }
-            _ => Comparison::Conflicting,
+            _ => RegionListComparison::Conflicting,
         }
     }
 
@@ -356,7 +356,7 @@ impl RegionList {
 
     /// Adds a new region as a learner.
     pub fn add(&self, region: RegionId, nodes: Vec<NodeAddress>) -> Result<Self, RegionListError> {
-        let is_namesake = |placement: &Placement| placement.id.name.as_str() == region.as_str();
+        let is_namesake = |placement: &PlacementRecord| placement.id.name.as_str() == region.as_str();
         match self.state(&region) {
             None if self.placements.iter().any(is_namesake) => Err(PlacementError::RegionName(region).into()),
             None => self.join(region, nodes),

@@ -109,19 +109,19 @@ fn only_lists_with_a_common_history_replace_each_other() {
         (
             provisional(&["a", "b"]),
             provisional(&["b", "a"]),
-            Comparison::Known,
+            RegionListComparison::Known,
         ),
         (
             provisional(&["a", "b"]),
             provisional(&["a", "b", "c"]),
-            Comparison::Conflicting,
+            RegionListComparison::Conflicting,
         ),
-        (provisional(&["a", "b", "c"]), first.clone(), Comparison::Newer),
-        (first.clone(), provisional(&["a", "b", "c"]), Comparison::Known),
-        (first.clone(), add(&first, "c"), Comparison::Newer),
-        (add(&first, "c"), first.clone(), Comparison::Known),
-        (add(&first, "c"), add(&first, "d"), Comparison::Conflicting),
-        (recorded(&["c"]), add(&first, "c"), Comparison::Conflicting),
+        (provisional(&["a", "b", "c"]), first.clone(), RegionListComparison::Newer),
+        (first.clone(), provisional(&["a", "b", "c"]), RegionListComparison::Known),
+        (first.clone(), add(&first, "c"), RegionListComparison::Newer),
+        (add(&first, "c"), first.clone(), RegionListComparison::Known),
+        (add(&first, "c"), add(&first, "d"), RegionListComparison::Conflicting),
+        (recorded(&["c"]), add(&first, "c"), RegionListComparison::Conflicting),
     ];
     for (local, remote, expected) in cases {
         assert_eq!(local.compare(&remote), expected, "{local} and {remote}");

@@ -1,7 +1,7 @@
 //! Test fixtures: replica and member IDs in their first incarnation, dots, version vectors and
 //! access keys.
 
-use crate::model::access::{AccessKey, Grant, KeySecret};
+use crate::model::access::{AccessKeyRecord, Grant, KeySecret};
 use crate::model::consensus::MemberId;
 use crate::model::ids::{Incarnation, ReplicaId, Seq};
 use crate::model::vector::{Dot, VersionVector};
@@ -29,8 +29,8 @@ pub(crate) fn member(node: &str) -> MemberId {
     }
 }
 
-pub(crate) fn access_key(grant: Grant, secrets: Vec<KeySecret>) -> AccessKey {
-    AccessKey {
+pub(crate) fn access_key(grant: Grant, secrets: Vec<KeySecret>) -> AccessKeyRecord {
+    AccessKeyRecord {
         name: "web".to_owned(),
         grant,
         limit: None,

@@ -37,13 +37,13 @@ pub enum Comparison {
 
 /// A condition on one attribute. An object without the attribute does not match.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Condition {
+pub struct SearchCondition {
     pub attribute: Attribute,
     pub comparison: Comparison,
     pub operand: Vec<u8>,
 }
 
-impl Condition {
+impl SearchCondition {
     /// Returns whether a value of the attribute satisfies the condition.
     #[must_use]
     pub fn accepts(&self, value: &[u8]) -> bool {
@@ -63,7 +63,7 @@ impl Condition {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Search {
     pub bucket: Namespace,
-    pub conditions: Vec<Condition>,
+    pub conditions: Vec<SearchCondition>,
     /// Restricts the search to keys with this prefix.
     pub prefix: String,
     /// Exclusive lower bound on keys.

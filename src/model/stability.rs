@@ -13,7 +13,7 @@ use crate::model::vector::VersionVector;
 
 /// A member region and the version vector that it has durably applied, or `None` if the region is
 /// unreachable.
-pub type AppliedReport = (RegionId, Option<VersionVector>);
+pub type MemberVector = (RegionId, Option<VersionVector>);
 
 /// The stable changes of a partition.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -74,7 +74,7 @@ pub struct Stability {
 impl Stability {
     /// Returns the stable changes, given the local version vector and the current report of every
     /// other member region.
-    pub fn observe(&mut self, local: &VersionVector, reports: Vec<AppliedReport>) -> Stable {
+    pub fn observe(&mut self, local: &VersionVector, reports: Vec<MemberVector>) -> Stable {
         // Reports count only within one membership, because the remaining regions may have received
         // more changes from a removed region. They also count only for one local replica.
         let has_same_members = reports.len() == self.regions.len()

@@ -11,7 +11,7 @@ use crate::model::hlc::{WallTime, check_time};
 use crate::model::lock::DAY;
 use crate::model::tick::Tick;
 
-/// Interval at which a node stores its [`Checkpoint`].
+/// Interval at which a node stores its [`SteadyTimeCheckpoint`].
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 /// Largest jump that needs no confirmation. Covers the age of the checkpoint and a reboot.
 pub const STEP_MAX: Duration = Duration::from_secs(180);
@@ -40,16 +40,16 @@ pub enum Support {
 
 /// The state that survives a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Checkpoint {
+pub struct SteadyTimeCheckpoint {
     pub time: WallTime,
     /// Running time for which the wall clock has differed from `time`.
     pub waited: Duration,
 }
 
-/// A [`Checkpoint`] that advances with monotonic time.
+/// A [`SteadyTimeCheckpoint`] that advances with monotonic time.
 #[derive(Debug, Clone, Copy)]
 pub struct SteadyTime {
-    pub checkpoint: Checkpoint,
+    pub checkpoint: SteadyTimeCheckpoint,
     /// The monotonic time to which the checkpoint applies.
     pub tick: Tick,
 }
@@ -60,7 +60,7 @@ impl SteadyTime {
     pub fn new(time: WallTime, tick: Tick) -> Self {
         let waited = Duration::ZERO;
         Self {
-            checkpoint: Checkpoint { time, waited },
+            checkpoint: SteadyTimeCheckpoint { time, waited },
             tick,
         }
     }
@@ -84,7 +84,7 @@ impl SteadyTime {
             Self::new(reading, tick)
         } else {
             Self {
-                checkpoint: Checkpoint { time, waited },
+                checkpoint: SteadyTimeCheckpoint { time, waited },
                 tick,
             }
         };

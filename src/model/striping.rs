@@ -70,7 +70,7 @@ impl Scheme {
         zones.into_iter().filter(|zone| zone_limit.admit(*zone)).count()
     }
 
-    fn fits(self, nodes: &[Candidate]) -> bool {
+    fn fits(self, nodes: &[ShardCandidate]) -> bool {
         self.capacity(nodes.iter().map(|node| node.zone)) >= self.width()
     }
 }
@@ -133,7 +133,7 @@ impl FromStr for Coding {
 
 /// A node that may hold shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Candidate {
+pub struct ShardCandidate {
     pub node: NodeId,
     pub zone: Option<Zone>,
     /// Total size of the node's disks for the tier. Free space would make placement unstable.
@@ -157,7 +157,7 @@ pub struct StripeLayout {
     pub coding: Coding,
     /// The region's replication factor, or its number of nodes if that is smaller.
     pub factor: usize,
-    pub nodes: Vec<Candidate>,
+    pub nodes: Vec<ShardCandidate>,
 }
 
 impl StripeLayout {
@@ -256,7 +256,7 @@ mod tests {
 
     /// Creates a layout with one node per character, which names the zone. `-` means no zone.
     fn layout(zones: &str) -> StripeLayout {
-        let nodes = zones.chars().enumerate().map(|(index, zone)| Candidate {
+        let nodes = zones.chars().enumerate().map(|(index, zone)| ShardCandidate {
             node: format!("n{index}").parse().unwrap(),
             zone: (zone != '-').then(|| zone.to_string().parse().unwrap()),
             capacity_bytes: 1 << 40,

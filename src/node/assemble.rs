@@ -9,14 +9,14 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::api::{ApiService, RequestObserver};
 use crate::config::ClusterConfig;
-use crate::coordinator::configuration::{Configuration, ConfigurationView};
+use crate::coordinator::configuration::{ConfigProvider, ConfigurationView};
 use crate::coordinator::encryption::EncryptionAdmin;
 use crate::coordinator::executor::Executor;
 use crate::coordinator::kms_keys::KmsKeys;
 use crate::health::engine_state::EngineStateParts;
 use crate::maintenance::reclaim;
 use crate::maintenance::watch::LagObserver;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::node::bootstrap::{Joined, join_region};
 use crate::node::cold;
 use crate::node::peers::stored_pauses;
@@ -58,7 +58,7 @@ pub struct NodeHooks {
     /// Receives the replication lag behind each peer once per second.
     pub lag: Arc<dyn LagObserver>,
     /// Reports and reloads the active configuration.
-    pub configuration: Arc<dyn Configuration>,
+    pub configuration: Arc<dyn ConfigProvider>,
     /// `None` if the node does not encrypt its data.
     pub encryption: Option<Arc<dyn EncryptionAdmin>>,
 }
@@ -77,7 +77,7 @@ impl NodeHooks {
     }
 }
 
-/// The supervision subtrees that an [`Assembly`] owns. Dropping them cancels their activities.
+/// The supervision subtrees that an [`Engine`] owns. Dropping them cancels their activities.
 struct Subtrees {
     partitions: Supervisor,
     replication: Supervisor,
@@ -112,8 +112,8 @@ impl Subtrees {
 }
 
 /// A running node without its HTTP listener. The caller is responsible for passing HTTP requests to
-/// the service returned by [`Assembly::surface`].
-pub struct Assembly {
+/// the service returned by [`Engine::surface`].
+pub struct Engine {
     subtrees: Subtrees,
     handles: Arc<Handles>,
     /// Owns the handler for requests from peers.
@@ -128,7 +128,7 @@ pub struct Assembly {
     surface: ApiService,
 }
 
-impl Assembly {
+impl Engine {
     /// Builds and starts the node's components.
     #[expect(clippy::too_many_lines, reason = "the startup order reads best as one list")]
     pub async fn start(
@@ -293,8 +293,8 @@ impl Assembly {
         &self.coordinator
     }
 
-    /// Reloads the configuration. See [`Configuration::reload`].
-    pub fn reload_configuration(&self) -> Result<ConfigurationView, RegionError> {
+    /// Reloads the configuration. See [`ConfigProvider::reload`].
+    pub fn reload_configuration(&self) -> Result<ConfigurationView, RequestError> {
         self.coordinator.node_admin.reload_configuration(false)
     }
 

@@ -7,7 +7,7 @@ use crate::catalog::authorizer::PolicyBudget;
 use crate::coordinator::executor::Executor;
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, BucketChange, ObjectQuery};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::namespace::NamespaceChange;
 use crate::model::object::{ObjectVersion, null_version};
@@ -24,7 +24,7 @@ async fn configure(
     executor: &Executor,
     home: Option<&str>,
     bucket: BucketChange,
-) -> Result<QueryResult, RegionError> {
+) -> Result<QueryResult, RequestError> {
     let change = NamespaceChange {
         home_region: Some(home.map(|home| home.parse().unwrap())),
         bucket: Some(Box::new(bucket)),
@@ -55,13 +55,13 @@ async fn bucket_is_created_once_and_deleted_only_when_empty() {
     let create = || BucketChange::Create(Bucket::default());
     let without_home = configure(executor, None, create()).await;
     assert!(
-        matches!(without_home, Err(RegionError::Invalid(_))),
+        matches!(without_home, Err(RequestError::Invalid(_))),
         "{without_home:?}"
     );
     configure(executor, Some("us"), create()).await.unwrap();
     assert_eq!(namespaces.buckets(), [(photos(), Arc::<Bucket>::default())]);
     let again = configure(executor, Some("us"), create()).await;
-    assert!(matches!(again, Err(RegionError::Conflict(_))), "{again:?}");
+    assert!(matches!(again, Err(RequestError::Conflict(_))), "{again:?}");
 
     // A delete marker is hidden from object listings but still makes the bucket non-empty.
     let marker = Operation::PutObject {
@@ -71,7 +71,7 @@ async fn bucket_is_created_once_and_deleted_only_when_empty() {
     write(executor, marker).await;
     let not_empty = configure(executor, Some("us"), BucketChange::Delete).await;
     assert!(
-        matches!(not_empty, Err(RegionError::Conflict(_))),
+        matches!(not_empty, Err(RequestError::Conflict(_))),
         "{not_empty:?}"
     );
     assert_eq!(namespaces.buckets().len(), 1);
@@ -83,7 +83,7 @@ async fn bucket_is_created_once_and_deleted_only_when_empty() {
         .unwrap();
     assert!(namespaces.buckets().is_empty());
     let missing = configure(executor, Some("us"), BucketChange::Delete).await;
-    assert!(matches!(missing, Err(RegionError::NotFound(_))), "{missing:?}");
+    assert!(matches!(missing, Err(RequestError::NotFound(_))), "{missing:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

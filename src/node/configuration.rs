@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 
 use crate::auth::{self, AuthKey};
 use crate::config::{ClusterConfig, ConfigError};
-use crate::coordinator::configuration::{Configuration, ConfigurationView};
-use crate::model::errors::RegionError;
+use crate::coordinator::configuration::{ConfigProvider, ConfigurationView};
+use crate::model::errors::RequestError;
 use crate::model::ids::{NodeId, RegionId};
 use crate::ports::error_chain;
 use crate::transport::certificates::{CertificateDir, CertificateFiles, NodeCertificates, NodeName};
@@ -206,7 +206,7 @@ impl ConfigFile {
     }
 }
 
-impl Configuration for ConfigFile {
+impl ConfigProvider for ConfigFile {
     fn view(&self) -> ConfigurationView {
         let state = self.state.lock();
         ConfigurationView {
@@ -217,12 +217,12 @@ impl Configuration for ConfigFile {
         }
     }
 
-    fn reload(&self, members: &[String], new_incarnation: bool) -> Result<ConfigurationView, RegionError> {
+    fn reload(&self, members: &[String], new_incarnation: bool) -> Result<ConfigurationView, RequestError> {
         match self.try_reload(members, new_incarnation) {
             Ok(()) => Ok(self.view()),
             Err(error) => {
                 self.state.lock().error = Some(error.clone());
-                Err(RegionError::Conflict(format!(
+                Err(RequestError::Conflict(format!(
                     "the configuration was not reloaded: {error}"
                 )))
             }

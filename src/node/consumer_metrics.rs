@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::catalog::consumers::ConsumerStatus;
-use crate::node::metrics_page::{Page, label};
+use crate::node::metrics_page::{MetricsPage, label};
 use crate::node::wiring::handles::Handles;
 use crate::ports::clock::Clock as _;
 use crate::telemetry::counts::ByName;
@@ -30,7 +30,7 @@ fn by_label(statuses: &[ConsumerStatus]) -> BTreeMap<String, ConsumerStatus> {
     groups
 }
 
-pub(super) fn render_consumers(page: &mut Page, node: &Handles) {
+pub(super) fn render_consumers(page: &mut MetricsPage, node: &Handles) {
     page.help("Open change feeds")
         .gauge("feeds_open", node.partitions.watchers.feeds());
     let statuses = by_label(&node.consumers.statuses());
@@ -69,7 +69,7 @@ pub(super) fn render_consumers(page: &mut Page, node: &Handles) {
         .gauges("sink_lagging_tenants", lagging);
 }
 
-fn render_backups_and_sinks(page: &mut Page, node: &Handles) {
+fn render_backups_and_sinks(page: &mut MetricsPage, node: &Handles) {
     let (backups, sinks) = (&node.counters.backups, &node.counters.sinks);
     let get = |gauge: &AtomicU64| gauge.load(Ordering::Relaxed);
     page.help("Unix time of a backup's newest restorable point; 0 on nodes that do not write the backup")

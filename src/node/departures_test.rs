@@ -12,7 +12,7 @@ use crate::model::record::{RecordId, RecordType};
 use crate::model::vector::VersionVector;
 use crate::node::test_cluster::objects::content;
 use crate::node::test_cluster::{ClusterBuilder, ClusterNode, Disk, TestCluster, check, until, wait_until};
-use crate::partition::{Origin, PartitionMessage};
+use crate::partition::{CommitOrigin, PartitionMessage};
 
 const STRONG: (&str, &str) = ("atoll-consistency", "strong");
 const EU: &str = "/v1/cluster/regions/eu";
@@ -334,7 +334,7 @@ async fn assert_rejects_late_commit(node: &ClusterNode, replica: ReplicaId) {
         &node.coordinator().writer.handles[usize::from(partition.0)],
         commit.commit.first_seq,
     );
-    let origin = Origin {
+    let origin = CommitOrigin {
         region: "us".parse().unwrap(),
         receipts: None,
     };

@@ -6,10 +6,10 @@ use crate::health::checker::HealthChecker;
 use crate::health::durability::DataDurability;
 use crate::model::durability::DurabilityState;
 use crate::model::health::{Severity, Subject};
-use crate::node::metrics_page::{Page, label};
+use crate::node::metrics_page::{MetricsPage, label};
 
 /// Renders the values of one engine. All nodes of a region report the same survey.
-pub(super) fn render_durability(page: &mut Page, checker: &HealthChecker) {
+pub(super) fn render_durability(page: &mut MetricsPage, checker: &HealthChecker) {
     let mut report = checker.durability_report();
     report.data.retain(|data| data.placement.is_none());
     let by_kind = |value: fn(&DataDurability) -> Option<i64>| {

@@ -2,10 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::node::metrics_page::Page;
+use crate::node::metrics_page::MetricsPage;
 use crate::telemetry::counts::ErasureCounts;
 
-pub(super) fn render_erasures(page: &mut Page, counts: &ErasureCounts) {
+pub(super) fn render_erasures(page: &mut MetricsPage, counts: &ErasureCounts) {
     page.help("Erasures that have not completed in all regions")
         .gauge("erasures_pending", counts.pending.load(Ordering::Relaxed));
     let oldest_ms = counts.oldest_age_ms.load(Ordering::Relaxed);

@@ -13,14 +13,14 @@ use crate::ports::store::{
 use crate::wire::keys::row::KeyRange;
 
 /// A committer that forwards write sets until it is closed.
-pub struct Fence {
+pub struct CommitGate {
     inner: Arc<dyn Committer>,
     /// Whether the fence is closed. The read lock is held while a write set is forwarded, so that
     /// no write can slip in after closing.
     is_closed: RwLock<bool>,
 }
 
-impl Fence {
+impl CommitGate {
     /// Wraps a committer in an open fence.
     pub fn new(inner: Arc<dyn Committer>) -> Arc<Self> {
         Arc::new(Self {
@@ -32,7 +32,7 @@ impl Fence {
     /// Wraps a store in this fence. After the fence closes, writes fail but reads still succeed.
     pub fn store(self: &Arc<Self>, inner: Arc<dyn Store>) -> Arc<dyn Store> {
         let fence = Arc::clone(self);
-        Arc::new(FencedStore { fence, inner })
+        Arc::new(GatedStore { fence, inner })
     }
 
     /// Rejects all further writes and waits until every earlier write has completed or failed.
@@ -42,7 +42,7 @@ impl Fence {
     }
 }
 
-impl Committer for Fence {
+impl Committer for CommitGate {
     fn submit(&self, set: WriteSet, durability: Durability, done: Completion) {
         let is_closed = self.is_closed.read();
         if *is_closed {
@@ -58,13 +58,13 @@ impl Committer for Fence {
     }
 }
 
-/// The store returned by [`Fence::store`].
-struct FencedStore {
-    fence: Arc<Fence>,
+/// The store returned by [`CommitGate::store`].
+struct GatedStore {
+    fence: Arc<CommitGate>,
     inner: Arc<dyn Store>,
 }
 
-impl Store for FencedStore {
+impl Store for GatedStore {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.inner.get(family, key)
     }
@@ -129,7 +129,7 @@ mod tests {
         let store = Arc::new(MemoryStore::new());
         let shared = Arc::<MemoryStore>::clone(&store);
         let committer = Arc::new(CommitterThread::start(shared, Arc::new(NoopCommitObserver)).unwrap());
-        let fence = Fence::new(committer);
+        let fence = CommitGate::new(committer);
         let fenced_store = fence.store(Arc::<MemoryStore>::clone(&store));
         let put = |key: &[u8]| {
             let mut set = WriteSet::new();

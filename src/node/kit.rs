@@ -21,12 +21,12 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::tick::Tick;
-use crate::node::assemble::{Assembly, NodeHooks};
+use crate::node::assemble::{Engine, NodeHooks};
 use crate::node::ports::NodePorts;
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::Clock;
 use crate::ports::entropy::SystemEntropy;
-use crate::ports::link::{Connection, Credentials, DialTarget, LinkError, Network};
+use crate::ports::link::{Connection, TlsCredentialStatus, DialTarget, LinkError, Network};
 use crate::ports::store::{Committer, Completion, Durability, Store, WriteSet};
 use crate::storage::partition::set_all_synced;
 use crate::storage::{ExpectedIdentity, MemoryChunks, MemoryShards, MemoryStore, check_or_create, read};
@@ -94,7 +94,7 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         supported_level: FeatureLevel::LATEST,
         start_empty: false,
         scratch: std::env::temp_dir(),
-        fingerprint: crate::storage::Fingerprint::default(),
+        fingerprint: crate::storage::DirectoryFingerprint::default(),
         // Skips confirming the replica ID with other regions.
         continuity: Arc::new(Continuity::new_store()),
         is_replica_id_confirmed: true,
@@ -111,7 +111,7 @@ pub(crate) fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
 pub(crate) fn surface() -> NodeHooks {
     let until = SystemTime::now() + Duration::from_secs(3600);
     NodeHooks {
-        credentials: Arc::new(move || Credentials::expiring_at(until)),
+        credentials: Arc::new(move || TlsCredentialStatus::expiring_at(until)),
         render_metrics: Box::new(|_| String::new()),
         requests: Arc::new(IgnoreRequests),
         lag: Arc::new(IgnoreLag),
@@ -128,7 +128,7 @@ pub(crate) async fn start(
     node: &str,
     ports: NodePorts,
     surface: NodeHooks,
-) -> Assembly {
+) -> Engine {
     let node: NodeId = node.parse().expect("the node ID is valid");
     let (store, dir) = (Arc::clone(&ports.store), Path::new("memory"));
     let is_new = read(store.as_ref(), dir)
@@ -151,6 +151,6 @@ pub(crate) async fn start(
         written.expect("the store is writable");
     }
     // Boxed, since nearly every test awaits it.
-    let starting = Box::pin(Assembly::start(cluster, &identity, ports, surface));
+    let starting = Box::pin(Engine::start(cluster, &identity, ports, surface));
     starting.await.expect("the node starts")
 }

@@ -33,7 +33,7 @@ use crate::node::consumer_metrics::render_consumers;
 use crate::node::durability_metrics::render_durability;
 use crate::node::encryption::render_encryption;
 use crate::node::erasure_metrics::render_erasures;
-use crate::node::metrics_page::{Page, label};
+use crate::node::metrics_page::{MetricsPage, label};
 use crate::node::object_metrics::{
     render_disks, render_objects, render_packs, render_quarantine, render_reclaimable,
 };
@@ -41,7 +41,7 @@ use crate::node::request_metrics::RequestTable;
 use crate::node::wiring::handles::Handles;
 use crate::node::worker_metrics::render_workers;
 use crate::ports::clock::{Clock as _, ClusterClock};
-use crate::ports::link::Credentials;
+use crate::ports::link::TlsCredentialStatus;
 use crate::ports::store::Durability;
 use crate::storage::{CommitObserver, CommitReport, RocksStore};
 use crate::telemetry::counts::{Counter, Histogram, NodeCounters, exponential_bounds};
@@ -125,11 +125,11 @@ impl NodeMetrics {
         &self,
         handles: &Handles,
         store: &RocksStore,
-        credentials: &Credentials,
+        credentials: &TlsCredentialStatus,
         https: Option<&HttpsCertificate>,
         encryption: Option<&EncryptionView>,
     ) -> String {
-        let mut page = Page::new(handles.identity.region.as_str(), handles.identity.node.as_str());
+        let mut page = MetricsPage::new(handles.identity.region.as_str(), handles.identity.node.as_str());
         if let Some(placement) = &handles.scope.placement {
             page.add_label("placement", placement.name.as_str());
         } else {
@@ -177,7 +177,7 @@ impl NodeMetrics {
         page.finish()
     }
 
-    fn render_commits(&self, page: &mut Page) {
+    fn render_commits(&self, page: &mut MetricsPage) {
         page.help("Write sets that shared one fsync")
             .histogram("commit_group_sets", 1.0, &self.commit_sets);
         page.help("Bytes written with one fsync")
@@ -188,7 +188,7 @@ impl NodeMetrics {
             .counter("commit_group_failures", self.commit_failures.get());
     }
 
-    fn render_lag(&self, page: &mut Page) {
+    fn render_lag(&self, page: &mut MetricsPage) {
         let lags = self.lag_ms.lock();
         let lags = lags.iter().map(|(peer, lag)| (peer_label(*peer), lag));
         page.help("Replication lag behind the peer, sampled once per second")
@@ -198,9 +198,9 @@ impl NodeMetrics {
 
 /// Renders the metrics that exist once per node instead of once per engine.
 fn render_node(
-    page: &mut Page,
+    page: &mut MetricsPage,
     handles: &Handles,
-    credentials: &Credentials,
+    credentials: &TlsCredentialStatus,
     https: Option<&HttpsCertificate>,
 ) {
     page.help("Build information")
@@ -239,7 +239,7 @@ fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }
 
-fn render_regions(page: &mut Page, list: &RegionList) {
+fn render_regions(page: &mut MetricsPage, list: &RegionList) {
     page.help("Epoch of the region list that this node follows")
         .gauge("region_list_epoch", list.epoch());
     page.help("Regions that count in global quorums")
@@ -248,7 +248,7 @@ fn render_regions(page: &mut Page, list: &RegionList) {
         .gauge("region_list_changing", list.changing().count());
 }
 
-fn render_role(page: &mut Page, peers: &PeerRegions, counters: &NodeCounters) {
+fn render_role(page: &mut MetricsPage, peers: &PeerRegions, counters: &NodeCounters) {
     page.help("1 if this region is a secondary")
         .gauge("secondary", u8::from(peers.secondary().is_some()));
     page.help("1 while this node of a secondary executes writes because no primary is ready")
@@ -284,7 +284,7 @@ fn render_role(page: &mut Page, peers: &PeerRegions, counters: &NodeCounters) {
         .counters("placement_requests", routed);
 }
 
-fn render_links(page: &mut Page, peers: &[PeerView]) {
+fn render_links(page: &mut MetricsPage, peers: &[PeerView]) {
     let mut emit = |help, name, value: &dyn Fn(&PeerView) -> f64| {
         let samples = peers.iter().map(|peer| (peer_label(peer.region), value(peer)));
         page.help(help).gauges(name, samples);
@@ -329,7 +329,7 @@ fn render_links(page: &mut Page, peers: &[PeerView]) {
     );
 }
 
-fn render_caps(page: &mut Page, handles: &Handles) {
+fn render_caps(page: &mut MetricsPage, handles: &Handles) {
     let caps = handles.peers.iter().map(|peer| {
         let mbit = handles
             .namespaces
@@ -344,7 +344,7 @@ fn render_caps(page: &mut Page, handles: &Handles) {
         .gauges("link_cap_bytes_per_second", caps);
 }
 
-fn render_batches(page: &mut Page, peers: &PeerRegions, violations: &Violations) {
+fn render_batches(page: &mut MetricsPage, peers: &PeerRegions, violations: &Violations) {
     let peers = peers.iter().map(|peer| (peer_label(peer.region()), peer));
     let traffic = peers.clone().map(|(labels, peer)| (labels, peer.traffic()));
     let sent = traffic
@@ -385,7 +385,7 @@ fn render_batches(page: &mut Page, peers: &PeerRegions, violations: &Violations)
         .counters("protocol_violations", violations);
 }
 
-fn render_health(page: &mut Page, report: &HealthReport, health: &HealthMonitor) {
+fn render_health(page: &mut MetricsPage, report: &HealthReport, health: &HealthMonitor) {
     let states =
         RegionState::ALL.map(|state| (label("state", state.name()), u8::from(state == report.state)));
     page.help("1 for the region's current state, 0 for all other states")
@@ -404,7 +404,7 @@ fn render_health(page: &mut Page, report: &HealthReport, health: &HealthMonitor)
 }
 
 fn render_repairs(
-    page: &mut Page,
+    page: &mut MetricsPage,
     resync_progress: &Mutex<ResyncProgress>,
     scrub: &ScrubState,
     partitions: &PartitionTable,
@@ -427,7 +427,7 @@ fn render_repairs(
 }
 
 /// Renders admission, read failover and conflict metrics.
-fn render_shared_work(page: &mut Page, admissions: &Admissions, counters: &NodeCounters) {
+fn render_shared_work(page: &mut MetricsPage, admissions: &Admissions, counters: &NodeCounters) {
     page.help("Admitted requests in flight")
         .gauge("requests_in_flight", admissions.in_flight());
     let pools = admissions
@@ -450,7 +450,7 @@ fn render_shared_work(page: &mut Page, admissions: &Admissions, counters: &NodeC
         .counters("merge_failures", failures);
 }
 
-fn render_work(page: &mut Page, counters: &NodeCounters) {
+fn render_work(page: &mut MetricsPage, counters: &NodeCounters) {
     page.help("Reads that were sent to another replica because a replica was unreadable or stopped")
         .counter("read_failovers", counters.read_failovers.get());
     let escrow = &counters.escrow;
@@ -481,7 +481,7 @@ fn render_work(page: &mut Page, counters: &NodeCounters) {
 
 /// Renders the time until access keys are rejected as stale. Without `auth.key`, the node has no
 /// access keys and reports NaN.
-fn render_keys(page: &mut Page, rules: &AccessRules, authorizer: &Authorizer) {
+fn render_keys(page: &mut MetricsPage, rules: &AccessRules, authorizer: &Authorizer) {
     let auth_key = rules.auth_key.as_ref();
     let valid_for = auth_key.and_then(|_| authorizer.keys_valid_for());
     let valid_for = valid_for.map_or(f64::NAN, |left| left.as_secs_f64());
@@ -495,7 +495,7 @@ fn render_keys(page: &mut Page, rules: &AccessRules, authorizer: &Authorizer) {
         .counter("oidc_rejected_tokens", rules.providers.rejected_tokens());
 }
 
-fn render_audit(page: &mut Page, log: Option<&AuditLog>) {
+fn render_audit(page: &mut MetricsPage, log: Option<&AuditLog>) {
     let (dropped, failures) = log.map_or((0, 0), |log| (log.dropped(), log.failures()));
     page.help("Audit log lines dropped, excluding lines for rejected requests")
         .counter("audit_dropped_lines", dropped);
@@ -503,7 +503,7 @@ fn render_audit(page: &mut Page, log: Option<&AuditLog>) {
         .counter("audit_failures", failures);
 }
 
-fn render_partitions(page: &mut Page, partitions: &PartitionTable, clock: &ClusterClock) {
+fn render_partitions(page: &mut MetricsPage, partitions: &PartitionTable, clock: &ClusterClock) {
     let (mut writes, mut writes_max, mut messages) = (0, 0, 0);
     let (mut losing_versions, mut held, mut max_hlc) = (0, 0, partitions.max_local_timestamp());
     for partition in partitions.ids() {
@@ -537,7 +537,7 @@ fn render_partitions(page: &mut Page, partitions: &PartitionTable, clock: &Clust
         .gauge("clock_uncertainty_seconds", clock.uncertainty().as_secs());
 }
 
-fn render_purge(page: &mut Page, partitions: &PartitionTable, peers: &PeerRegions) {
+fn render_purge(page: &mut MetricsPage, partitions: &PartitionTable, peers: &PeerRegions) {
     let backlog = partitions.purge_backlog();
     page.help("Tombstones that are waiting to be purged")
         .gauge("purge_waiting_rows", backlog.tombstones.count);
@@ -554,14 +554,14 @@ fn render_purge(page: &mut Page, partitions: &PartitionTable, peers: &PeerRegion
         .gauges("purge_blocked", blocked);
 }
 
-fn render_search(page: &mut Page, handles: &Handles) {
+fn render_search(page: &mut MetricsPage, handles: &Handles) {
     let pending = SearchIndexer::pending(&handles.namespaces, &handles.groups, &handles.partitions);
     page.help("Search indexes that this node has yet to build or remove, one per bucket and partition")
         .gauge("search_indexes_pending", pending.len());
 }
 
 /// Renders only the highest quota utilization, because metrics must not reveal namespace names.
-fn render_quotas(page: &mut Page, namespaces: &NamespaceCatalog, quotas: &Quotas) {
+fn render_quotas(page: &mut MetricsPage, namespaces: &NamespaceCatalog, quotas: &Quotas) {
     let limits = namespaces.quotas().into_iter();
     let ratios = limits.map(|(namespace, quota)| quota.used_ratio(quotas.in_region(&namespace)));
     page.help("Highest utilization of any record or byte quota, where 1 is the limit")
@@ -575,7 +575,7 @@ fn render_quotas(page: &mut Page, namespaces: &NamespaceCatalog, quotas: &Quotas
 }
 
 /// Renders metrics for the region's nodes and the placement of its partitions.
-fn render_groups(page: &mut Page, identity: &NodeIdentity, groups: &GroupTable, region: &RegionOverview) {
+fn render_groups(page: &mut MetricsPage, identity: &NodeIdentity, groups: &GroupTable, region: &RegionOverview) {
     let local = identity.node;
     let held = groups.held(identity.partitions.ids());
     page.help("Partitions with a replica on this node")
@@ -593,7 +593,7 @@ fn render_groups(page: &mut Page, identity: &NodeIdentity, groups: &GroupTable, 
 }
 
 /// Renders Raft metrics, which are all zero in a single-node region.
-fn render_raft(page: &mut Page, handles: &Handles) {
+fn render_raft(page: &mut MetricsPage, handles: &Handles) {
     let (counts, partitions) = (&handles.groups.counts, &handles.partitions);
     let is_replicated = !handles.groups.is_single_node();
     let groups = is_replicated.then(|| handles.groups.layout().groups().count());
@@ -622,7 +622,7 @@ fn render_raft(page: &mut Page, handles: &Handles) {
 
 /// Renders storage engine metrics. They are omitted if the store is unavailable, and `status`
 /// reports the cause.
-fn render_store(page: &mut Page, store: &RocksStore) {
+fn render_store(page: &mut MetricsPage, store: &RocksStore) {
     let Ok(stats) = store.engine_stats() else { return };
     page.help("Free bytes on the data volume")
         .gauge("disk_free_bytes", stats.free_bytes);
@@ -647,7 +647,7 @@ fn timestamp(time: SystemTime) -> u64 {
 }
 
 /// Renders HTTPS certificate metrics. The expiry is NaN for plain HTTP.
-fn render_https(page: &mut Page, https: Option<&HttpsCertificate>) {
+fn render_https(page: &mut MetricsPage, https: Option<&HttpsCertificate>) {
     let expires = https.map_or(f64::NAN, |certificate| timestamp(certificate.expires()) as f64);
     page.help("Expiry of the HTTPS certificate as a Unix timestamp; NaN if HTTPS is disabled")
         .gauge("https_certificate_expiry_timestamp_seconds", expires);
@@ -656,7 +656,7 @@ fn render_https(page: &mut Page, https: Option<&HttpsCertificate>) {
         .gauge("https_certificate_outdated", u8::from(is_outdated));
 }
 
-fn render_credentials(page: &mut Page, credentials: &Credentials) {
+fn render_credentials(page: &mut MetricsPage, credentials: &TlsCredentialStatus) {
     page.help("Expiry of this node's certificate as a Unix timestamp")
         .gauge(
             "certificate_expiry_timestamp_seconds",

@@ -9,7 +9,7 @@ use crate::telemetry::counts::Histogram;
 const EOF: &str = "# EOF\n";
 
 /// Builder for a node's OpenMetrics output.
-pub(crate) struct Page {
+pub(crate) struct MetricsPage {
     text: String,
     /// Labels attached to every sample.
     common_labels: String,
@@ -36,7 +36,7 @@ pub(super) fn merge_pages(first: &str, second: &str) -> String {
     metrics.into_values().collect::<String>() + EOF
 }
 
-impl Page {
+impl MetricsPage {
     pub(super) fn new(region: &str, node: &str) -> Self {
         Self::with_labels(format!("region={region:?},node={node:?}"))
     }

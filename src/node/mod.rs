@@ -114,10 +114,10 @@ mod worker_metrics;
 #[cfg(test)]
 mod workers_test;
 
-pub use assemble::{Assembly, NodeHooks};
+pub use assemble::{Engine, NodeHooks};
 pub use configuration::{ConfigFile, LoadConfig, version_of};
 pub use encryption::{KeyError, add_root_key, load_cipher};
-pub use fence::Fence;
+pub use fence::CommitGate;
 pub use options::NodeOptions;
 pub use otlp::{OtlpError, OtlpSink};
 pub use placements::{EngineStorage, ParentEngine, PlacementStorage};

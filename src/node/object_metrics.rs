@@ -5,11 +5,11 @@ use crate::model::lifecycle::ExpiredKind;
 use crate::model::quarantine::{QuarantineReport, UnknownKind};
 use crate::model::storage_report::{DiskReport, Reclaimable, StorageTally, TierUsage};
 use crate::model::tick::Tick;
-use crate::node::metrics_page::{Page, label};
+use crate::node::metrics_page::{MetricsPage, label};
 use crate::storage::NodeChunks;
 use crate::telemetry::counts::NodeCounters;
 
-pub(super) fn render_objects(page: &mut Page, chunks: &NodeChunks, counters: &NodeCounters, now: Tick) {
+pub(super) fn render_objects(page: &mut MetricsPage, chunks: &NodeChunks, counters: &NodeCounters, now: Tick) {
     render_exposure(page, &chunks.exposure().report);
     let measured = chunks.exposure().measured.len() as u64;
     page.help("Partitions that this node's exposure metrics cover completely")
@@ -60,7 +60,7 @@ pub(super) fn render_objects(page: &mut Page, chunks: &NodeChunks, counters: &No
 }
 
 /// Renders the exposure of the partitions that this node leads.
-fn render_exposure(page: &mut Page, report: &ExposureReport) {
+fn render_exposure(page: &mut MetricsPage, report: &ExposureReport) {
     let by_direction = |value: fn(TransferBacklog) -> f64| {
         [("outgoing", report.outgoing), ("incoming", report.incoming)]
             .map(|(name, backlog)| (label("direction", name), value(backlog)))
@@ -87,7 +87,7 @@ fn render_exposure(page: &mut Page, report: &ExposureReport) {
 }
 
 /// Renders this node's share of the region's totals. The sum over all nodes is the region's total.
-pub(super) fn render_packs(page: &mut Page, tally: &StorageTally) {
+pub(super) fn render_packs(page: &mut MetricsPage, tally: &StorageTally) {
     let by_tier = |size: fn(TierUsage) -> u64| {
         tally
             .usage()
@@ -113,7 +113,7 @@ pub(super) fn render_packs(page: &mut Page, tally: &StorageTally) {
         .gauge("cold_store_failing", u8::from(tally.cold_error.is_some()));
 }
 
-pub(super) fn render_quarantine(page: &mut Page, report: &QuarantineReport) {
+pub(super) fn render_quarantine(page: &mut MetricsPage, report: &QuarantineReport) {
     let kinds = || {
         UnknownKind::ALL
             .into_iter()
@@ -132,7 +132,7 @@ pub(super) fn render_quarantine(page: &mut Page, report: &QuarantineReport) {
         .counter("storage_adoptions", report.adopted);
 }
 
-pub(super) fn render_reclaimable(page: &mut Page, reclaimable: Reclaimable) {
+pub(super) fn render_reclaimable(page: &mut MetricsPage, reclaimable: Reclaimable) {
     page.help("Space of deleted object data that is waiting for the end of its grace period")
         .gauge("storage_reclaimable_bytes", reclaimable.bytes);
     page.help("Estimated time until all reclaimable data is removed")
@@ -141,7 +141,7 @@ pub(super) fn render_reclaimable(page: &mut Page, reclaimable: Reclaimable) {
         .gauge("storage_fragmented_bytes", reclaimable.fragmented_bytes);
 }
 
-pub(super) fn render_disks(page: &mut Page, disks: &[DiskReport]) {
+pub(super) fn render_disks(page: &mut MetricsPage, disks: &[DiskReport]) {
     let by_disk = |value: fn(&DiskReport) -> u64| {
         disks
             .iter()

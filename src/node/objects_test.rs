@@ -10,7 +10,7 @@ use futures_util::stream;
 use tokio::time::{sleep, timeout};
 
 use crate::model::chunk::ChunkScope;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::PartitionId;
 use crate::model::limits::{CHUNK_BYTES_MAX, OBJECT_CHUNKS_MAX, OBJECT_INLINE_BYTES_MAX, READ_CHUNKS_MAX};
 use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, null_version};
@@ -186,7 +186,7 @@ async fn lost_chunk_is_missing_until_uploaded_again() {
         .read_object("a", &version, CHUNK_BYTES_MAX..CHUNK_BYTES_MAX + 5)
         .await;
     let error = lost.unwrap_err();
-    assert!(matches!(error, RegionError::Unavailable { .. }), "{error}");
+    assert!(matches!(error, RequestError::Unavailable { .. }), "{error}");
     sleep(Duration::from_secs(1)).await;
     assert_eq!(site.missing_chunk_count(), 1);
     let _again = site.store_object("a", &bytes).await;
@@ -227,8 +227,8 @@ async fn chunks_replicate_in_background_and_are_fetched_on_read() {
     // Other regions may read chunks but not write them.
     let foreign = Bytes::from_static(b"foreign");
     let request = PeerRequest::Chunks(ChunkRequest::Put(ChunkScope::default(), foreign.clone()));
-    let result: Result<ChunkId, RegionError> = eu[0].request_from(us, &request).await;
-    assert!(matches!(result, Err(RegionError::Invalid(_))), "{result:?}");
+    let result: Result<ChunkId, RequestError> = eu[0].request_from(us, &request).await;
+    assert!(matches!(result, Err(RequestError::Invalid(_))), "{result:?}");
     let chunks = eu[0].chunks().stored();
     assert_eq!(
         chunks.has(&[ChunkId::in_default_scope(&foreign)]).await.unwrap(),
@@ -273,7 +273,7 @@ async fn quorum_chunks_are_stored_only_once_a_row_references_them() {
         us.put_object("a", &stored, Consistency::LocalQuorum, Precondition::None)
             .await
     };
-    let (replicated, written): (Result<(), RegionError>, _) =
+    let (replicated, written): (Result<(), RequestError>, _) =
         tokio::join!(eu.request_from(us, &request), writing);
     replicated.unwrap();
     assert!(written.unwrap() && eu.has_chunks(&version).await);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::config::ClusterConfig;
 use crate::model::hlc::WallTime;
 use crate::node::bootstrap::stored_bootstrap;
-use crate::node::encryption::Encryption;
+use crate::node::encryption::ActiveDataKey;
 use crate::node::options::NodeOptions;
 use crate::node::start_error::{StartError, with_component};
 use crate::ports::clock::{Clock, SystemClock};
@@ -67,7 +67,7 @@ pub(super) async fn open_store(
     cluster: &ClusterConfig,
     options: &NodeOptions,
     open_disks: impl FnOnce() -> Result<Disks, DiskError> + Send + 'static,
-    encryption: Option<&Encryption>,
+    encryption: Option<&ActiveDataKey>,
 ) -> Result<OpenedStore, StartError> {
     let config = rocks_config(cluster);
     let clock = SystemClock::with_offset_ms(options.clock_offset_ms);

@@ -12,7 +12,7 @@ use crate::coordinator::response::Response;
 use crate::model::change::ConflictPolicy;
 use crate::model::consensus::REGION_GROUP;
 use crate::model::consensus::votes::LEASE_MS;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::partition_set::PartitionSet;
@@ -374,7 +374,7 @@ async fn error_names_partition_without_replicas() {
     let not_held = [PartitionId(5)].into_iter().collect();
     assert_eq!(
         response.result.unwrap_err(),
-        RegionError::NotHeld(Box::new(not_held))
+        RequestError::NotHeld(Box::new(not_held))
     );
     cluster.stop().await;
 }

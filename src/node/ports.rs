@@ -15,7 +15,7 @@ use crate::ports::entropy::Entropy;
 use crate::ports::link::Network;
 use crate::ports::shards::ShardStore;
 use crate::ports::store::{Committer, Store};
-use crate::storage::{Database, Fingerprint};
+use crate::storage::{Database, DirectoryFingerprint};
 use crate::supervision::Supervisor;
 use crate::telemetry::tracer::TraceOptions;
 use crate::topology::continuity::Continuity;
@@ -66,7 +66,7 @@ pub struct NodePorts {
     /// Directory for the temporary files of backups and restores. Created on demand.
     pub scratch: PathBuf,
     /// Distinguishes the data directory from its copies.
-    pub fingerprint: Fingerprint,
+    pub fingerprint: DirectoryFingerprint,
     /// Storage for the engines of placements. If `None`, no such engines are started.
     pub placements: Option<Arc<dyn PlacementStorage>>,
     /// The node's global engine, if these are the ports of a placement's engine.

@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 use crate::api::{ObservedRequest, RequestKind};
 use crate::health::status::RequestTotals;
-use crate::node::metrics_page::{Page, label};
+use crate::node::metrics_page::{MetricsPage, label};
 use crate::telemetry::counts::{Counter, Histogram};
 
 /// Latency histogram buckets in microseconds. They range from the duration of an in-memory read to
@@ -86,7 +86,7 @@ impl RequestTable {
         })
     }
 
-    pub(super) fn render(&self, page: &mut Page) {
+    pub(super) fn render(&self, page: &mut MetricsPage) {
         let completed = self.kinds().flat_map(|(labels, kind)| {
             let statuses = (STATUS_MIN..).zip(kind.statuses.iter());
             let counts = statuses.map(|(status, count)| (status, count.get()));

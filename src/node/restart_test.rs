@@ -17,7 +17,7 @@ use crate::model::limits;
 use crate::model::record::{RecordId, RecordType};
 use crate::model::vector::VersionVector;
 use crate::node::test_cluster::{ClusterNode, TestCluster, until};
-use crate::partition::{Origin, PartitionHandle, PartitionMessage, Receipts};
+use crate::partition::{CommitOrigin, PartitionHandle, PartitionMessage, Receipts};
 use crate::ports::blocking::BlockingWork;
 use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Visit, WriteSet};
 use crate::storage::FailedWrite;
@@ -72,7 +72,7 @@ fn crash_actor(handle: &PartitionHandle) {
         }],
         notifications: Vec::new(),
     };
-    let origin = Origin {
+    let origin = CommitOrigin {
         region,
         receipts: Some(Arc::new(PanickingReceipts)),
     };

@@ -4,19 +4,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::auth::audit::{AuditLog, Call};
+use crate::auth::audit::{AuditLog, AuditCall};
 use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
-use crate::coordinator::configuration::Configuration;
+use crate::coordinator::configuration::ConfigProvider;
 use crate::coordinator::encryption::EncryptionAdmin;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
 use crate::node::access::access_rules;
-use crate::node::assemble::{Assembly, NodeHooks};
+use crate::node::assemble::{Engine, NodeHooks};
 use crate::node::cold;
-use crate::node::encryption::Encryption;
-use crate::node::fence::Fence;
+use crate::node::encryption::ActiveDataKey;
+use crate::node::fence::CommitGate;
 use crate::node::metrics::NodeMetrics;
 use crate::node::open::{SCRATCH_DIRECTORY, open_store, retire_incarnation};
 use crate::node::options::NodeOptions;
@@ -33,7 +33,7 @@ use crate::ports::error_chain;
 use crate::ports::link::Network as _;
 use crate::ports::store::{Store, StoreError};
 use crate::storage::{
-    CommitterThread, DiskOwner, Disks, FileChunks, FileShards, Fingerprint, Identity, RocksStore,
+    CommitterThread, DiskOwner, Disks, FileChunks, FileShards, DirectoryFingerprint, Identity, RocksStore,
     permissions, read as read_identity,
 };
 use crate::supervision::Supervisor;
@@ -58,12 +58,12 @@ struct NodeResources {
     shards: Arc<FileShards>,
     disks: Disks,
     placements: Arc<DiskStorage>,
-    encryption: Option<Arc<Encryption>>,
+    encryption: Option<Arc<ActiveDataKey>>,
     identity: Identity,
     committer: Arc<CommitterThread>,
     metrics: Arc<NodeMetrics>,
     audit: Arc<AuditLog>,
-    configuration: Arc<dyn Configuration>,
+    configuration: Arc<dyn ConfigProvider>,
     /// Certificate presented to clients, if HTTPS is enabled.
     https: Option<Arc<HttpsCertificate>>,
 }
@@ -71,8 +71,8 @@ struct NodeResources {
 /// The node components that a configuration reload rebuilds, and the fence that blocks their writes
 /// once they are stopped.
 struct Components {
-    assembly: Assembly,
-    fence: Arc<Fence>,
+    assembly: Engine,
+    fence: Arc<CommitGate>,
 }
 
 /// A running node.
@@ -83,7 +83,7 @@ pub struct Node {
     components: Option<Components>,
     /// Write fence of the components that a reload has stopped. Retained until their pending writes
     /// are known to be durable.
-    unflushed: Option<Arc<Fence>>,
+    unflushed: Option<Arc<CommitGate>>,
     server: Arc<ReloadableServer>,
     servers: Servers,
     drain: Duration,
@@ -100,7 +100,7 @@ impl Node {
     pub async fn start(
         cluster: &ClusterConfig,
         options: NodeOptions,
-        configuration: Arc<dyn Configuration>,
+        configuration: Arc<dyn ConfigProvider>,
     ) -> Result<Self, StartError> {
         let (region, node) = cluster.node(&options.node)?;
         if region.id != options.region {
@@ -121,7 +121,7 @@ impl Node {
         // This raises the open file limit, which the store reads when it opens.
         let limits = listeners.limits(cluster, options.nodes_in_process);
         permissions::restrict(&options.data);
-        let encryption = Encryption::start(cluster, &options, &node.disks, &storage).await?;
+        let encryption = ActiveDataKey::start(cluster, &options, &node.disks, &storage).await?;
         let (data, reserve, configured) = (
             options.data.clone(),
             cluster.storage.disk_reserve_bytes,
@@ -266,11 +266,11 @@ impl Node {
             return;
         };
         let result = components.assembly.reload_configuration();
-        let call = Call {
+        let call = AuditCall {
             who: "node".to_owned(),
             action: "config.reload".to_owned(),
             parameters: [("signal".to_owned(), "SIGHUP".to_owned())].into(),
-            ..Call::default()
+            ..AuditCall::default()
         };
         let now = components.assembly.handles().clock.now();
         self.resources
@@ -358,14 +358,14 @@ impl NodeResources {
         network: Arc<QuicNetwork>,
         access: AccessRules,
     ) -> Result<Components, StartError> {
-        let fence = Fence::new(Arc::<CommitterThread>::clone(&self.committer));
+        let fence = CommitGate::new(Arc::<CommitterThread>::clone(&self.committer));
         self.audit.configure(&cluster.audit, access.auth_key.clone());
         let ports = NodePorts {
             supervisor: Arc::clone(&self.supervisor),
             clock: Arc::new(SystemClock::with_offset_ms(self.options.clock_offset_ms)),
             entropy: Arc::new(SystemEntropy),
             store: fence.store(Arc::<RocksStore>::clone(&self.store)),
-            committer: Arc::<Fence>::clone(&fence),
+            committer: Arc::<CommitGate>::clone(&fence),
             // Chunks need no fence, because late writes by the old components cannot interfere with
             // the new components.
             chunks: Arc::<FileChunks>::clone(&self.chunks),
@@ -383,7 +383,7 @@ impl NodeResources {
             access,
             audit: Some(Arc::clone(&self.audit)),
             scratch: self.options.data.join(SCRATCH_DIRECTORY),
-            fingerprint: with_component("the data directory", Fingerprint::read(&self.options.data))?,
+            fingerprint: with_component("the data directory", DirectoryFingerprint::read(&self.options.data))?,
             placements: Some(Arc::<DiskStorage>::clone(&self.placements)),
             parent: None,
         };
@@ -411,7 +411,7 @@ impl NodeResources {
         // Reread the identity, because a new incarnation may have started since the store was
         // opened.
         let identity = read_identity(self.store.as_ref(), &self.options.data)?.unwrap_or(self.identity);
-        let started = Assembly::start(cluster, &identity, ports, hooks).await;
+        let started = Engine::start(cluster, &identity, ports, hooks).await;
         if started.is_err() {
             // Accepted connections would otherwise keep the port bound.
             network.shutdown().await;
@@ -436,7 +436,7 @@ fn audit_log(options: &NodeOptions, store: &Arc<RocksStore>) -> std::io::Result<
 }
 
 /// Waits until all admitted requests complete or `deadline` passes.
-async fn finish_requests(assembly: &Assembly, node: NodeId, deadline: tokio::time::Instant) {
+async fn finish_requests(assembly: &Engine, node: NodeId, deadline: tokio::time::Instant) {
     while assembly.requests_in_flight() > 0 && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

@@ -34,7 +34,7 @@ use crate::wire::access_key;
 use crate::wire::group::GroupRequest;
 use crate::wire::heartbeat::NodeHeartbeat;
 use crate::wire::messages::{
-    AppliedReport, Batch, CallId, CallRequest, Commits, Heartbeat, Introduction, Message, Ping, Rewind,
+    AppliedReport, ReplicationBatch, CallId, CallRequest, Commits, Heartbeat, Introduction, Message, Ping, Rewind,
 };
 use crate::wire::raft::StoredVote;
 use crate::wire::requests::{PeerRequest, decode_response};
@@ -45,9 +45,9 @@ fn partition() -> PartitionId {
     partition_of(&"shop".parse().unwrap(), &Key::new("s").unwrap(), count)
 }
 
-fn batch(commit: Commit) -> Batch {
+fn batch(commit: Commit) -> ReplicationBatch {
     let parts = vec![(partition(), vec![EncodedCommit::from(commit).bytes])];
-    Batch::Plain(Commits { parts })
+    ReplicationBatch::Plain(Commits { parts })
 }
 
 /// Builds the attacker's handshake for a cluster with the given partition count.

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::crypto::Cipher;
-use crate::model::digest::{Digest, RowHasher};
+use crate::model::digest::{DigestTree, RowHasher};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId};
 use crate::model::limits::GC_PASSES_PER_GRACE_PERIOD;
@@ -211,7 +211,7 @@ fn verify_partition(
     let mut scan = RowScan {
         store,
         hasher: &hasher,
-        digest: Digest::default(),
+        digest: DigestTree::default(),
         usage: UsageChanges::default(),
         purge_entries: 0,
         tombstones: TombstoneTally::default(),
@@ -266,7 +266,7 @@ struct OpenRecord {
 struct RowScan<'a> {
     store: &'a dyn Store,
     hasher: &'a RowHasher,
-    digest: Digest,
+    digest: DigestTree,
     usage: UsageChanges,
     /// Number of entries that the purge index should have.
     purge_entries: u64,

@@ -1,12 +1,12 @@
 //! Metrics for the supervision tree. Workers that share a name are summed, so the number of series
 //! does not depend on the number of partitions or peers.
 
-use crate::node::metrics_page::{Page, label};
-use crate::supervision::{Registry, Totals};
+use crate::node::metrics_page::{MetricsPage, label};
+use crate::supervision::{Registry, ActivityTotals};
 
-pub(super) fn render_workers(page: &mut Page, workers: &Registry) {
+pub(super) fn render_workers(page: &mut MetricsPage, workers: &Registry) {
     let by_name = &workers.totals();
-    let samples = |value: fn(&Totals) -> u64| {
+    let samples = |value: fn(&ActivityTotals) -> u64| {
         by_name
             .iter()
             .map(move |(name, totals)| (label("worker", name), value(totals)))

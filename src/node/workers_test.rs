@@ -14,7 +14,7 @@ use crate::auth::{self, AuthKey};
 use crate::config::ClusterConfig;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::node::metrics_page::Page;
+use crate::node::metrics_page::MetricsPage;
 use crate::node::test_cluster::objects::content;
 use crate::node::test_cluster::{ClusterNode, DEADLINE, TestCluster, check, until, wait_until};
 use crate::node::worker_metrics::render_workers;
@@ -382,7 +382,7 @@ async fn repeated_failures_affect_health_until_the_worker_recovers() {
         assert_eq!(health, json!({"state": state, "reasons": [reason]}));
         let (put, headers) = ("PUT /v1/data/shop/registers/k", [("atoll-priority", "low")]);
         node.request(put, &headers, "v").await.expect(low_priority_status);
-        let mut page = Page::new("us", "us-1");
+        let mut page = MetricsPage::new("us", "us-1");
         render_workers(&mut page, workers(&node));
         let metrics = page.finish();
         for (metric, value) in [

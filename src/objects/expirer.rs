@@ -11,12 +11,12 @@ use std::time::Duration;
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::executor::Executor;
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::ClusterRegions;
 use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
-use crate::model::lifecycle::{Candidate, ExpiredKind, Rule, TransitionMinimum};
+use crate::model::lifecycle::{ExpirationCandidate, ExpiredKind, ExpirationRule, TransitionMinimum};
 use crate::model::limits;
 use crate::model::notification::{Cause, EventType, Notification};
 use crate::model::object::upload_part;
@@ -45,7 +45,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT
 /// Inputs for deciding which entries in one page of a bucket listing have expired.
 #[derive(Clone, Copy)]
 pub(super) struct ExpiryContext<'a> {
-    pub(super) rules: &'a [Rule],
+    pub(super) rules: &'a [ExpirationRule],
     pub(super) minimum: TransitionMinimum,
     /// The bucket settings that contain the lifecycle rules. `None` if the bucket was deleted.
     pub(super) settings: Option<&'a Bucket>,
@@ -56,7 +56,7 @@ pub(super) struct ExpiryContext<'a> {
 }
 
 impl ExpiryContext<'_> {
-    pub(super) fn transition(&self, candidate: &Candidate<'_>) -> Option<StorageClass> {
+    pub(super) fn transition(&self, candidate: &ExpirationCandidate<'_>) -> Option<StorageClass> {
         candidate.transition(self.rules, self.minimum, self.now)
     }
 }
@@ -66,7 +66,7 @@ pub(crate) struct Expirer {
     pub(crate) identity: NodeIdentity,
     pub(crate) executor: Arc<Executor>,
     pub(crate) admitter: Arc<Admitter>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) peers: Arc<PeerRegions>,
@@ -114,9 +114,9 @@ impl Expirer {
     pub(super) async fn expire_version(
         &self,
         bucket: &Namespace,
-        candidate: Candidate<'_>,
+        candidate: ExpirationCandidate<'_>,
         expiry: ExpiryContext<'_>,
-    ) -> Result<Option<ExpiredKind>, RegionError> {
+    ) -> Result<Option<ExpiredKind>, RequestError> {
         let Ok(key) = Key::new(candidate.key) else {
             return Ok(None);
         };
@@ -125,7 +125,7 @@ impl Expirer {
             return Ok(None);
         }
         // An unreachable region may have removed a tag, or made an old version current again.
-        let untagged = Candidate {
+        let untagged = ExpirationCandidate {
             tags: Some(&[]),
             ..candidate
         };
@@ -135,7 +135,7 @@ impl Expirer {
         }
         if depends_on_tags {
             let tags = self.read_tags(bucket, &key, version).await?;
-            let candidate = Candidate {
+            let candidate = ExpirationCandidate {
                 tags: Some(&tags),
                 ..candidate
             };
@@ -162,7 +162,7 @@ impl Expirer {
         bucket: &Namespace,
         key: &Key,
         version: &ObjectSummary,
-    ) -> Result<Vec<(String, String)>, RegionError> {
+    ) -> Result<Vec<(String, String)>, RequestError> {
         let query = ObjectQuery::Version {
             bucket: bucket.clone(),
             key: key.clone(),
@@ -174,7 +174,7 @@ impl Expirer {
             .await?
         {
             QueryResult::Object(found) => Ok(found.map(|found| found.tags).unwrap_or_default()),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 
@@ -182,14 +182,14 @@ impl Expirer {
     pub(super) async fn transition_version(
         &self,
         bucket: &Namespace,
-        candidate: Candidate<'_>,
+        candidate: ExpirationCandidate<'_>,
         expiry: ExpiryContext<'_>,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let (version, Ok(key)) = (candidate.version, Key::new(candidate.key)) else {
             return Ok(false);
         };
         let with_tags = |tags: &[(String, String)]| {
-            expiry.transition(&Candidate {
+            expiry.transition(&ExpirationCandidate {
                 tags: Some(tags),
                 ..candidate
             })
@@ -222,7 +222,7 @@ impl Expirer {
         key: &str,
         id: &str,
         expiry: ExpiryContext<'_>,
-    ) -> Result<Option<ExpiredKind>, RegionError> {
+    ) -> Result<Option<ExpiredKind>, RequestError> {
         let Ok(key) = Key::new(key) else { return Ok(None) };
         let (level, mut after, mut expired) = (Consistency::LocalQuorum, 0, None);
         loop {
@@ -236,7 +236,7 @@ impl Expirer {
             };
             let query = Action::Read(Query::Objects(query));
             let QueryResult::Upload(found) = self.execute_locally(bucket, level, query, None).await? else {
-                return Err(RegionError::unexpected());
+                return Err(RequestError::unexpected());
             };
             expired = expired.or(found.initiated.map(|_| ExpiredKind::Upload));
             // Remove part 0 first. It holds the upload's metadata, so removing it aborts the
@@ -263,7 +263,7 @@ impl Expirer {
         key: Key,
         operation: Operation,
         expiry: ExpiryContext<'_>,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let mut write = WriteRequest::new(bucket.clone(), key, Precondition::None, operation);
         let events: &[EventType] = match write.operation {
             Operation::ExpireVersion { .. } => &[
@@ -289,7 +289,7 @@ impl Expirer {
         });
         match self.execute_locally(bucket, level, write, None).await? {
             QueryResult::Written(written) => Ok(written.version().is_some()),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 
@@ -302,7 +302,7 @@ impl Expirer {
         level: Consistency,
         action: Action,
         partitions: Option<PartitionSet>,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         let local = &self.identity;
         let request = Request {
             consistency: Some(level),

@@ -11,7 +11,7 @@ use futures_util::{Stream, StreamExt as _, stream};
 
 use crate::auth::envelope::Secret;
 use crate::crypto::{FrameOpener, FrameSealer, KeyBytes, SingleUseKey};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::object::ObjectVersion;
 use crate::model::sse::{FRAME_BYTES, Segment, TAG_BYTES, frame_count, sealed_size};
 
@@ -119,9 +119,9 @@ impl Span {
         cipher: &FrameOpener,
         index: u64,
         input: &mut Input<S>,
-    ) -> Result<Bytes, RegionError>
+    ) -> Result<Bytes, RequestError>
     where
-        S: Stream<Item = Result<Bytes, RegionError>> + Unpin,
+        S: Stream<Item = Result<Bytes, RequestError>> + Unpin,
     {
         let start = index * FRAME_BYTES;
         let len = FRAME_BYTES.min(self.size - start);
@@ -138,9 +138,9 @@ impl Span {
     }
 }
 
-fn corrupt() -> RegionError {
+fn corrupt() -> RequestError {
     let detail = "the data of an encrypted object failed authentication: restore the object from a backup";
-    RegionError::Unreadable(detail.to_owned())
+    RequestError::Unreadable(detail.to_owned())
 }
 
 /// Decrypts a byte range of a sealed object.
@@ -160,7 +160,7 @@ impl Opener {
         data_key: Arc<Secret>,
         version: &ObjectVersion,
         range: &Range<u64>,
-    ) -> Result<Self, RegionError> {
+    ) -> Result<Self, RequestError> {
         if !version
             .segments()
             .is_sorted_by(|(a, _), (b, _)| a.number < b.number)
@@ -197,8 +197,8 @@ impl Opener {
     /// only after it has been authenticated.
     pub(super) fn open(
         self,
-        stored: impl Stream<Item = Result<Bytes, RegionError>> + Unpin,
-    ) -> impl Stream<Item = Result<Bytes, RegionError>> {
+        stored: impl Stream<Item = Result<Bytes, RequestError>> + Unpin,
+    ) -> impl Stream<Item = Result<Bytes, RequestError>> {
         let Self { data_key, spans, .. } = self;
         let frames = spans.into_iter().flat_map(move |span| {
             let cipher = Arc::new(FrameOpener::new(&segment_key(&data_key, span.segment)));
@@ -228,7 +228,7 @@ mod tests {
     const FRAME: usize = FRAME_BYTES as usize;
     const SEALED_FRAME: usize = FRAME + TAG_BYTES as usize;
 
-    fn pieces(bytes: &[u8]) -> impl Stream<Item = Result<Bytes, RegionError>> + Unpin {
+    fn pieces(bytes: &[u8]) -> impl Stream<Item = Result<Bytes, RequestError>> + Unpin {
         stream::iter(
             bytes
                 .chunks(50_000)

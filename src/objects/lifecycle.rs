@@ -18,11 +18,11 @@ use crate::config::ObjectsOptions;
 use crate::model::bucket::{
     self, Bucket, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
 };
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::lifecycle::{
-    Candidate, Day, ExpiredKind, Rule, TransitionMinimum, VersionScanState, common_rule_prefix,
+    ExpirationCandidate, Day, ExpiredKind, ExpirationRule, TransitionMinimum, VersionScanState, common_rule_prefix,
     is_upload_expired,
 };
 use crate::model::limits;
@@ -40,7 +40,7 @@ use crate::topology::identity::NodeIdentity;
 
 /// Parses a bucket's lifecycle rules from their protocol-specific format. Returns `None` if they
 /// are invalid.
-pub(crate) type ParseRules = fn(&str) -> Option<Vec<Rule>>;
+pub(crate) type ParseRules = fn(&str) -> Option<Vec<ExpirationRule>>;
 
 /// Progress of a lifecycle scan through one bucket.
 struct Walk {
@@ -54,7 +54,7 @@ struct Walk {
     /// Expiration counts, in the order of [`ExpiredKind::ALL`].
     expired_counts: [u64; ExpiredKind::ALL.len()],
     /// The last failure for a single object or upload, which does not end the scan.
-    error: Option<RegionError>,
+    error: Option<RequestError>,
 }
 
 impl Walk {
@@ -243,11 +243,11 @@ impl Lifecycle {
         last_error.map(external).map_or(Ok(()), Err)
     }
 
-    fn rules(&self, settings: &Bucket) -> Result<(Vec<Rule>, TransitionMinimum), RegionError> {
+    fn rules(&self, settings: &Bucket) -> Result<(Vec<ExpirationRule>, TransitionMinimum), RequestError> {
         let document = settings.documents.get(bucket::LIFECYCLE);
         let rules = document.map_or(Some(Vec::new()), |document| (self.parse_rules)(document));
         let mut rules =
-            rules.ok_or_else(|| RegionError::Internal("failed to parse the lifecycle rules".to_owned()))?;
+            rules.ok_or_else(|| RequestError::Internal("failed to parse the lifecycle rules".to_owned()))?;
         for rule in &mut rules {
             rule.day = Day(self.options.lifecycle_day);
         }
@@ -261,7 +261,7 @@ impl Lifecycle {
 
     /// Applies lifecycle rules to the next page of a bucket's listing. Covers only the partitions
     /// that this node leads. Returns whether more pages remain.
-    async fn scan_next_page(&self, walk: &mut Walk) -> Result<bool, RegionError> {
+    async fn scan_next_page(&self, walk: &mut Walk) -> Result<bool, RequestError> {
         // Reload the settings for each page, because they can change during the scan.
         let config = self.namespaces.get(&walk.bucket);
         let is_home = config.home_region == Some(self.identity.region);
@@ -289,7 +289,7 @@ impl Lifecycle {
             .execute_locally(&walk.bucket, level, query, Some(led))
             .await?
         else {
-            return Err(RegionError::unexpected());
+            return Err(RequestError::unexpected());
         };
         let expiry = ExpiryContext {
             rules: &rules,
@@ -300,7 +300,7 @@ impl Lifecycle {
         };
         match self.expire_page(walk, &page, expiry).await {
             // The rules may be different now. The next pass starts over with the new ones.
-            Err(RegionError::BucketChanged) => return Ok(false),
+            Err(RequestError::BucketChanged) => return Ok(false),
             expired => expired?,
         }
         let has_more = page.next.is_some() || (!walk.is_at_objects && is_home && prefix.is_some());
@@ -313,9 +313,9 @@ impl Lifecycle {
     async fn apply_rules(
         &self,
         bucket: &Namespace,
-        candidate: Candidate<'_>,
+        candidate: ExpirationCandidate<'_>,
         expiry: ExpiryContext<'_>,
-    ) -> Result<Option<ExpiredKind>, RegionError> {
+    ) -> Result<Option<ExpiredKind>, RequestError> {
         if candidate.is_expired(expiry.rules, expiry.now)
             && let expired @ Some(_) = self.expirer.expire_version(bucket, candidate, expiry).await?
         {
@@ -332,7 +332,7 @@ impl Lifecycle {
         walk: &mut Walk,
         page: &ObjectPage,
         expiry: ExpiryContext<'_>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let is_orphan = |id: &String| expiry.settings.is_none_or(|bucket| bucket.is_foreign_upload(id));
         let has_orphans = !walk.is_at_objects
             && page
@@ -344,14 +344,14 @@ impl Lifecycle {
         let is_bucket_current = has_orphans
             && self.expirer.catch_up(&walk.bucket).await
             && self.namespaces.get(&walk.bucket).bucket.as_deref() == expiry.settings;
-        let mut expiring: Vec<BoxFuture<'_, Result<Option<ExpiredKind>, RegionError>>> = Vec::new();
+        let mut expiring: Vec<BoxFuture<'_, Result<Option<ExpiredKind>, RequestError>>> = Vec::new();
         for (index, entry) in page.entries.iter().enumerate() {
             let key = entry.position.name.as_str();
             match &entry.item {
                 ListedObject::Version { summary, .. } => {
                     let next = page.entries.get(index + 1);
                     let has_older = next.is_some_and(|next| next.position.name == key);
-                    let candidate = Candidate::next(&mut walk.previous, key, summary, has_older);
+                    let candidate = ExpirationCandidate::next(&mut walk.previous, key, summary, has_older);
                     if candidate.is_expired(expiry.rules, expiry.now)
                         || expiry.transition(&candidate).is_some()
                     {
@@ -383,7 +383,7 @@ impl Lifecycle {
                     walk.expired_counts[expired as usize] += 1;
                     self.counters.lifecycle_expirations[expired as usize].increment();
                 }
-                Err(error @ (RegionError::Internal(_) | RegionError::Unavailable { .. })) => {
+                Err(error @ (RequestError::Internal(_) | RequestError::Unavailable { .. })) => {
                     walk.error = Some(error);
                 }
                 Err(error) => return Err(error),

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::admission::Admission;
 use crate::coordinator::chunk_replicator::ChunkSource;
 use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Key, Namespace, NodeId, SubKey};
 use crate::model::limits;
 use crate::model::object::{ChunkId, ObjectBytes};
@@ -82,7 +82,7 @@ impl MissingObjects {
         limit: usize,
         depth: ScanDepth,
         admission: &Admission,
-    ) -> Result<ScannedPage, RegionError> {
+    ) -> Result<ScannedPage, RequestError> {
         let deadline = Instant::now() + PAGE_DURATION;
         let Some((bucket, after)) = self.resume(after, admission).await? else {
             return Ok(ScannedPage::default());
@@ -112,7 +112,7 @@ impl MissingObjects {
         &self,
         after: Option<ScanPosition>,
         admission: &Admission,
-    ) -> Result<Option<(Namespace, Option<ObjectPosition>)>, RegionError> {
+    ) -> Result<Option<(Namespace, Option<ObjectPosition>)>, RequestError> {
         let finished = match after {
             Some(ScanPosition { bucket, entry: None }) => Some(bucket),
             Some(ScanPosition { bucket, entry }) => return Ok(Some((bucket, entry))),
@@ -134,7 +134,7 @@ impl MissingObjects {
         bucket: &Namespace,
         query: Query,
         admission: &Admission,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         let request = Request {
             consistency: Some(Consistency::LocalQuorum),
             ..Request::new(bucket.clone(), Action::Read(query))
@@ -148,7 +148,7 @@ impl MissingObjects {
         after: Option<ObjectPosition>,
         limit: usize,
         admission: &Admission,
-    ) -> Result<ObjectPage, RegionError> {
+    ) -> Result<ObjectPage, RequestError> {
         let listing = ObjectQuery::Listing(ObjectListing {
             bucket: bucket.clone(),
             kind: ObjectListingKind::Versions,
@@ -159,7 +159,7 @@ impl MissingObjects {
         });
         match self.read(bucket, Query::Objects(listing), admission).await? {
             QueryResult::Objects(page) => Ok(page),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 
@@ -170,14 +170,14 @@ impl MissingObjects {
         entry: &ObjectEntry,
         depth: ScanDepth,
         admission: &Admission,
-    ) -> Result<Option<MissingObject>, RegionError> {
+    ) -> Result<Option<MissingObject>, RequestError> {
         let ListedObject::Version { summary, is_current } = &entry.item else {
             return Ok(None);
         };
         if summary.size == 0 {
             return Ok(None);
         }
-        let key = Key::new(&entry.position.name).map_err(|_| RegionError::unexpected())?;
+        let key = Key::new(&entry.position.name).map_err(|_| RequestError::unexpected())?;
         let query = ObjectQuery::Version {
             bucket: bucket.clone(),
             key: key.clone(),
@@ -187,7 +187,7 @@ impl MissingObjects {
             QueryResult::Object(Some(view)) => view,
             // The version was deleted after it was listed.
             QueryResult::Object(None) => return Ok(None),
-            _ => return Err(RegionError::unexpected()),
+            _ => return Err(RequestError::unexpected()),
         };
         // A failed read marks the corrupt copies, which the search below then excludes.
         if depth == ScanDepth::Read
@@ -225,7 +225,7 @@ impl MissingObjects {
 
     /// Returns `None` if each chunk is on some node or in a readable pack, and otherwise the nodes
     /// that did not respond. Fails if the result depends on an unavailable cold store.
-    async fn find_missing(&self, chunks: &[ChunkId]) -> Result<Option<BTreeSet<NodeId>>, RegionError> {
+    async fn find_missing(&self, chunks: &[ChunkId]) -> Result<Option<BTreeSet<NodeId>>, RequestError> {
         let local = self.0.identity.node;
         for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
             let (mut missing, mut unreachable) = (BTreeSet::from_iter(page.iter().copied()), BTreeSet::new());

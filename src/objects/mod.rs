@@ -50,7 +50,7 @@ pub(crate) use pull::ChunkPuller;
 pub(crate) use pull_worker::PullWorker;
 pub(crate) use records::RecordExecutor;
 pub(crate) use replicas::ChunkReplicas;
-pub(crate) use reservation::{Destination, Reservations, UploadKind};
+pub(crate) use reservation::{UploadDestination, Reservations, UploadKind};
 pub(crate) use scrubber::ChunkScrubber;
 pub(crate) use service::Objects;
 pub(crate) use sweep::Sweeper;

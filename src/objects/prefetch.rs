@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::admission::Admission;
 use crate::admission::pools::{Permit, Queue};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::PartitionId;
 use crate::model::object::{ChunkId, ChunkRef};
 use crate::model::transfer_window::TransferWindow;
@@ -25,7 +25,7 @@ pub(super) type Piece = (ChunkRef, Range<u64>);
 /// A task that returns a chunk with the permit for its memory, or `None` if the fetch failed.
 pub(super) type Prefetch = AbortOnDropHandle<Option<(Bytes, Permit)>>;
 
-type PrefetchedPiece = (Result<Piece, RegionError>, Option<Prefetch>);
+type PrefetchedPiece = (Result<Piece, RequestError>, Option<Prefetch>);
 
 /// Fetches a window of chunks ahead of a download. Uses only spare permits, so it never holds a permit
 /// that a download is waiting for.
@@ -33,7 +33,7 @@ pub(super) struct Prefetcher {
     replicas: Arc<ChunkReplicas>,
     partition: PartitionId,
     admission: Admission,
-    pieces: Fuse<BoxStream<'static, Result<Piece, RegionError>>>,
+    pieces: Fuse<BoxStream<'static, Result<Piece, RequestError>>>,
     window: Arc<Mutex<TransferWindow>>,
     started: VecDeque<PrefetchedPiece>,
 }
@@ -41,7 +41,7 @@ pub(super) struct Prefetcher {
 impl Prefetcher {
     /// Pairs each piece with the fetch of its chunk, if a permit was available.
     pub(super) fn wrap(
-        pieces: BoxStream<'static, Result<Piece, RegionError>>,
+        pieces: BoxStream<'static, Result<Piece, RequestError>>,
         replicas: &Arc<ChunkReplicas>,
         partition: PartitionId,
         admission: &Admission,

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::admission::Admission;
 use crate::admission::pools::{Permit, Queue};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::object::{ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
@@ -38,13 +38,13 @@ const CHECKED_MANIFESTS: usize = 8;
 /// An ordered stream of object data. Items after an error must be ignored.
 pub(crate) struct ObjectReader {
     first: Option<Bytes>,
-    rest: BoxStream<'static, Result<Bytes, RegionError>>,
+    rest: BoxStream<'static, Result<Bytes, RequestError>>,
     /// Protects the chunks from garbage collection if the object is deleted during the read.
     _pins: Vec<ChunkPin>,
 }
 
 impl Stream for ObjectReader {
-    type Item = Result<Bytes, RegionError>;
+    type Item = Result<Bytes, RequestError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match self.first.take() {
@@ -115,7 +115,7 @@ struct ChunkPermits {
 }
 
 impl ChunkPermits {
-    async fn acquire(&mut self, mut queue: Queue) -> Result<Permit, RegionError> {
+    async fn acquire(&mut self, mut queue: Queue) -> Result<Permit, RequestError> {
         if self.is_first {
             if let Some(permit) = self.admission.try_acquire(queue) {
                 return Ok(permit);
@@ -139,7 +139,7 @@ impl ChunkPermits {
 
 impl ObjectReader {
     /// Converts a reader of ciphertext to a reader of plaintext, and decrypts the first frame.
-    pub(super) async fn decrypt(self, opener: Opener) -> Result<Self, RegionError> {
+    pub(super) async fn decrypt(self, opener: Opener) -> Result<Self, RequestError> {
         let mut rest = opener.open(self).fuse().boxed();
         let first = rest.next().await.transpose()?;
         Ok(Self {
@@ -158,7 +158,7 @@ impl ObjectReader {
         version: &ObjectVersion,
         range: Range<u64>,
         admission: &Admission,
-    ) -> Result<Self, RegionError> {
+    ) -> Result<Self, RequestError> {
         let pins = version.chunks().into_iter().map(|chunk| stored.pin(chunk));
         let pins = pins.collect();
         let [checked, pieces] = match &version.bytes {
@@ -221,7 +221,7 @@ fn manifest_pieces(
     manifests: &[ManifestRef],
     range: &Range<u64>,
     concurrency: usize,
-) -> BoxStream<'static, Result<Piece, RegionError>> {
+) -> BoxStream<'static, Result<Piece, RequestError>> {
     let manifests = split_range(
         manifests.iter().map(|manifest| (manifest.id, manifest.len)),
         range,
@@ -242,10 +242,10 @@ fn manifest_pieces(
 /// Repeats a fetch that failed with `error` after the response had started, when a failure can only
 /// abort the download. The chunk was available at the start, so it has probably just moved into a
 /// pack, or its node is busy.
-async fn refetch<F: Future<Output = Result<Bytes, RegionError>>>(
-    mut error: RegionError,
+async fn refetch<F: Future<Output = Result<Bytes, RequestError>>>(
+    mut error: RequestError,
     fetch: impl Fn() -> F,
-) -> Result<Bytes, RegionError> {
+) -> Result<Bytes, RequestError> {
     let deadline = Instant::now() + REFETCH_TIME_MAX;
     for delay_ms in REFETCH_DELAYS_MS {
         if Instant::now() >= deadline {
@@ -266,7 +266,7 @@ async fn read_chunk(
     partition: PartitionId,
     chunk: ChunkRef,
     permits: &mut ChunkPermits,
-) -> Result<(Bytes, Permit), RegionError> {
+) -> Result<(Bytes, Permit), RequestError> {
     let permit = permits.acquire(Queue::ReadChunks).await?;
     if let Some(bytes) = replicas.read_local(chunk.id).await {
         return Ok((bytes, permit));
@@ -289,7 +289,7 @@ async fn read_piece(
     (chunk, range): Piece,
     prefetch: Option<Prefetch>,
     permits: &mut ChunkPermits,
-) -> Result<Bytes, RegionError> {
+) -> Result<Bytes, RequestError> {
     let prefetched = match prefetch {
         Some(task) => task.await.ok().flatten(),
         None => None,
@@ -303,7 +303,7 @@ async fn read_piece(
             "the length of chunk {} does not match the object's metadata",
             chunk.id
         );
-        return Err(RegionError::Internal(message));
+        return Err(RequestError::Internal(message));
     }
     Ok(Bytes::from_owner(BytesWithPermit {
         bytes: slice_clamped(&bytes, &range),
@@ -317,7 +317,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn started_download_survives_a_brief_failure() {
-        let busy = || RegionError::unavailable("the node is busy");
+        let busy = || RequestError::unavailable("the node is busy");
         for (outage_seconds, survives) in [(1, true), (60, false)] {
             let recovery = Instant::now() + Duration::from_secs(outage_seconds);
             let fetch = || std::future::ready((Instant::now() >= recovery).then(Bytes::new).ok_or_else(busy));

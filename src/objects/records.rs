@@ -15,7 +15,7 @@ use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::coordinator::executor::Executor;
 use crate::coordinator::global_quorum::GlobalQuorum;
 use crate::coordinator::sessions::Sessions;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
@@ -53,7 +53,7 @@ impl RecordExecutor {
         &self,
         mut request: Request,
         admission: &Admission,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         if let Action::Write(transaction) = &request.action
             && transaction.is_conditional()
         {
@@ -88,7 +88,7 @@ impl RecordExecutor {
                 Some(Ok(Some(()))) = OptionFuture::from(transfer.take()) => Ok(()),
                 polled = polling => polled,
             };
-            replicated.map_err(|reason| RegionError::TimedOut {
+            replicated.map_err(|reason| RequestError::TimedOut {
                 reason,
                 committed: Committed::Locally {
                     version: written.version(),

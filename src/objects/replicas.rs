@@ -20,7 +20,7 @@ use crate::coordinator::chunk_reads::ChunkReads;
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::model::chunk::Chunk;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion};
@@ -84,16 +84,16 @@ impl<'a> SearchRetry<'a> {
     }
 }
 
-async fn chunk_unavailable(packs: &PackReader, id: ChunkId) -> RegionError {
+async fn chunk_unavailable(packs: &PackReader, id: ChunkId) -> RequestError {
     packs.explain_failure(id).await.unwrap_or_else(|| {
-        RegionError::unavailable(
+        RequestError::unavailable(
             "the object data has not arrived in this region yet, and no reachable node has it: try \
              again later, or read from the region where the object was written",
         )
     })
 }
 
-type Fetch = BoxFuture<'static, Result<Bytes, RegionError>>;
+type Fetch = BoxFuture<'static, Result<Bytes, RequestError>>;
 
 /// Access to chunks on whichever nodes store them.
 pub(crate) struct ChunkReplicas {
@@ -142,7 +142,7 @@ impl ChunkReplicas {
     }
 
     /// Reads a chunk locally, or fetches it from another node.
-    pub(super) async fn chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RegionError> {
+    pub(super) async fn chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RequestError> {
         match self.read_local(id).await {
             Some(bytes) => Ok(bytes),
             None => self.fetch(partition, id).await,
@@ -163,7 +163,7 @@ impl ChunkReplicas {
         let fetching = tokio::spawn(fetch_from_peers(local_chunks, replicator, groups, partition, id));
         let fetch = fetching.map(|fetched| match fetched {
             Ok(fetched) => fetched,
-            Err(error) => Err(RegionError::unavailable(error.to_string())),
+            Err(error) => Err(RequestError::unavailable(error.to_string())),
         });
         let fetch = fetch.boxed().shared();
         fetches.extend(fetch.downgrade().map(|fetch| (id, fetch)));
@@ -175,10 +175,10 @@ impl ChunkReplicas {
         &self,
         partition: PartitionId,
         manifest: ChunkId,
-    ) -> Result<Vec<ChunkRef>, RegionError> {
+    ) -> Result<Vec<ChunkRef>, RequestError> {
         let bytes = self.chunk(partition, manifest).await?;
         let invalid_manifest = || {
-            RegionError::Internal(format!(
+            RequestError::Internal(format!(
                 "the object references {manifest}, which is not a valid manifest"
             ))
         };
@@ -191,9 +191,9 @@ impl ChunkReplicas {
     pub(super) async fn check_available(
         &self,
         partition: PartitionId,
-        chunks: impl Stream<Item = Result<ChunkId, RegionError>> + Unpin,
+        chunks: impl Stream<Item = Result<ChunkId, RequestError>> + Unpin,
         admission: &Admission,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let mut is_remote = false;
         let mut pages = chunks.chunks(limits::CHUNK_PAGE_MAX);
         while let Some(page) = pages.next().await {
@@ -260,7 +260,7 @@ impl ChunkReplicas {
         &self,
         partition: PartitionId,
         version: &ObjectVersion,
-    ) -> Result<Vec<ChunkId>, RegionError> {
+    ) -> Result<Vec<ChunkId>, RequestError> {
         let mut chunks = version.chunks();
         if let ObjectBytes::Manifests(manifests) = &version.bytes {
             for manifest in manifests {
@@ -277,7 +277,7 @@ impl ChunkReplicas {
         partition: PartitionId,
         version: &ObjectVersion,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let holders = self.replicator.chunk_holders(partition);
         if holders == [self.node] {
             return Ok(());
@@ -295,7 +295,7 @@ impl ChunkReplicas {
         holders: &[NodeId],
         needed: &[ChunkId],
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let sources: Vec<ChunkSource> = holders.iter().copied().map(ChunkSource::Node).collect();
         let majority = holders.len() / 2 + 1;
         for ids in needed.chunks(limits::CHUNK_PAGE_MAX) {
@@ -334,7 +334,7 @@ impl ChunkReplicas {
         holders: &[NodeId],
         id: ChunkId,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         // Acquired before the read, so that waiting copies hold no memory.
         let permit = admission.acquire(Queue::StoredChunks).await;
         let chunk = Chunk::new(id.scope(), self.chunk(partition, id).await?);
@@ -351,7 +351,7 @@ async fn fetch_from_peers(
     groups: Arc<GroupTable>,
     partition: PartitionId,
     id: ChunkId,
-) -> Result<Bytes, RegionError> {
+) -> Result<Bytes, RequestError> {
     if let Some(chunk) = Box::pin(local_chunks.packs.read_striped(id)).await {
         return Ok(chunk.bytes().clone());
     }

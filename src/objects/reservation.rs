@@ -17,7 +17,7 @@ use crate::catalog::quotas::Quotas;
 use crate::coordinator::executor::Executor;
 use crate::model::bucket::ObjectQuery;
 use crate::model::chunk::{ChunkOwner, ChunkScope};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Key, Namespace, Tenant};
 use crate::model::limits;
 use crate::model::object::null_version;
@@ -46,7 +46,7 @@ pub(crate) enum UploadKind {
 
 /// Describes where uploaded bytes go.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Destination<'a> {
+pub(crate) struct UploadDestination<'a> {
     pub(crate) bucket: &'a Namespace,
     pub(crate) key: &'a Key,
     /// The tenant of the client.
@@ -69,7 +69,7 @@ type Table = Mutex<BTreeMap<Namespace, Reserved>>;
 
 /// Space reserved for one upload. Released on drop.
 #[derive(Debug)]
-pub(super) struct Reservation {
+pub(super) struct UploadReservation {
     table: Arc<Table>,
     /// The byte quotas that apply to the upload, each with its namespace or tenant. The last
     /// namespace or tenant in the list owns the upload's chunks.
@@ -79,7 +79,7 @@ pub(super) struct Reservation {
     reserved: Reserved,
 }
 
-impl Reservation {
+impl UploadReservation {
     /// Records that a chunk of `bytes` bytes has been stored. The chunk store now accounts for
     /// these bytes, so the reservation stops counting them as unwritten.
     pub(super) fn on_written(&mut self, bytes: u64) {
@@ -108,7 +108,7 @@ impl Reservation {
     }
 }
 
-impl Drop for Reservation {
+impl Drop for UploadReservation {
     fn drop(&mut self) {
         self.set(Reserved::default());
     }
@@ -142,14 +142,14 @@ impl Reservations {
 
     /// Returns the `ChunkScope` for an upload's chunks, which is derived from their owner, the
     /// bucket and the client's tenant.
-    pub(super) fn scope(&self, to: &Destination<'_>) -> ChunkScope {
+    pub(super) fn scope(&self, to: &UploadDestination<'_>) -> ChunkScope {
         let owner = self.namespaces.chunk_owner(to.bucket);
         ChunkScope::new(owner, to.bucket, to.writer)
     }
 
     /// Returns an empty reservation.
-    pub(super) fn reservation(&self, bucket: &Namespace) -> Reservation {
-        Reservation {
+    pub(super) fn reservation(&self, bucket: &Namespace) -> UploadReservation {
+        UploadReservation {
             table: Arc::clone(&self.table),
             quotas: self.namespaces.byte_quotas(bucket),
             size: 0,
@@ -161,15 +161,15 @@ impl Reservations {
     /// necessary.
     ///
     /// # Errors
-    /// Returns [`RegionError::QuotaExceeded`] if the upload would exceed a quota. Returns
-    /// [`RegionError::Overloaded`] if the wait for space times out.
+    /// Returns [`RequestError::QuotaExceeded`] if the upload would exceed a quota. Returns
+    /// [`RequestError::Overloaded`] if the wait for space times out.
     pub(super) async fn reserve(
         &self,
-        reservation: &mut Reservation,
-        to: &Destination<'_>,
+        reservation: &mut UploadReservation,
+        to: &UploadDestination<'_>,
         size: u64,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if size <= reservation.size
             || (reservation.quotas.is_empty() && self.quotas.exhausted(to.bucket).is_empty())
         {
@@ -187,13 +187,13 @@ impl Reservations {
                 .iter()
                 .find(|exceeded| exceeded.forbids(growth))
             {
-                return Err(RegionError::QuotaExceeded(exceeded.to_string()));
+                return Err(RequestError::QuotaExceeded(exceeded.to_string()));
             }
             if self.try_reserve(reservation, size, u64::try_from(growth.bytes).unwrap_or(0))? {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                return Err(RegionError::no_room_for_upload());
+                return Err(RequestError::no_room_for_upload());
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -202,10 +202,10 @@ impl Reservations {
     /// Returns a lower bound on how much an upload will increase the bucket's storage usage.
     async fn growth(
         &self,
-        to: &Destination<'_>,
+        to: &UploadDestination<'_>,
         size: u64,
         admission: &Admission,
-    ) -> Result<Growth, RegionError> {
+    ) -> Result<Growth, RequestError> {
         let (records, replaced) = match to.kind {
             UploadKind::Part { replaced_bytes } => (0, replaced_bytes),
             UploadKind::Object { keeps_versions } | UploadKind::Restore { keeps_versions } => {
@@ -221,7 +221,7 @@ impl Reservations {
                 };
                 let QueryResult::Object(found) = self.executor.execute(&read, admission).await.result?.value
                 else {
-                    return Err(RegionError::unexpected());
+                    return Err(RequestError::unexpected());
                 };
                 let replaced = found.as_ref().filter(|_| !keeps_versions);
                 (
@@ -241,10 +241,10 @@ impl Reservations {
     /// Extends a reservation if there is room now, and returns whether it did.
     fn try_reserve(
         &self,
-        reservation: &mut Reservation,
+        reservation: &mut UploadReservation,
         size: u64,
         growth: u64,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let (additional, mut table) = (size - reservation.size, self.table.lock());
         let mut has_room = true;
         for (holder, quota_bytes) in reservation.quotas.iter().filter(|_| growth > 0) {
@@ -256,7 +256,7 @@ impl Reservations {
                 } else {
                     "bucket"
                 };
-                return Err(RegionError::QuotaExceeded(format!(
+                return Err(RequestError::QuotaExceeded(format!(
                     "the upload does not fit the quota of the {holder_kind} in this region \
                      ({used} of {quota} bytes are used), so nothing was stored; delete objects or \
                      have an admin raise the quota"
@@ -273,7 +273,7 @@ impl Reservations {
         if let Some((holder, _)) = reservation.quotas.last().filter(|_| has_room) {
             let owner = ChunkOwner::for_namespace(holder);
             let stored = self.chunks.charged_bytes(owner);
-            let stored = stored.map_err(|error| RegionError::unavailable(error.to_string()))?;
+            let stored = stored.map_err(|error| RequestError::unavailable(error.to_string()))?;
             let wanted = stored + table.get(holder).map_or(0, |all| all.unwritten) + additional;
             if self
                 .quotas

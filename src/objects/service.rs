@@ -16,7 +16,7 @@ use crate::catalog::namespaces::NamespaceCatalog;
 use crate::catalog::quotas::Quotas;
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::model::chunk::Chunk;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::object::{ChunkId, ObjectVersion};
 use crate::model::partitioning::partition_of;
@@ -28,7 +28,7 @@ use crate::objects::frames::{Opener, Sealer};
 use crate::objects::read::ObjectReader;
 use crate::objects::records::RecordExecutor;
 use crate::objects::replicas::ChunkReplicas;
-use crate::objects::reservation::Destination;
+use crate::objects::reservation::UploadDestination;
 use crate::objects::upload::{StoreFailure, Stored, Uploader};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::storage::NodeChunks;
@@ -63,11 +63,11 @@ impl Drop for PendingChunks<'_> {
 }
 
 /// Returns whether a write that failed with this error may still take effect in this region.
-fn may_still_commit(error: &RegionError) -> bool {
+fn may_still_commit(error: &RequestError) -> bool {
     match error {
-        RegionError::Unavailable { outcome_unknown, .. } => *outcome_unknown,
-        RegionError::TimedOut { committed, .. } => !matches!(committed, Committed::No),
-        RegionError::Internal(_) => true,
+        RequestError::Unavailable { outcome_unknown, .. } => *outcome_unknown,
+        RequestError::TimedOut { committed, .. } => !matches!(committed, Committed::No),
+        RequestError::Internal(_) => true,
         _ => false,
     }
 }
@@ -90,7 +90,7 @@ impl Objects {
     /// Stores a request body with [`Uploader::store`]. [`Self::execute`] then writes its record.
     pub(crate) async fn store<S, E>(
         &self,
-        to: &Destination<'_>,
+        to: &UploadDestination<'_>,
         declared_size: Option<u64>,
         body: S,
         on_data: impl FnMut(&[u8]) + Send,
@@ -109,7 +109,7 @@ impl Objects {
     /// passed to `on_data` are those of the plaintext.
     pub(crate) async fn store_sealed<S, E>(
         &self,
-        to: &Destination<'_>,
+        to: &UploadDestination<'_>,
         declared_size: Option<u64>,
         body: S,
         sealer: Option<Sealer>,
@@ -140,10 +140,10 @@ impl Objects {
     /// Concatenates `parts` into one object with [`Uploader::join`].
     pub(crate) async fn join(
         &self,
-        to: &Destination<'_>,
+        to: &UploadDestination<'_>,
         parts: &[Arc<ObjectVersion>],
         admission: &Admission,
-    ) -> Result<Stored, RegionError> {
+    ) -> Result<Stored, RequestError> {
         self.uploader.join(to, parts, admission).await
     }
 
@@ -160,12 +160,12 @@ impl Objects {
         data_key: Option<Arc<Secret>>,
         range: Range<u64>,
         admission: &Admission,
-    ) -> Result<ObjectReader, RegionError> {
+    ) -> Result<ObjectReader, RequestError> {
         let (stored, partition) = (self.chunks.stored(), self.partition(bucket, key));
         let opener = match (version.encryption.envelope(), data_key) {
             (None, _) => None,
             (Some(_), Some(data_key)) => Some(Opener::new(data_key, version, &range)?),
-            (Some(_), None) => return Err(RegionError::unexpected()),
+            (Some(_), None) => return Err(RequestError::unexpected()),
         };
         let range = opener
             .as_ref()
@@ -184,7 +184,7 @@ impl Objects {
         key: &Key,
         version: &ObjectVersion,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let partition = self.partition(bucket, key);
         let chunks = self.replicas.all_chunks(partition, version).await?;
         self.replicas
@@ -198,7 +198,7 @@ impl Objects {
     }
 
     /// Reads a chunk that a row of `partition` refers to, from any node that has it.
-    pub(crate) async fn read_chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RegionError> {
+    pub(crate) async fn read_chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RequestError> {
         match self.replicas.read_local(id).await {
             Some(bytes) => Ok(bytes),
             None => self.replicas.fetch(partition, id).await,
@@ -210,7 +210,7 @@ impl Objects {
         &self,
         partition: PartitionId,
         id: ChunkId,
-    ) -> Result<Bytes, RegionError> {
+    ) -> Result<Bytes, RequestError> {
         self.local_chunks.packs.evict(&id);
         self.read_chunk(partition, id).await
     }
@@ -221,7 +221,7 @@ impl Objects {
         partition: PartitionId,
         chunk: &Chunk,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let replicator = &self.uploader.replicator;
         let permit = admission.acquire(Queue::StoredChunks).await;
         replicator
@@ -236,7 +236,7 @@ impl Objects {
         bucket: &Namespace,
         key: &Key,
         version: &ObjectVersion,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let partition = self.partition(bucket, key);
         for id in self.replicas.all_chunks(partition, version).await? {
             self.read_stored_chunk(partition, id).await?;
@@ -255,7 +255,7 @@ impl Objects {
         &self,
         request: Request,
         admission: &Admission,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         match Self::sweepable_version(&request) {
             Some((key, version)) => Box::pin(self.write_sweepable(request, &key, &version, admission)).await,
             None => self.records.execute(request, admission).await,
@@ -291,7 +291,7 @@ impl Objects {
         key: &Key,
         version: &ObjectVersion,
         admission: &Admission,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         let partition = self.partition(&request.namespace, key);
         let has_quota = |id: &ChunkId| self.quotas.chunk_budget(id.owner()).is_some();
         let verifies = self.chunks.sweeps.is_erasing() || version.chunks().iter().any(has_quota);
@@ -329,7 +329,7 @@ impl Objects {
                 .replicas
                 .restore_majority(partition, version, admission)
                 .await;
-            restored.map_err(|error| RegionError::Unavailable {
+            restored.map_err(|error| RequestError::Unavailable {
                 reason: format!(
                     "the object was written, but too few nodes confirm its data ({error}); upload it again"
                 ),
@@ -349,14 +349,14 @@ impl Objects {
         version: &ObjectVersion,
         level: Option<Consistency>,
         timeout: Duration,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let level = level.or_else(|| Consistency::parse(&self.namespaces.get(bucket).default_consistency));
         if level != Some(Consistency::GlobalQuorum) {
             return Ok(());
         }
         let (partition, deadline) = (self.partition(bucket, key), Instant::now() + timeout);
         let waiting = self.records.wait_for_replication(partition, version, deadline);
-        waiting.await.map_err(|reason| RegionError::Unavailable {
+        waiting.await.map_err(|reason| RequestError::Unavailable {
             reason,
             outcome_unknown: true,
         })

@@ -15,7 +15,7 @@ use crate::admission::Admission;
 use crate::admission::pools::Queue;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::model::chunk::{Chunk, ChunkScope};
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
@@ -24,7 +24,7 @@ use crate::model::partitioning::partition_of;
 use crate::model::sse::{self, Segment};
 use crate::objects::failed_uploads::{FailedUploads, UploadGuard};
 use crate::objects::replicas::ChunkReplicas;
-use crate::objects::reservation::{Destination, Reservation, Reservations, UploadKind};
+use crate::objects::reservation::{UploadDestination, UploadReservation, Reservations, UploadKind};
 use crate::ports::chunks::ChunkPin;
 use crate::storage::NodeChunks;
 use crate::topology::identity::NodeIdentity;
@@ -44,7 +44,7 @@ pub(crate) struct Stored {
     /// Set if the data was sealed. `size` is then the size of the plaintext.
     pub(crate) segment: Option<Segment>,
     _pins: Vec<ChunkPin>,
-    _reservation: Option<Reservation>,
+    _reservation: Option<UploadReservation>,
     _guard: Option<Box<UploadGuard>>,
 }
 
@@ -68,11 +68,11 @@ pub(crate) enum StoreFailure<E> {
     Body(E),
     /// The body exceeds [`limits::OBJECT_UPLOAD_BYTES_MAX`].
     TooLarge,
-    Region(RegionError),
+    Region(RequestError),
 }
 
-impl<E> From<RegionError> for StoreFailure<E> {
-    fn from(error: RegionError) -> Self {
+impl<E> From<RequestError> for StoreFailure<E> {
+    fn from(error: RequestError) -> Self {
         Self::Region(error)
     }
 }
@@ -98,7 +98,7 @@ impl Uploader {
     /// whenever the body grows beyond the size already checked.
     pub(super) async fn store<S, E>(
         &self,
-        to: &Destination<'_>,
+        to: &UploadDestination<'_>,
         declared_size: Option<u64>,
         is_sealed: bool,
         mut body: S,
@@ -164,10 +164,10 @@ impl Uploader {
     /// replicas does not already have it.
     pub(super) async fn join(
         &self,
-        to: &Destination<'_>,
+        to: &UploadDestination<'_>,
         parts: &[Arc<ObjectVersion>],
         admission: &Admission,
-    ) -> Result<Stored, RegionError> {
+    ) -> Result<Stored, RequestError> {
         let size: u64 = parts.iter().map(|part| part.stored_size()).sum();
         let inline = parts.iter().map(|part| match &part.bytes {
             ObjectBytes::Inline(bytes) => Some(&bytes[..]),
@@ -231,17 +231,17 @@ struct Upload<'a> {
     /// Nodes that should store the chunks.
     holders: Vec<NodeId>,
     scope: ChunkScope,
-    reservation: Reservation,
+    reservation: UploadReservation,
     extents: Vec<Extent>,
     pins: Vec<ChunkPin>,
     guard: Box<UploadGuard>,
     /// In-flight chunk writes and their lengths, in the order of the object's data. These chunks
     /// follow the completed chunks in `extents`.
-    in_flight: VecDeque<(u32, BoxFuture<'static, Result<ChunkId, RegionError>>)>,
+    in_flight: VecDeque<(u32, BoxFuture<'static, Result<ChunkId, RequestError>>)>,
 }
 
 impl<'a> Upload<'a> {
-    fn new(uploader: &'a Uploader, to: &Destination<'_>, admission: &'a Admission) -> Self {
+    fn new(uploader: &'a Uploader, to: &UploadDestination<'_>, admission: &'a Admission) -> Self {
         let partition = partition_of(to.bucket, to.key, uploader.identity.partitions);
         let holders = uploader.replicator.chunk_holders(partition);
         Self {
@@ -259,7 +259,7 @@ impl<'a> Upload<'a> {
     }
 
     /// Grows the reservation to `size` bytes in total.
-    async fn reserve(&mut self, to: &Destination<'_>, size: u64) -> Result<(), RegionError> {
+    async fn reserve(&mut self, to: &UploadDestination<'_>, size: u64) -> Result<(), RequestError> {
         let reservations = &self.uploader.reservations;
         reservations
             .reserve(&mut self.reservation, to, size, self.admission)
@@ -267,7 +267,7 @@ impl<'a> Upload<'a> {
     }
 
     /// Appends up to one chunk of client data.
-    async fn push(&mut self, mut bytes: Bytes) -> Result<(), RegionError> {
+    async fn push(&mut self, mut bytes: Bytes) -> Result<(), RequestError> {
         if manifest::has_manifest_prefix(&bytes) {
             // Split off the first byte, so that client data cannot be mistaken for a manifest.
             let first = bytes.split_to(1);
@@ -276,7 +276,7 @@ impl<'a> Upload<'a> {
         self.store(bytes).await
     }
 
-    async fn store(&mut self, bytes: Bytes) -> Result<(), RegionError> {
+    async fn store(&mut self, bytes: Bytes) -> Result<(), RequestError> {
         if self.in_flight.len() == limits::UPLOAD_CHUNKS_MAX {
             self.flush_oldest().await?;
         }
@@ -291,7 +291,7 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    async fn flush_oldest(&mut self) -> Result<(), RegionError> {
+    async fn flush_oldest(&mut self) -> Result<(), RequestError> {
         if let Some((len, stored)) = self.in_flight.pop_front() {
             let id = stored.await?;
             self.reservation.on_written(len.into());
@@ -301,7 +301,7 @@ impl<'a> Upload<'a> {
     }
 
     /// Waits until all in-flight chunks are durable.
-    async fn flush(&mut self) -> Result<(), RegionError> {
+    async fn flush(&mut self) -> Result<(), RequestError> {
         while !self.in_flight.is_empty() {
             self.flush_oldest().await?;
         }
@@ -336,12 +336,12 @@ impl<'a> Upload<'a> {
     /// Fails if the upload took more than half of the garbage collection grace period. Other nodes
     /// retain unreferenced chunks only for that period. The second half is reserved for writing the
     /// row that references the chunks.
-    fn check_time(&self, elapsed: Duration) -> Result<(), RegionError> {
+    fn check_time(&self, elapsed: Duration) -> Result<(), RequestError> {
         let local = self.uploader.identity.node;
         if self.holders == [local] || elapsed <= self.uploader.grace / 2 {
             return Ok(());
         }
-        Err(RegionError::TimedOut {
+        Err(RequestError::TimedOut {
             reason: "the upload took longer than half of [objects] garbage_grace_ms, the retention \
                  time of uncommitted data: nothing was written; upload in smaller parts"
                 .to_owned(),
@@ -351,7 +351,7 @@ impl<'a> Upload<'a> {
 
     /// Returns the data references for the object's row, using manifests if the row cannot list all
     /// chunks directly.
-    async fn finish(mut self, size: u64) -> Result<Stored, RegionError> {
+    async fn finish(mut self, size: u64) -> Result<Stored, RequestError> {
         let chunks = self.extents.iter().map(|extent| match extent {
             Extent::Chunk(chunk) => Some(*chunk),
             Extent::Manifest(_) => None,
@@ -372,7 +372,7 @@ impl<'a> Upload<'a> {
         })
     }
 
-    async fn manifests(&mut self) -> Result<Vec<ManifestRef>, RegionError> {
+    async fn manifests(&mut self) -> Result<Vec<ManifestRef>, RequestError> {
         let (mut manifests, mut chunks) = (Vec::new(), Vec::new());
         for extent in std::mem::take(&mut self.extents) {
             match extent {
@@ -389,13 +389,13 @@ impl<'a> Upload<'a> {
         manifests.extend(self.manifest(&mut chunks).await?);
         if manifests.len() > limits::OBJECT_MANIFESTS_MAX {
             let reason = "the object would have too many parts: use fewer or larger parts";
-            return Err(RegionError::Invalid(reason.to_owned()));
+            return Err(RequestError::Invalid(reason.to_owned()));
         }
         Ok(manifests)
     }
 
     /// Drains `chunks` into a new stored manifest. Returns `None` if `chunks` is empty.
-    async fn manifest(&mut self, chunks: &mut Vec<ChunkRef>) -> Result<Option<ManifestRef>, RegionError> {
+    async fn manifest(&mut self, chunks: &mut Vec<ChunkRef>) -> Result<Option<ManifestRef>, RequestError> {
         let chunks = std::mem::take(chunks);
         if chunks.is_empty() {
             return Ok(None);

@@ -2,14 +2,14 @@
 //!
 //! A pack with an unusable record is removed from the catalog, so that the sweepers adopt it again.
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::limits;
 use crate::model::pack::{Pack, PackChange, PackId, PackState};
 use crate::packs::orphans::Orphans;
 use crate::wire::keys::packs as keys;
 
 /// Checks this node's replica of the catalog, and repairs all replicas.
-pub(super) async fn run(orphans: &Orphans<'_>) -> Result<(), RegionError> {
+pub(super) async fn run(orphans: &Orphans<'_>) -> Result<(), RequestError> {
     let region = orphans.region;
     region.catch_up().await?;
     let mut range = keys::full_range();
@@ -51,7 +51,7 @@ pub(super) enum Entries {
 }
 
 /// Restores the index entries of a listed pack if a row needs a chunk that has none.
-pub(super) async fn check_pack(orphans: &Orphans<'_>, pack: &Pack) -> Result<Entries, RegionError> {
+pub(super) async fn check_pack(orphans: &Orphans<'_>, pack: &Pack) -> Result<Entries, RequestError> {
     let id = pack.id;
     let read = orphans.region.catalog(move |catalog| {
         let contents = catalog.contents(id)?;
@@ -80,10 +80,10 @@ pub(super) async fn check_pack(orphans: &Orphans<'_>, pack: &Pack) -> Result<Ent
     Ok(Entries::Reindexed)
 }
 
-async fn discard(orphans: &Orphans<'_>, keys: Vec<Vec<u8>>) -> Result<(), RegionError> {
+async fn discard(orphans: &Orphans<'_>, keys: Vec<Vec<u8>>) -> Result<(), RequestError> {
     let region = orphans.region;
     if !region.describes_packs() {
-        return Err(RegionError::unavailable(
+        return Err(RequestError::unavailable(
             "the pack catalog has corrupt entries, which version 1.0 cannot remove: run `atoll \
              upgrade finalize`, and then `atoll storage rebuild`",
         ));

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::hlc::WallTime;
 use crate::model::pack::{Pack, PackId};
@@ -77,7 +77,7 @@ impl ColdScrubber {
     }
 
     /// Returns the packs that follow the cursor, continuing at the start after the last pack.
-    async fn next_page(&self) -> Result<Vec<Pack>, RegionError> {
+    async fn next_page(&self) -> Result<Vec<Pack>, RequestError> {
         let region = &self.reader.region;
         match region.next_page(&mut Some(self.cursor)).await? {
             Some(page) => Ok(page),
@@ -87,7 +87,7 @@ impl ColdScrubber {
 
     /// Reads every chunk of a pack, and returns their stored size. The reader marks a corrupt or
     /// missing pack as lost, which makes the region fetch its chunks again.
-    async fn verify(&self, pack: &Pack) -> Result<u64, RegionError> {
+    async fn verify(&self, pack: &Pack) -> Result<u64, RequestError> {
         let id = pack.id;
         let region = &self.reader.region;
         let contents = region.catalog(move |catalog| catalog.contents(id)).await?;
@@ -109,7 +109,7 @@ impl ColdScrubber {
         Ok(bytes)
     }
 
-    async fn scrub(&mut self, activity: &Activity) -> Result<(), RegionError> {
+    async fn scrub(&mut self, activity: &Activity) -> Result<(), RequestError> {
         let region = Arc::clone(&self.reader.region);
         let started = region.clock.now();
         let elapsed = Duration::from_millis(started.millis_since(self.covered_at));

@@ -10,10 +10,10 @@ use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
 use crate::model::chunk::Chunk;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::limits;
 use crate::model::ownership::Tenure;
-use crate::model::pack::{Contents, Extent, Pack, PackId, PackState};
+use crate::model::pack::{PackContents, Extent, Pack, PackId, PackState};
 use crate::model::quarantine::{HeldPack, Remainder, UnknownKind};
 use crate::model::storage_class::Tier;
 use crate::packs::orphans::{Held, Need, Orphans};
@@ -63,7 +63,7 @@ impl<'a> ColdSweep<'a> {
         orphans: &'a Orphans<'a>,
         directories: Directories,
         active: &mut Option<u64>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let Some(cold) = &orphans.reader.cold else {
             return Ok(());
         };
@@ -110,12 +110,12 @@ impl<'a> ColdSweep<'a> {
         result
     }
 
-    async fn is_in_current_directory(&self, object: Object) -> Result<bool, RegionError> {
+    async fn is_in_current_directory(&self, object: Object) -> Result<bool, RequestError> {
         let totals = self.orphans.region.catalog(|catalog| catalog.totals()).await?;
         Ok(totals.is_some_and(|totals| totals.id == object.catalog))
     }
 
-    async fn resolve(&mut self, object: Object) -> Result<(), RegionError> {
+    async fn resolve(&mut self, object: Object) -> Result<(), RequestError> {
         let orphans = self.orphans;
         if self.is_in_current_directory(object).await? {
             if let Some(pack) = orphans
@@ -164,7 +164,7 @@ impl<'a> ColdSweep<'a> {
     }
 
     /// Returns whether an unneeded object may be deleted, given that this cluster may be a clone.
-    async fn is_authorized(&self, object: Object, need: &Need) -> Result<bool, RegionError> {
+    async fn is_authorized(&self, object: Object, need: &Need) -> Result<bool, RequestError> {
         let orphans = self.orphans;
         let tenure = orphans.reader.on_cold(TIMEOUT, self.cold.store.prove()).await;
         let is_authorized = match tenure.map_err(unavailable)? {
@@ -183,7 +183,7 @@ impl<'a> ColdSweep<'a> {
         Ok(is_authorized)
     }
 
-    async fn resolve_foreign(&mut self, object: Object) -> Result<(), RegionError> {
+    async fn resolve_foreign(&mut self, object: Object) -> Result<(), RequestError> {
         self.foreign.add(object.id, 0);
         *self.orphans.remainder.lock() = Remainder::Foreign(self.cold.catalog_directory(object.catalog));
         if self.directories == Directories::OfRegion {
@@ -201,7 +201,7 @@ impl<'a> ColdSweep<'a> {
     }
 
     /// Returns the intact chunks of an object, and starts its quarantine.
-    async fn contents(&self, kind: UnknownKind, object: Object) -> Result<Contents, RegionError> {
+    async fn contents(&self, kind: UnknownKind, object: Object) -> Result<PackContents, RequestError> {
         let quarantine = self.orphans.quarantine;
         let held = quarantine.get(kind, object.id).await?;
         let since = held.as_ref().map_or_else(|| quarantine.now(), |held| held.since);
@@ -209,7 +209,7 @@ impl<'a> ColdSweep<'a> {
             return Ok(contents);
         }
         let chunks = self.download(object).await?;
-        let contents: Contents = chunks
+        let contents: PackContents = chunks
             .iter()
             .map(|(chunk, extent)| (chunk.id(), *extent))
             .collect();
@@ -221,18 +221,18 @@ impl<'a> ColdSweep<'a> {
         Ok(contents)
     }
 
-    async fn download(&self, object: Object) -> Result<Vec<(Chunk, Extent)>, RegionError> {
+    async fn download(&self, object: Object) -> Result<Vec<(Chunk, Extent)>, RequestError> {
         let path = self.cold.path(object.catalog, object.id);
         match timeout(UPLOAD_TIMEOUT, self.cold.store.read_all(&path)).await {
             Ok(Err(ColdError::Missing(_))) => Ok(Vec::new()),
             Ok(read) => read.map_err(unavailable),
-            Err(_) => Err(RegionError::unavailable(format!(
+            Err(_) => Err(RequestError::unavailable(format!(
                 "the download of the cold object {path} timed out"
             ))),
         }
     }
 
-    async fn copy(&self, object: Object, need: &Need) -> Result<(), RegionError> {
+    async fn copy(&self, object: Object, need: &Need) -> Result<(), RequestError> {
         let mut chunks: Vec<Chunk> = self
             .download(object)
             .await?

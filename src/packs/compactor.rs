@@ -8,14 +8,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::model::chunk::{ChunkId, ChunkOwner};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
 use crate::model::ownership::Tenure;
-use crate::model::pack::{Contents, Extent, Pack, PackChange, PackId, PackState, Stripe};
-use crate::model::quarantine::{Amount, Release, Remainder, UnknownKind};
+use crate::model::pack::{PackContents, Extent, Pack, PackChange, PackId, PackState, Stripe};
+use crate::model::quarantine::{Amount, ChunkRelease, Remainder, UnknownKind};
 use crate::model::storage_class::{Demand, Tier};
 use crate::model::storage_report::{Reclaimable, StorageReport, TierUsage, is_low_on_space};
 use crate::packs::catalog_repair::{Entries, check_pack};
@@ -168,7 +168,7 @@ pub(crate) struct Compactor {
 
 impl Compactor {
     /// Returns all chunks of a pack, and the chunks for which it is the indexed location.
-    async fn contents(&self, id: PackId) -> Result<(Contents, Contents), RegionError> {
+    async fn contents(&self, id: PackId) -> Result<(PackContents, PackContents), RequestError> {
         let read = self.writer.region.catalog(move |catalog| {
             let contents = catalog.contents(id)?;
             catalog.indexed(id, &contents).map(|indexed| (contents, indexed))
@@ -177,7 +177,7 @@ impl Compactor {
     }
 
     /// Surveys the chunks of several packs together.
-    async fn inspect(&self, packs: Vec<Pack>) -> Result<Vec<Inspection>, RegionError> {
+    async fn inspect(&self, packs: Vec<Pack>) -> Result<Vec<Inspection>, RequestError> {
         let mut listed = Vec::new();
         for pack in packs {
             listed.push((self.contents(pack.id).await?, pack));
@@ -188,8 +188,8 @@ impl Compactor {
     /// Like [`Self::inspect`], given the result of [`Self::contents`] for each pack.
     async fn inspect_listed(
         &self,
-        listed: Vec<((Contents, Contents), Pack)>,
-    ) -> Result<Vec<Inspection>, RegionError> {
+        listed: Vec<((PackContents, PackContents), Pack)>,
+    ) -> Result<Vec<Inspection>, RequestError> {
         let ids: Vec<ChunkId> = listed
             .iter()
             .flat_map(|((all, _), _)| all)
@@ -219,7 +219,7 @@ impl Compactor {
                 if indexed.next_if_eq(&(id, extent)).is_some() {
                     inspection.chunks.push((id, extent, demand));
                     if !is_live(&demand) {
-                        inspection.garbage.insert(id, release.map(Release::age));
+                        inspection.garbage.insert(id, release.map(ChunkRelease::age));
                     }
                 }
             }
@@ -283,7 +283,7 @@ impl Compactor {
     }
 
     /// Returns whether a retired pack is kept because no deletion explains some of its garbage.
-    async fn is_quarantined(&self, inspection: &Inspection, scan: &mut Scan) -> Result<bool, RegionError> {
+    async fn is_quarantined(&self, inspection: &Inspection, scan: &mut Scan) -> Result<bool, RequestError> {
         let garbage = inspection.chunks.iter().filter(|(_, _, demand)| !is_live(demand));
         let garbage: Vec<ChunkId> = garbage.map(|(id, ..)| *id).collect();
         let pack = &inspection.pack;
@@ -297,13 +297,13 @@ impl Compactor {
     }
 
     /// Deletes a retired or abandoned pack unless a node depends on it. Returns whether it did.
-    async fn delete(&self, pack: &Pack) -> Result<bool, RegionError> {
+    async fn delete(&self, pack: &Pack) -> Result<bool, RequestError> {
         let (region, reader) = (&self.writer.region, &self.writer.reader);
         match Box::pin(check_pack(&Orphans::new(&self.writer, None), pack)).await? {
             Entries::Intact => {}
             Entries::Reindexed => return Ok(false),
             Entries::Unusable => {
-                return Err(RegionError::unavailable(format!(
+                return Err(RequestError::unavailable(format!(
                     "the catalog entries of pack {} are incomplete: run `atoll storage rebuild`",
                     pack.id
                 )));
@@ -346,7 +346,7 @@ impl Compactor {
 
     /// Unlists a pack whose writer has failed. If the writer is still running, it cannot activate
     /// the pack afterward. The data is kept, because a rollback may have undone the activation.
-    async fn abort_if_abandoned(&self, pack: &Pack) -> Result<(), RegionError> {
+    async fn abort_if_abandoned(&self, pack: &Pack) -> Result<(), RequestError> {
         let region = &self.writer.region;
         match pack.state {
             PackState::Writing(node) if node == region.identity.node => {
@@ -367,7 +367,7 @@ impl Compactor {
             .map(drop)
     }
 
-    async fn compact(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RegionError> {
+    async fn compact(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RequestError> {
         let pack = &inspection.pack;
         let usage = &mut scan.tiers[pack.tier as usize];
         usage.physical += inspection.physical_bytes();
@@ -416,7 +416,7 @@ impl Compactor {
     }
 
     /// Retires a pack without live chunks, and deletes a retired pack once that is due.
-    async fn dispose(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RegionError> {
+    async fn dispose(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RequestError> {
         let mut pack = inspection.pack.clone();
         if pack.is_active()
             && let Some(retired) = self.writer.region.retire(&pack, false).await?
@@ -450,7 +450,7 @@ impl Compactor {
         inspection: &Inspection,
         grace: Duration,
         scan: &mut Scan,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let pack = &inspection.pack;
         let kept: Vec<Queued> = inspection
             .chunks
@@ -471,7 +471,7 @@ impl Compactor {
         Ok(())
     }
 
-    async fn scan(&self, activity: &Activity) -> Result<Next, RegionError> {
+    async fn scan(&self, activity: &Activity) -> Result<Next, RequestError> {
         let scan_started = Instant::now();
         let (writer, region) = (&self.writer, &self.writer.region);
         let reports = region.reports().await;
@@ -531,7 +531,7 @@ impl Compactor {
         &self,
         owners: &BTreeSet<ChunkOwner>,
         progress: &mut Option<ErasureProgress>,
-    ) -> Result<Remainder, RegionError> {
+    ) -> Result<Remainder, RequestError> {
         let (writer, region) = (&self.writer, &self.writer.region);
         let state = match progress {
             Some(state) => state,
@@ -560,7 +560,7 @@ impl Compactor {
         Ok(remainder.max(swept?))
     }
 
-    async fn erase_tracked(&self, state: &mut ErasureProgress) -> Result<Remainder, RegionError> {
+    async fn erase_tracked(&self, state: &mut ErasureProgress) -> Result<Remainder, RequestError> {
         let region = &self.writer.region;
         let is_stalled = state.advanced_at.elapsed() >= TAKEOVER_DELAY;
         let mut total = Remainder::Nothing;
@@ -591,7 +591,7 @@ impl Compactor {
         result.map(|()| total)
     }
 
-    async fn find_erased(&self, owners: &BTreeSet<ChunkOwner>) -> Result<ErasureProgress, RegionError> {
+    async fn find_erased(&self, owners: &BTreeSet<ChunkOwner>) -> Result<ErasureProgress, RequestError> {
         let (region, mut found, mut after) = (&self.writer.region, BTreeSet::new(), None);
         let adopted = region.stats.sweeps.report().adopted;
         let mut possibly_listed = None;
@@ -624,7 +624,7 @@ impl Compactor {
     }
 
     /// Moves the live chunks out of a pack and deletes the pack, unless it has unknown chunks.
-    async fn erase_pack(&self, mut pack: Pack) -> Result<Remainder, RegionError> {
+    async fn erase_pack(&self, mut pack: Pack) -> Result<Remainder, RequestError> {
         let mut queue = self.writer.new_queue().await;
         for inspection in self.inspect(vec![pack.clone()]).await? {
             self.queue_moves(&inspection, true, &mut queue);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::model::chunk::ChunkId;
 use crate::model::durability::{Elsewhere, Holders, Redundancy};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::health::Subject;
 use crate::model::pack::{Pack, PackId, ShardId, ShardState};
 use crate::model::striping::ShardHealth;
@@ -41,7 +41,7 @@ impl<'a> PackInspector<'a> {
     }
 
     /// Returns the pack of each chunk, for at most one page of chunks.
-    pub(crate) async fn inspect(&mut self, ids: &[ChunkId]) -> Result<Vec<Option<PackedCopy>>, RegionError> {
+    pub(crate) async fn inspect(&mut self, ids: &[ChunkId]) -> Result<Vec<Option<PackedCopy>>, RequestError> {
         // Chunks arrive in the order of their hashes, so all packs are equally likely to recur.
         while self.inspected.len() > CACHED_PACKS_MAX {
             self.inspected.pop_last();

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::ids::{NodeId, Zone};
 use crate::model::pack::{PackId, ShardState, Stripe};
 use crate::model::storage_class::Tier;
 use crate::model::storage_report::{DiskReport, DiskState, StorageReport};
-use crate::model::striping::{Candidate, Coding, Scheme, ShardHealth, StripeLayout};
+use crate::model::striping::{ShardCandidate, Coding, Scheme, ShardHealth, StripeLayout};
 use crate::packs::region::PackRegion;
 
 /// Share of each disk that conversions to a larger scheme leave free for uploads.
@@ -51,7 +51,7 @@ fn spare_bytes(disks: &[DiskReport], free_percent: u64) -> u64 {
     spare.fold(0, u64::saturating_add)
 }
 
-fn candidate(node: NodeId, zone: Option<Zone>, disks: &[DiskReport], tier: Tier) -> Candidate {
+fn candidate(node: NodeId, zone: Option<Zone>, disks: &[DiskReport], tier: Tier) -> ShardCandidate {
     let is_in_service = |disk: &&DiskReport| {
         matches!(
             disk.state,
@@ -63,7 +63,7 @@ fn candidate(node: NodeId, zone: Option<Zone>, disks: &[DiskReport], tier: Tier)
     let sizes = disks()
         .filter(|disk| disk.class == tier || !has_class)
         .map(|disk| disk.total_bytes);
-    Candidate {
+    ShardCandidate {
         node,
         zone,
         capacity_bytes: sizes.fold(0, u64::saturating_add),
@@ -141,12 +141,12 @@ impl RegionLayout {
     }
 
     /// Returns the scheme and the holders for a new stripe.
-    pub(super) fn place(&self, tier: Tier, pack: PackId) -> Result<(Scheme, Vec<NodeId>), RegionError> {
+    pub(super) fn place(&self, tier: Tier, pack: PackId) -> Result<(Scheme, Vec<NodeId>), RequestError> {
         let placed = self
             .scheme(tier)
             .and_then(|scheme| Some((scheme, self.tier(tier).place(pack, scheme)?)));
         placed.ok_or_else(|| {
-            RegionError::unavailable(
+            RequestError::unavailable(
                 "too few nodes are reachable and have free space for a new stripe: see `atoll storage status`",
             )
         })
@@ -246,7 +246,7 @@ impl PackRegion {
 
     /// Rejects the removal of a reachable node without which the configured scheme does not fit.
     /// An unreachable node can always be removed, because that is how its disk is replaced.
-    pub(crate) fn check_removal(&self, node: NodeId) -> Result<(), RegionError> {
+    pub(crate) fn check_removal(&self, node: NodeId) -> Result<(), RequestError> {
         let mut remaining = staying_nodes(self);
         remaining.retain(|other| *other != node);
         let zones = remaining
@@ -256,7 +256,7 @@ impl PackRegion {
             Coding::Fixed(scheme)
                 if self.reachable().contains(&node) && scheme.capacity(zones) < scheme.width() =>
             {
-                Err(RegionError::Conflict(format!(
+                Err(RequestError::Conflict(format!(
                     "without {node}, this region has too few nodes or zones for erasure_coding = \
                      \"{scheme}\": add another node first, or change the scheme"
                 )))

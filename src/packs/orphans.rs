@@ -12,16 +12,16 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::model::chunk::{Chunk, ChunkId, ChunkOwner};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::limits;
-use crate::model::pack::{Contents, Pack, PackChange, PackId, ShardState};
+use crate::model::pack::{PackContents, Pack, PackChange, PackId, ShardState};
 use crate::model::quarantine::{Amount, Remainder, UnknownKind};
 use crate::model::storage_class::Tier;
 use crate::packs::reader::PackReader;
 use crate::packs::region::PackRegion;
 use crate::packs::writer::PackWriter;
 use crate::ports::clock::Clock as _;
-use crate::storage::{Quarantine, crc64};
+use crate::storage::{QuarantineStore, crc64};
 use crate::wire::packs::PackRequest;
 
 /// The region's need for the chunks of an unlisted pack.
@@ -51,7 +51,7 @@ impl Held {
     }
 
     /// Reports the result of a complete scan, and removes the records of all other packs.
-    pub(super) async fn finish(&self, kind: UnknownKind, quarantine: &Quarantine) -> Result<(), RegionError> {
+    pub(super) async fn finish(&self, kind: UnknownKind, quarantine: &QuarantineStore) -> Result<(), RequestError> {
         quarantine.set_amount(kind, self.amount);
         for id in quarantine.held(kind).await?.difference(&self.packs) {
             quarantine.remove(kind, *id).await;
@@ -64,7 +64,7 @@ impl Held {
 pub(super) struct Orphans<'a> {
     pub(super) region: &'a PackRegion,
     pub(super) reader: &'a PackReader,
-    pub(super) quarantine: &'a Quarantine,
+    pub(super) quarantine: &'a QuarantineStore,
     writer: &'a PackWriter,
     /// The owners whose unreferenced chunks an erasure must remove.
     erased: Option<&'a BTreeSet<ChunkOwner>>,
@@ -99,7 +99,7 @@ impl<'a> Orphans<'a> {
 
     /// Returns whether every active stripe is readable, and no node is missing a chunk. Otherwise,
     /// a pack with unknown contents may hold the missing data.
-    async fn is_all_data_listed(&self) -> Result<bool, RegionError> {
+    async fn is_all_data_listed(&self) -> Result<bool, RequestError> {
         let mut after = None;
         while let Some(mut packs) = self.region.next_page(&mut after).await? {
             packs.retain(Pack::is_active);
@@ -129,7 +129,7 @@ impl<'a> Orphans<'a> {
     }
 
     /// Queries the reachable nodes. Rows on other nodes may need further chunks.
-    pub(super) async fn need(&self, contents: &Contents) -> Result<Need, RegionError> {
+    pub(super) async fn need(&self, contents: &PackContents) -> Result<Need, RequestError> {
         let mut need = Need::default();
         for page in contents.chunks(limits::CHUNK_PAGE_MAX) {
             let ids: Vec<ChunkId> = page.iter().map(|(id, _)| *id).collect();
@@ -152,7 +152,7 @@ impl<'a> Orphans<'a> {
 
     /// Records a catalog ID of this region. An empty catalog takes over the ID, and with it the
     /// directory in the cold store.
-    pub(super) async fn continue_catalog(&self, id: PackId) -> Result<(), RegionError> {
+    pub(super) async fn continue_catalog(&self, id: PackId) -> Result<(), RequestError> {
         self.quarantine.add_catalog(id).await?;
         if !self.region.chunks.has_packs() {
             self.region.commit(PackChange::initialize(id)).await?;
@@ -166,12 +166,12 @@ impl<'a> Orphans<'a> {
             .is_some_and(|owners| !need.garbage_owners.is_disjoint(owners))
     }
 
-    pub(super) async fn is_deleted(&self, id: PackId) -> Result<bool, RegionError> {
+    pub(super) async fn is_deleted(&self, id: PackId) -> Result<bool, RequestError> {
         self.region.catalog(move |catalog| catalog.is_deleted(id)).await
     }
 
     /// Adds a pack or a shard to the catalog, unless another change comes first.
-    pub(super) async fn adopt(&self, pack: Pack, contents: Contents) -> Result<(), RegionError> {
+    pub(super) async fn adopt(&self, pack: Pack, contents: PackContents) -> Result<(), RequestError> {
         let id = pack.id;
         if self.region.commit(PackChange::Put(pack, contents)).await? {
             self.on_adopted(id);
@@ -185,7 +185,7 @@ impl<'a> Orphans<'a> {
         source: PackId,
         tier: Tier,
         chunks: Vec<Chunk>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if Box::pin(self.writer.write_chunks(tier, chunks)).await? {
             self.on_adopted(source);
         }
@@ -199,7 +199,7 @@ impl<'a> Orphans<'a> {
 
     /// Returns whether every chunk of `contents` is in an active pack that passes verification in
     /// full. This holds for an interrupted pack once its chunks have been packed again.
-    async fn is_duplicate(&self, contents: Option<(&Contents, &Need)>) -> Result<bool, RegionError> {
+    async fn is_duplicate(&self, contents: Option<(&PackContents, &Need)>) -> Result<bool, RequestError> {
         let Some((contents, need)) = contents else {
             return Ok(false);
         };
@@ -220,7 +220,7 @@ impl<'a> Orphans<'a> {
     }
 
     /// Reads all shards of a listed pack, or its cold object.
-    async fn is_undamaged(&self, pack: &Pack) -> Result<bool, RegionError> {
+    async fn is_undamaged(&self, pack: &Pack) -> Result<bool, RequestError> {
         let Some(stripe) = &pack.stripe else {
             return self.reader.is_intact(pack).await;
         };
@@ -239,8 +239,8 @@ impl<'a> Orphans<'a> {
         &self,
         kind: UnknownKind,
         id: PackId,
-        contents: Option<(&Contents, &Need)>,
-    ) -> Result<bool, RegionError> {
+        contents: Option<(&PackContents, &Need)>,
+    ) -> Result<bool, RequestError> {
         let is_deleted = self.is_deleted(id).await?;
         let is_erased = self
             .erased
@@ -274,7 +274,7 @@ impl<'a> Orphans<'a> {
         };
         if is_needed {
             if is_erased {
-                return Err(RegionError::unavailable(format!(
+                return Err(RequestError::unavailable(format!(
                     "the quarantined pack {id} may have both erased data and data that objects need: if \
                      this persists, restore or delete the objects that `atoll verify` lists"
                 )));
@@ -297,7 +297,7 @@ impl<'a> Orphans<'a> {
         &self,
         id: PackId,
         unreferenced: &[ChunkId],
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         for ids in unreferenced.chunks(limits::CHUNK_PAGE_MAX) {
             if self
                 .region

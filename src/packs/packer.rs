@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::model::chunk::ChunkId;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::limits;
 use crate::model::pack::{Pack, PackId, ShardState};
 use crate::model::storage_class::Tier;
@@ -33,7 +33,7 @@ struct Scan {
     pending_bytes: u64,
     has_worked: bool,
     /// The last failure to write a pack. The scan continues, so that replicas are still released.
-    error: Option<RegionError>,
+    error: Option<RequestError>,
 }
 
 #[derive(Clone)]
@@ -67,7 +67,7 @@ impl Packer {
     }
 
     /// Releases or queues the replicas in one page.
-    async fn scan_page(&self, ids: Vec<ChunkId>, scan: &mut Scan) -> Result<(), RegionError> {
+    async fn scan_page(&self, ids: Vec<ChunkId>, scan: &mut Scan) -> Result<(), RequestError> {
         let (writer, region) = (&self.0, &self.0.region);
         let (settle_time, now) = (region.options.pack_after, region.clock.now());
         let infos = region.chunks.stored().describe(&ids).await.map_err(unavailable)?;
@@ -128,7 +128,7 @@ impl Packer {
         &self,
         garbage: &[(ChunkId, u32)],
         reclaimable: &mut Reclaimable,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if garbage.is_empty() {
             return Ok(());
         }
@@ -187,7 +187,7 @@ impl Packer {
         }
     }
 
-    async fn scan(&self, activity: &Activity) -> Result<bool, RegionError> {
+    async fn scan(&self, activity: &Activity) -> Result<bool, RequestError> {
         let (region, stored) = (&self.0.region, self.0.region.chunks.stored());
         let mut scan = Scan {
             queue: self.0.new_queue().await,

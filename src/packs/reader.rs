@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::model::chunk::{Chunk, ChunkId};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::pack::{Extent, Pack, PackId, Shard, ShardId, ShardState, Stripe};
@@ -91,7 +91,7 @@ impl PackReader {
         drop(self.region.database.submit(set, Durability::Deferred));
     }
 
-    pub(crate) async fn locate(&self, ids: &[ChunkId]) -> Result<Vec<Option<(Pack, Extent)>>, RegionError> {
+    pub(crate) async fn locate(&self, ids: &[ChunkId]) -> Result<Vec<Option<(Pack, Extent)>>, RequestError> {
         if !self.region.chunks.has_packs() {
             return Ok(vec![None; ids.len()]);
         }
@@ -102,7 +102,7 @@ impl PackReader {
     }
 
     /// Like [`Self::locate`], but first tries to bring the local catalog up to date.
-    async fn locate_latest(&self, ids: &[ChunkId]) -> Result<Vec<Option<(Pack, Extent)>>, RegionError> {
+    async fn locate_latest(&self, ids: &[ChunkId]) -> Result<Vec<Option<(Pack, Extent)>>, RequestError> {
         if self.region.chunks.has_packs() {
             let _ = timeout(CATCH_UP_TIMEOUT, self.region.catch_up()).await;
         }
@@ -137,21 +137,21 @@ impl PackReader {
     }
 
     /// Explains why the pack that has a chunk cannot supply it, or returns `None` if there is none.
-    pub(crate) async fn explain_failure(&self, id: ChunkId) -> Option<RegionError> {
+    pub(crate) async fn explain_failure(&self, id: ChunkId) -> Option<RequestError> {
         let (pack, _) = self.locate(&[id]).await.ok()?.pop()??;
         let cause = match (pack.tier, pack.is_lost()) {
             (Tier::Cold, false) => "the cold store cannot be read",
             (Tier::Cold, true) => "it is missing from the cold store, or corrupt",
             _ => "too few of its shards are readable",
         };
-        Some(RegionError::unavailable(format!(
+        Some(RequestError::unavailable(format!(
             "the object data in pack {} is unavailable because {cause}, and no other reachable region \
              has it: try again later; an operator can check `atoll storage status` and `atoll verify`",
             pack.id
         )))
     }
 
-    async fn read_cached(&self, id: ChunkId, pack: &Pack, extent: Extent) -> Result<Chunk, RegionError> {
+    async fn read_cached(&self, id: ChunkId, pack: &Pack, extent: Extent) -> Result<Chunk, RequestError> {
         if let Some(chunk) = self.cache.get(&id) {
             return Ok(chunk);
         }
@@ -168,7 +168,7 @@ impl PackReader {
         id: ChunkId,
         pack: &Pack,
         extent: Extent,
-    ) -> Result<Chunk, RegionError> {
+    ) -> Result<Chunk, RequestError> {
         let stored = match &pack.stripe {
             Some(stripe) => {
                 let pieces = stripe.pieces(extent.range());
@@ -190,7 +190,7 @@ impl PackReader {
         if pack.tier == Tier::Cold {
             self.mark_cold_pack_lost(pack, &reason).await;
         }
-        Err(RegionError::unavailable(reason))
+        Err(RequestError::unavailable(reason))
     }
 
     /// Reads a range of a data shard, and reconstructs the range if the shard is unreadable or its
@@ -200,7 +200,7 @@ impl PackReader {
         stripe: &Stripe,
         index: usize,
         range: Range<u32>,
-    ) -> Result<Bytes, RegionError> {
+    ) -> Result<Bytes, RequestError> {
         let shard = &stripe.shards[index];
         let rebuilt = self.rebuild_piece(stripe, index, range.clone()).boxed();
         if !self.region.reachable().contains(&shard.node) {
@@ -219,7 +219,7 @@ impl PackReader {
         stripe: &Stripe,
         index: usize,
         range: Range<u32>,
-    ) -> Result<Bytes, RegionError> {
+    ) -> Result<Bytes, RequestError> {
         let _permit = self.reconstructions.acquire().await;
         let alignment = limits::SHARD_ALIGNMENT_BYTES;
         let aligned = range.start / alignment * alignment..range.end.next_multiple_of(alignment);
@@ -235,7 +235,7 @@ impl PackReader {
         stripe: &Stripe,
         wanted: &[usize],
         range: Range<u32>,
-    ) -> Result<Vec<Bytes>, RegionError> {
+    ) -> Result<Vec<Bytes>, RequestError> {
         let (scheme, reachable) = (stripe.scheme, self.region.reachable());
         let mut sources: Vec<usize> = (0..stripe.shards.len()).collect();
         sources.retain(|index| reachable.contains(&stripe.shards[*index].node));
@@ -261,13 +261,13 @@ impl PackReader {
             .run(move || codec::decode(scheme, &shards, &wanted));
         decoded.await?.ok_or_else(|| {
             let pack = stripe.shards[0].id.pack;
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "only {count} shards of the {scheme} pack {pack} are readable"
             ))
         })
     }
 
-    async fn read_cold(&self, pack: &Pack, extent: Extent) -> Result<Bytes, RegionError> {
+    async fn read_cold(&self, pack: &Pack, extent: Extent) -> Result<Bytes, RequestError> {
         let (cold, path) = self.cold_path(pack.id).await?;
         let read = self
             .on_cold(TIMEOUT, cold.store.read(&path, extent.range()))
@@ -287,12 +287,12 @@ impl PackReader {
     }
 
     /// Returns the cold tier and the path of a pack in it.
-    pub(super) async fn cold_path(&self, pack: PackId) -> Result<(&ColdTier, String), RegionError> {
+    pub(super) async fn cold_path(&self, pack: PackId) -> Result<(&ColdTier, String), RequestError> {
         let unconfigured = "this node has no cold tier: add [region.cold] to its regions.toml";
         let cold = self
             .cold
             .as_ref()
-            .ok_or_else(|| RegionError::unavailable(unconfigured))?;
+            .ok_or_else(|| RequestError::unavailable(unconfigured))?;
         Ok((cold, cold.path(self.region.catalog_id().await?, pack)))
     }
 
@@ -321,7 +321,7 @@ impl PackReader {
         result
     }
 
-    pub(super) async fn is_in_cold_store(&self, pack: PackId) -> Result<bool, RegionError> {
+    pub(super) async fn is_in_cold_store(&self, pack: PackId) -> Result<bool, RequestError> {
         let (cold, path) = self.cold_path(pack).await?;
         self.on_cold(TIMEOUT, cold.store.exists(&path))
             .await
@@ -329,7 +329,7 @@ impl PackReader {
     }
 
     /// Returns whether every chunk of a pack can be read.
-    pub(super) async fn is_intact(&self, pack: &Pack) -> Result<bool, RegionError> {
+    pub(super) async fn is_intact(&self, pack: &Pack) -> Result<bool, RequestError> {
         let id = pack.id;
         for (chunk, extent) in self.region.catalog(move |catalog| catalog.contents(id)).await? {
             if Box::pin(self.read_at(chunk, pack, extent)).await.is_err() {
@@ -368,7 +368,7 @@ impl PackReader {
     ///
     /// # Errors
     /// Fails if a chunk is in the cold store and the store is unavailable.
-    pub(crate) async fn available(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RegionError> {
+    pub(crate) async fn available(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RequestError> {
         let located = self.locate(ids).await?;
         let available = self.available_at(&located).await?;
         if !available.contains(&false) {
@@ -380,7 +380,7 @@ impl PackReader {
         }
     }
 
-    async fn available_at(&self, located: &[Option<(Pack, Extent)>]) -> Result<Vec<bool>, RegionError> {
+    async fn available_at(&self, located: &[Option<(Pack, Extent)>]) -> Result<Vec<bool>, RequestError> {
         fn pieces((pack, extent): &(Pack, Extent)) -> impl Iterator<Item = Shard> {
             let stripes = pack.stripe.iter();
             stripes.flat_map(|stripe| {
@@ -430,7 +430,7 @@ impl PackReader {
 
     /// Removes the chunks that are in an active pack from `ids`. Such a chunk is as durable as a
     /// chunk on a majority of replicas.
-    pub(crate) async fn retain_unpacked(&self, ids: &mut Vec<ChunkId>) -> Result<(), RegionError> {
+    pub(crate) async fn retain_unpacked(&self, ids: &mut Vec<ChunkId>) -> Result<(), RequestError> {
         if self.locate(ids).await?.iter().any(Option::is_some) {
             self.region.catch_up().await?;
             let mut located = self.locate(ids).await?.into_iter();

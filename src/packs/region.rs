@@ -16,7 +16,7 @@ use crate::catalog::consumers::ConsumerCatalog;
 use crate::config::{ObjectsOptions, RegionConfig, StorageOptions};
 use crate::health::conditions::Conditions;
 use crate::model::chunk::ChunkId;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NodeId, PartitionId};
@@ -45,15 +45,15 @@ use crate::topology::counterparts::Counterparts;
 use crate::topology::feature_levels::FeatureLevels;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
-use crate::wire::packs::{PackRequest, Survey};
+use crate::wire::packs::{PackRequest, ReferenceSurvey};
 use crate::wire::requests::{PeerRequest, decode_response, encode_response};
 
 /// Timeout for a request to another node, and for catching up with a leader.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
 
 /// Converts a local storage error.
-pub(super) fn unavailable(error: impl std::error::Error + 'static) -> RegionError {
-    RegionError::unavailable(error_chain(&error))
+pub(super) fn unavailable(error: impl std::error::Error + 'static) -> RequestError {
+    RequestError::unavailable(error_chain(&error))
 }
 
 /// The results of one engine's latest scans.
@@ -109,7 +109,7 @@ impl PackRegion {
     pub(super) async fn catalog<T: Send + 'static>(
         &self,
         read: impl FnOnce(PackCatalog<'_>) -> Result<T, ReadError> + Send + 'static,
-    ) -> Result<T, RegionError> {
+    ) -> Result<T, RequestError> {
         Ok(self.database.run(|store| read(PackCatalog(store))).await??)
     }
 
@@ -117,7 +117,7 @@ impl PackRegion {
     pub(super) async fn next_page(
         &self,
         after: &mut Option<PackId>,
-    ) -> Result<Option<Vec<Pack>>, RegionError> {
+    ) -> Result<Option<Vec<Pack>>, RequestError> {
         let cursor = *after;
         let page = self.catalog(move |catalog| catalog.page(cursor)).await?;
         *after = page.last().map(|pack| pack.id);
@@ -125,15 +125,15 @@ impl PackRegion {
     }
 
     /// Waits until the local catalog has every change that was committed before the call.
-    pub(super) async fn catch_up(&self) -> Result<(), RegionError> {
+    pub(super) async fn catch_up(&self) -> Result<(), RequestError> {
         self.catch_up_with(SYSTEM_PARTITION).await
     }
 
-    pub(super) async fn catch_up_with(&self, partition: PartitionId) -> Result<(), RegionError> {
+    pub(super) async fn catch_up_with(&self, partition: PartitionId) -> Result<(), RequestError> {
         let Some(raft) = &self.raft else { return Ok(()) };
         let caught_up = timeout(TIMEOUT, Box::pin(raft.reads.catch_up_with_leader(partition))).await;
         caught_up.map_err(|_| {
-            RegionError::unavailable(format!("partition {partition} has no responsive leader"))
+            RequestError::unavailable(format!("partition {partition} has no responsive leader"))
         })?
     }
 
@@ -173,26 +173,26 @@ impl PackRegion {
         &self,
         node: NodeId,
         request: PackRequest,
-    ) -> Result<T, RegionError> {
+    ) -> Result<T, RequestError> {
         let response = match &self.raft {
             _ if node == self.identity.node => {
                 let handled = timeout(TIMEOUT, Box::pin(self.handle(request))).await;
                 handled.map_err(|_| {
-                    RegionError::unavailable(format!("the storage of {node} does not respond"))
+                    RequestError::unavailable(format!("the storage of {node} does not respond"))
                 })?
             }
             Some(raft) => {
                 let request = PeerRequest::Packs(Box::new(request)).encode();
                 let called = Box::pin(raft.router.call(node, CallKind::AnyReplica, request, TIMEOUT)).await;
-                called.map_err(|error| RegionError::unavailable(error.reason))?
+                called.map_err(|error| RequestError::unavailable(error.reason))?
             }
             None => {
-                return Err(RegionError::unavailable(format!(
+                return Err(RequestError::unavailable(format!(
                     "{node} is not a node of this region"
                 )));
             }
         };
-        decode_response::<Result<T, RegionError>>(&response)?
+        decode_response::<Result<T, RequestError>>(&response)?
     }
 
     /// Serves a request from a node of this region.
@@ -218,7 +218,7 @@ impl PackRegion {
                 encode_response(&released.await.map_err(unavailable))
             }
             PackRequest::Quarantine(action) => {
-                encode_response(&Ok::<_, RegionError>(self.quarantine_locally(action)))
+                encode_response(&Ok::<_, RequestError>(self.quarantine_locally(action)))
             }
             PackRequest::ReadShard(id, range) => {
                 encode_response(&self.shards.read(id, range).await.map_err(unavailable))
@@ -243,14 +243,14 @@ impl PackRegion {
                 for (_, placement) in self.stats.placements.running() {
                     total.merge(placement.reclaimable());
                 }
-                encode_response(&Ok::<_, RegionError>(total))
+                encode_response(&Ok::<_, RequestError>(total))
             }
             PackRequest::HasMissingChunks => encode_response(&self.has_missing_chunks().await),
-            PackRequest::Report => encode_response(&Ok::<_, RegionError>(self.report())),
+            PackRequest::Report => encode_response(&Ok::<_, RequestError>(self.report())),
         }
     }
 
-    async fn has_missing_chunks(&self) -> Result<bool, RegionError> {
+    async fn has_missing_chunks(&self) -> Result<bool, RequestError> {
         let mut after = None;
         loop {
             let missing = self.chunks.missing_after(after).await.map_err(unavailable)?;
@@ -261,7 +261,7 @@ impl PackRegion {
         }
     }
 
-    async fn propose(&self, change: PackChange) -> Result<(), RegionError> {
+    async fn propose(&self, change: PackChange) -> Result<(), RequestError> {
         let (system, (done, result)) = (self.system.lock().await, oneshot::channel());
         system.send(PartitionMessage::Maintain(
             Maintenance::ChangePack(Box::new(change)),
@@ -270,11 +270,11 @@ impl PackRegion {
         let result = result
             .await
             .unwrap_or_else(|_| Err("the partition has stopped".to_owned()));
-        result.map_err(|reason| RegionError::unavailable(format!("cannot change the pack catalog: {reason}")))
+        result.map_err(|reason| RequestError::unavailable(format!("cannot change the pack catalog: {reason}")))
     }
 
     /// Commits a change. Returns `false` if another change has preceded or superseded it.
-    pub(super) async fn commit(&self, change: PackChange) -> Result<bool, RegionError> {
+    pub(super) async fn commit(&self, change: PackChange) -> Result<bool, RequestError> {
         let (id, expected) = match &change {
             PackChange::Put(pack, _) => (pack.id, Some(pack.clone())),
             PackChange::Delete { id, .. } | PackChange::Destroy { id, .. } => (*id, None),
@@ -288,12 +288,12 @@ impl PackRegion {
     }
 
     /// Sends a change to the leader, and waits until this node has applied it.
-    async fn submit(&self, change: PackChange) -> Result<(), RegionError> {
+    async fn submit(&self, change: PackChange) -> Result<(), RequestError> {
         let leader = match &self.raft {
             Some(raft) => timeout(TIMEOUT, raft.router.leader_of(SYSTEM_PARTITION)).await,
             None => Ok(Ok(self.identity.node)),
         };
-        let leader = leader.map_err(|_| RegionError::NotLeader { leader: None })??;
+        let leader = leader.map_err(|_| RequestError::NotLeader { leader: None })??;
         self.call::<()>(leader, PackRequest::Commit(change)).await?;
         self.catch_up().await
     }
@@ -323,7 +323,7 @@ impl PackRegion {
         id: PackId,
         revision: u32,
         released: Vec<ChunkId>,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         if !self.describes_packs() {
             return self
                 .commit(PackChange::Delete {
@@ -342,9 +342,9 @@ impl PackRegion {
         self.catalog(move |catalog| catalog.is_deleted(id)).await
     }
 
-    pub(super) async fn catalog_id(&self) -> Result<PackId, RegionError> {
+    pub(super) async fn catalog_id(&self) -> Result<PackId, RequestError> {
         let totals = self.catalog(|catalog| catalog.totals()).await?;
-        let totals = totals.ok_or_else(|| RegionError::unavailable("the pack catalog is being installed"))?;
+        let totals = totals.ok_or_else(|| RequestError::unavailable("the pack catalog is being installed"))?;
         Ok(totals.id)
     }
 
@@ -353,11 +353,11 @@ impl PackRegion {
         &self,
         pack: &Pack,
         stripe: &Stripe,
-    ) -> Result<PackDescription, RegionError> {
+    ) -> Result<PackDescription, RequestError> {
         let id = pack.id;
         let contents = self.catalog(move |catalog| catalog.contents(id)).await?;
         if contents.is_empty() {
-            return Err(RegionError::unavailable(format!(
+            return Err(RequestError::unavailable(format!(
                 "pack {id} is no longer in the catalog"
             )));
         }
@@ -370,7 +370,7 @@ impl PackRegion {
     }
 
     /// Retires a pack. Returns the new record, or `None` if the record has changed.
-    pub(super) async fn retire(&self, pack: &Pack, is_lost: bool) -> Result<Option<Pack>, RegionError> {
+    pub(super) async fn retire(&self, pack: &Pack, is_lost: bool) -> Result<Option<Pack>, RequestError> {
         let since = self.clock.latest_time();
         let retired = pack.with_state(PackState::Retired { since, is_lost });
         Ok(self
@@ -379,14 +379,14 @@ impl PackRegion {
             .then_some(retired))
     }
 
-    pub(super) async fn read_shard(&self, shard: &Shard, range: Range<u32>) -> Result<Bytes, RegionError> {
+    pub(super) async fn read_shard(&self, shard: &Shard, range: Range<u32>) -> Result<Bytes, RequestError> {
         let len = range.len();
         let bytes: Bytes = self
             .call(shard.node, PackRequest::ReadShard(shard.id, range))
             .await?;
         (bytes.len() == len)
             .then_some(bytes)
-            .ok_or_else(RegionError::unexpected)
+            .ok_or_else(RequestError::unexpected)
     }
 
     /// Stores shards on their holders.
@@ -395,7 +395,7 @@ impl PackRegion {
         description: &PackDescription,
         shards: &[Shard],
         data: Vec<Bytes>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let puts = shards.iter().zip(data);
         let puts = puts.map(|(shard, bytes)| {
             let request = if self.is_upgraded(shard.node) {
@@ -414,14 +414,14 @@ impl PackRegion {
         tier: Tier,
         bytes: Bytes,
         description: Option<PackDescription>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let range = 0..bytes.len() as u32;
         self.shards
             .put(shard.id, tier, bytes, description)
             .await
             .map_err(unavailable)?;
         let stored = self.shards.read(shard.id, range).await.map_err(unavailable)?;
-        let mismatch = || RegionError::unavailable(format!("shard {} does not match its checksum", shard.id));
+        let mismatch = || RequestError::unavailable(format!("shard {} does not match its checksum", shard.id));
         (crc64(&[&stored]) == shard.checksum)
             .then_some(())
             .ok_or_else(mismatch)
@@ -436,7 +436,7 @@ impl PackRegion {
     }
 
     /// Deletes a local shard whose removal the sender has committed, unless it was adopted since.
-    async fn delete_discarded(&self, id: ShardId) -> Result<(), RegionError> {
+    async fn delete_discarded(&self, id: ShardId) -> Result<(), RequestError> {
         let _guard = self.unlisted_shards.lock().await;
         self.catch_up().await?;
         let packs = self
@@ -471,7 +471,7 @@ impl PackRegion {
     }
 
     /// Returns the evidence of all reachable nodes for up to [`limits::CHUNK_PAGE_MAX`] chunks.
-    pub(crate) async fn evidence(&self, ids: &[ChunkId]) -> Result<Vec<Evidence>, RegionError> {
+    pub(crate) async fn evidence(&self, ids: &[ChunkId]) -> Result<Vec<Evidence>, RequestError> {
         let mut combined = vec![Evidence::default(); ids.len()];
         let calls = self
             .reachable()
@@ -485,11 +485,11 @@ impl PackRegion {
         Ok(combined)
     }
 
-    async fn evidence_of(&self, node: NodeId, chunks: Vec<ChunkId>) -> Result<Vec<Evidence>, RegionError> {
+    async fn evidence_of(&self, node: NodeId, chunks: Vec<ChunkId>) -> Result<Vec<Evidence>, RequestError> {
         if self.is_upgraded(node) {
             return self.call(node, PackRequest::Evidence(chunks)).await;
         }
-        let survey: Survey = self
+        let survey: ReferenceSurvey = self
             .call(
                 node,
                 PackRequest::Survey {
@@ -559,7 +559,7 @@ impl PackRegion {
         &self,
         ids: &[ChunkId],
         is_linearizable: bool,
-    ) -> Result<Vec<Demand>, RegionError> {
+    ) -> Result<Vec<Demand>, RequestError> {
         let findings = survey::run(self, ids, is_linearizable).await?;
         Ok(findings.into_iter().map(|finding| finding.demand).collect())
     }
@@ -575,7 +575,7 @@ impl PackRegion {
     }
 
     /// Returns the demand of this node's rows for each chunk.
-    pub(super) async fn demands(&self, ids: Vec<ChunkId>) -> Result<Vec<Demand>, RegionError> {
+    pub(super) async fn demands(&self, ids: Vec<ChunkId>) -> Result<Vec<Demand>, RequestError> {
         let led: PartitionSet = self
             .identity
             .partitions

@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::Instant;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::pack::{Pack, PackChange, PackId, PackState, Shard, ShardId, ShardState, Stripe};
@@ -76,7 +76,7 @@ pub(super) struct Repairer(pub(super) Arc<PackReader>);
 
 impl Repairer {
     /// Probes all stripes. Returns those that need a change, starting with the most endangered.
-    async fn scan(&self) -> Result<Vec<PackId>, RegionError> {
+    async fn scan(&self) -> Result<Vec<PackId>, RequestError> {
         let (region, layout) = (&self.0.region, RegionLayout::load(&self.0.region).await);
         let (mut queue, mut by_redundancy, mut degraded, mut after) =
             (BTreeSet::new(), BTreeMap::new(), 0, None);
@@ -111,7 +111,7 @@ impl Repairer {
     }
 
     /// Checks a pack again, and applies the change that it needs. Returns whether it changed.
-    async fn repair(&self, id: PackId) -> Result<bool, RegionError> {
+    async fn repair(&self, id: PackId) -> Result<bool, RequestError> {
         let (region, started) = (&self.0.region, Instant::now());
         let pack = region.catalog(move |catalog| catalog.pack(id)).await?;
         let Some(pack) = pack.filter(|pack| pack.is_active() || pack.is_lost()) else {
@@ -150,7 +150,7 @@ impl Repairer {
         stripe: &Stripe,
         indexes: &[usize],
         health: &[ShardHealth],
-    ) -> Result<Vec<Bytes>, RegionError> {
+    ) -> Result<Vec<Bytes>, RequestError> {
         if indexes.iter().all(|index| health[*index] == ShardHealth::Healthy) {
             let copies = indexes.iter().map(|index| {
                 self.0
@@ -171,7 +171,7 @@ impl Repairer {
         stripe: &Stripe,
         plan: &[(usize, NodeId)],
         health: &[ShardHealth],
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let region = &self.0.region;
         let indexes: Vec<usize> = plan.iter().map(|(index, _)| *index).collect();
         let data = self.read_shards(stripe, &indexes, health).await?;

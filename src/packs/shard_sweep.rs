@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::NodeId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::pack::{
-    Contents, Pack, PackDescription, PackId, PackState, Shard, ShardId, ShardState, Stripe,
+    PackContents, Pack, PackDescription, PackId, PackState, Shard, ShardId, ShardState, Stripe,
 };
 use crate::model::quarantine::UnknownKind;
 use crate::model::storage_class::Tier;
@@ -34,7 +34,7 @@ pub(super) struct ShardSweep<'a> {
 
 impl<'a> ShardSweep<'a> {
     /// Scans all shards. A failure for one shard does not end the scan.
-    pub(super) async fn run(orphans: &'a Orphans<'a>) -> Result<(), RegionError> {
+    pub(super) async fn run(orphans: &'a Orphans<'a>) -> Result<(), RequestError> {
         let mut sweep = Self {
             orphans,
             held: Held::default(),
@@ -73,7 +73,7 @@ impl<'a> ShardSweep<'a> {
     }
 
     /// Moves a listed shard to the right disk, and adds its description if it has none.
-    async fn maintain(&self, id: ShardId, pack: &Pack) -> Result<(), RegionError> {
+    async fn maintain(&self, id: ShardId, pack: &Pack) -> Result<(), RequestError> {
         let region = self.orphans.region;
         let Some(stripe) = &pack.stripe else { return Ok(()) };
         if !region.shards.is_described(id).await.map_err(unavailable)? {
@@ -93,7 +93,7 @@ impl<'a> ShardSweep<'a> {
         relocated.map_err(unavailable)
     }
 
-    async fn resolve(&mut self, id: ShardId) -> Result<(), RegionError> {
+    async fn resolve(&mut self, id: ShardId) -> Result<(), RequestError> {
         let region = self.orphans.region;
         let guard = region.unlisted_shards.lock().await;
         match region.catalog(move |catalog| catalog.pack(id.pack)).await? {
@@ -114,7 +114,7 @@ impl<'a> ShardSweep<'a> {
 
     /// Handles a shard for which the catalog lists another copy. The shard is deleted if that copy
     /// is intact, and replaces the copy otherwise.
-    async fn resolve_copy(&mut self, id: ShardId, pack: &Pack) -> Result<(), RegionError> {
+    async fn resolve_copy(&mut self, id: ShardId, pack: &Pack) -> Result<(), RequestError> {
         let region = self.orphans.region;
         let index = usize::from(id.index);
         let Some((stripe, listed)) = pack.stripe.as_ref().zip(pack.shards().get(index)) else {
@@ -150,7 +150,7 @@ impl<'a> ShardSweep<'a> {
     }
 
     /// Handles a shard of a pack that is not in the catalog.
-    async fn resolve_unknown(&mut self, id: ShardId) -> Result<(), RegionError> {
+    async fn resolve_unknown(&mut self, id: ShardId) -> Result<(), RequestError> {
         let orphans = self.orphans;
         let shards = &orphans.region.shards;
         let description = shards.description(id).await.map_err(unavailable)?;
@@ -177,7 +177,7 @@ impl<'a> ShardSweep<'a> {
         id: PackId,
         description: &PackDescription,
         need: &Need,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let orphans = self.orphans;
         let Some(stripe) = self.find_shards(id, &description.stripe).await else {
             return Ok(false);
@@ -202,7 +202,7 @@ impl<'a> ShardSweep<'a> {
             orphans.copy(id, pack.tier, chunks).await?;
             return Ok(false);
         }
-        let mut contents = Contents::new();
+        let mut contents = PackContents::new();
         for &(chunk, extent) in &description.contents {
             // An index entry must not move from an intact pack to a corrupt copy.
             if !need.packed.contains(&chunk) || read(chunk, extent).await.is_ok() {

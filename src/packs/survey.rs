@@ -7,14 +7,14 @@ use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::model::chunk::{ChunkId, ChunkOwner};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::partition_set::PartitionSet;
-use crate::model::quarantine::Release;
+use crate::model::quarantine::ChunkRelease;
 use crate::model::storage_class::Demand;
 use crate::packs::region::{PackRegion, TIMEOUT, unavailable};
-use crate::wire::packs::{PackRequest, ReleaseSurvey, Survey};
+use crate::wire::packs::{PackRequest, ReleaseSurvey, ReferenceSurvey};
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Default)]
 pub(super) struct Finding {
     pub(super) demand: Demand,
-    pub(super) release: Option<Release>,
+    pub(super) release: Option<ChunkRelease>,
     /// Whether the chunk is kept only because a lost manifest may list it.
     pub(super) may_be_listed: bool,
 }
@@ -49,7 +49,7 @@ pub(super) async fn run(
     region: &PackRegion,
     ids: &[ChunkId],
     is_linearizable: bool,
-) -> Result<Vec<Finding>, RegionError> {
+) -> Result<Vec<Finding>, RequestError> {
     let mut findings = Vec::with_capacity(ids.len());
     for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
         findings.extend(run_page(region, page, is_linearizable).await?);
@@ -63,7 +63,7 @@ async fn run_page(
     region: &PackRegion,
     ids: &[ChunkId],
     is_linearizable: bool,
-) -> Result<Vec<Finding>, RegionError> {
+) -> Result<Vec<Finding>, RequestError> {
     let started = Instant::now();
     let mut findings = vec![Finding::default(); ids.len()];
     let mut unsettled = PartitionSet::all(region.identity.partitions);
@@ -77,7 +77,7 @@ async fn run_page(
             .map(|node| query(region, node, ids.to_vec(), is_linearizable));
         for response in try_join_all(calls).await? {
             if response.survey.demands.len() != ids.len() || response.releases.len() != ids.len() {
-                return Err(RegionError::unexpected());
+                return Err(RequestError::unexpected());
             }
             unsettled = unsettled.difference(&response.settled);
             incomplete = incomplete.difference(&response.survey.complete);
@@ -89,14 +89,14 @@ async fn run_page(
                 .zip(response.releases)
             {
                 finding.demand.merge(demand);
-                finding.release = finding.release.into_iter().chain(release).reduce(Release::merge);
+                finding.release = finding.release.into_iter().chain(release).reduce(ChunkRelease::merge);
             }
         }
         let Some(partition) = unsettled.iter().next() else {
             break;
         };
         if started.elapsed() >= TIMEOUT {
-            return Err(RegionError::unavailable(format!(
+            return Err(RequestError::unavailable(format!(
                 "no reachable node has all rows and chunk lists of partition {partition}: if this \
                  persists, start the region's nodes and finalize any pending upgrade"
             )));
@@ -121,7 +121,7 @@ async fn query(
     node: NodeId,
     chunks: Vec<ChunkId>,
     is_linearizable: bool,
-) -> Result<ReleaseSurvey, RegionError> {
+) -> Result<ReleaseSurvey, RequestError> {
     if region.is_upgraded(node) {
         return region
             .call(
@@ -134,7 +134,7 @@ async fn query(
             .await;
     }
     let releases = vec![None; chunks.len()];
-    let survey: Survey = region
+    let survey: ReferenceSurvey = region
         .call(
             node,
             PackRequest::Survey {
@@ -157,7 +157,7 @@ pub(super) async fn respond(
     region: &PackRegion,
     ids: Vec<ChunkId>,
     is_linearizable: bool,
-) -> Result<ReleaseSurvey, RegionError> {
+) -> Result<ReleaseSurvey, RequestError> {
     let generations = || {
         region
             .identity
@@ -201,7 +201,7 @@ pub(super) async fn respond(
         .collect();
     let complete = unchanged.difference(&missing.partitions);
     Ok(ReleaseSurvey {
-        survey: Survey { complete, demands },
+        survey: ReferenceSurvey { complete, demands },
         settled: unchanged.difference(&missing.in_transit),
         lost_owners: missing.lost_owners,
         quarantined_owners: missing.quarantined_owners,

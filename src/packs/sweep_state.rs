@@ -15,7 +15,7 @@ pub(super) enum Sweep {
 }
 
 /// A scan in progress.
-pub(super) struct Ticket {
+pub(super) struct ScanTicket {
     sweep: Sweep,
     /// Number of requests before the scan started.
     requests: u64,
@@ -57,9 +57,9 @@ impl SweepState {
         self.requested[sweep as usize].notified().await;
     }
 
-    pub(super) fn start(&self, sweep: Sweep) -> Ticket {
+    pub(super) fn start(&self, sweep: Sweep) -> ScanTicket {
         let mut state = self.state.lock();
-        Ticket {
+        ScanTicket {
             sweep,
             requests: state.requests,
             is_requested: state.served[sweep as usize] < state.requests,
@@ -67,7 +67,7 @@ impl SweepState {
         }
     }
 
-    pub(super) fn finish(&self, ticket: &Ticket, held: BTreeMap<UnknownKind, Amount>, error: Option<String>) {
+    pub(super) fn finish(&self, ticket: &ScanTicket, held: BTreeMap<UnknownKind, Amount>, error: Option<String>) {
         let mut state = self.state.lock();
         state.served[ticket.sweep as usize] = ticket.requests;
         state.errors[ticket.sweep as usize] = error;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::model::chunk::ChunkOwner;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::health::{Condition, Severity, Subject};
 use crate::model::pack::{Pack, PackState, ShardId};
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -17,7 +17,7 @@ use crate::packs::cold_sweep::{ColdSweep, Directories};
 use crate::packs::orphans::Orphans;
 use crate::packs::region::{PackRegion, unavailable};
 use crate::packs::shard_sweep::ShardSweep;
-use crate::packs::sweep_state::{Sweep, Ticket};
+use crate::packs::sweep_state::{Sweep, ScanTicket};
 use crate::packs::writer::PackWriter;
 use crate::packs::{IDLE_THROTTLE, catalog_repair, next_scan};
 use crate::ports::clock::Clock as _;
@@ -47,7 +47,7 @@ pub(super) fn start(writer: &Arc<PackWriter>, supervisor: &Supervisor) {
 pub(super) async fn list_shards(
     region: &PackRegion,
     bucket: u8,
-) -> Result<Vec<(ShardId, Option<Pack>)>, RegionError> {
+) -> Result<Vec<(ShardId, Option<Pack>)>, RequestError> {
     let ids = region.shards.list(bucket).await.map_err(unavailable)?;
     if ids.is_empty() {
         return Ok(Vec::new());
@@ -70,7 +70,7 @@ pub(super) async fn list_shards(
 pub(super) async fn erase(
     writer: &PackWriter,
     owners: &BTreeSet<ChunkOwner>,
-) -> Result<Remainder, RegionError> {
+) -> Result<Remainder, RequestError> {
     let orphans = Orphans::new(writer, Some(owners));
     ShardSweep::run(&orphans).await?;
     ColdSweep::run(&orphans, Directories::OfRegion, &mut None).await?;
@@ -79,7 +79,7 @@ pub(super) async fn erase(
     Ok(orphans.remainder.into_inner())
 }
 
-fn start_scan(region: &PackRegion, sweep: Sweep) -> Ticket {
+fn start_scan(region: &PackRegion, sweep: Sweep) -> ScanTicket {
     let ticket = region.stats.sweeps.start(sweep);
     if ticket.should_expire {
         tracing::warn!("an operator has ended the quarantine of unknown object data");
@@ -88,7 +88,7 @@ fn start_scan(region: &PackRegion, sweep: Sweep) -> Ticket {
     ticket
 }
 
-fn finish_scan(region: &PackRegion, ticket: &Ticket, result: Result<(), RegionError>) -> Result<(), Failure> {
+fn finish_scan(region: &PackRegion, ticket: &ScanTicket, result: Result<(), RequestError>) -> Result<(), Failure> {
     let node = region.identity.node;
     let error = result.as_ref().err().map(|error| format!("{node}: {error}"));
     region
@@ -110,7 +110,7 @@ fn finish_scan(region: &PackRegion, ticket: &Ticket, result: Result<(), RegionEr
 
 /// Updates this node's quarantine records from the catalog. Another node may have adopted or
 /// deleted a pack for which this node used to be responsible.
-async fn update_records(region: &PackRegion) -> Result<(), RegionError> {
+async fn update_records(region: &PackRegion) -> Result<(), RequestError> {
     let quarantine = &region.chunks.quarantine;
     if quarantine.amounts().values().any(|amount| amount.count > 0) {
         quarantine.save_uptime().await;
@@ -134,7 +134,7 @@ async fn update_records(region: &PackRegion) -> Result<(), RegionError> {
 }
 
 /// Deletes the access times that are too old to keep a chunk out of the cold tier.
-async fn expire_accesses(region: &PackRegion) -> Result<(), RegionError> {
+async fn expire_accesses(region: &PackRegion) -> Result<(), RequestError> {
     let limit = region
         .clock
         .now()
@@ -163,7 +163,7 @@ async fn expire_accesses(region: &PackRegion) -> Result<(), RegionError> {
 struct ShardSweeper(Arc<PackWriter>);
 
 impl ShardSweeper {
-    async fn sweep(&self, ticket: &Ticket) -> Result<(), RegionError> {
+    async fn sweep(&self, ticket: &ScanTicket) -> Result<(), RequestError> {
         let region = &self.0.region;
         let mut repaired = Ok(());
         if ticket.is_requested && region.is_member() {
@@ -172,7 +172,7 @@ impl ShardSweeper {
         repaired.and(self.compare().await)
     }
 
-    async fn compare(&self) -> Result<(), RegionError> {
+    async fn compare(&self) -> Result<(), RequestError> {
         let region = &self.0.region;
         update_records(region).await?;
         if region.is_member() {
@@ -212,7 +212,7 @@ struct ColdSweeper {
 }
 
 impl ColdSweeper {
-    async fn compare(&self, directories: Directories) -> Result<(), RegionError> {
+    async fn compare(&self, directories: Directories) -> Result<(), RequestError> {
         let mut found = None;
         let swept = ColdSweep::run(&Orphans::new(&self.writer, None), directories, &mut found).await;
         // An object that cannot be adopted or deleted must not hide the loss of other objects.
@@ -223,7 +223,7 @@ impl ColdSweeper {
     }
 
     /// Retires the packs whose objects are missing, unless `found` accounts for all packs.
-    async fn retire_missing(&self, found: u64) -> Result<(), RegionError> {
+    async fn retire_missing(&self, found: u64) -> Result<(), RequestError> {
         let region = &self.writer.region;
         if region
             .catalog(|catalog| catalog.totals())

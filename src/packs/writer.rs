@@ -10,11 +10,11 @@ use tokio::time::Instant;
 
 use crate::catalog::quotas::Quotas;
 use crate::model::chunk::{Chunk, ChunkId};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::model::pack::{
-    Contents, Extent, Pack, PackChange, PackDescription, PackId, PackState, Shard, ShardId, Stripe,
+    PackContents, Extent, Pack, PackChange, PackDescription, PackId, PackState, Shard, ShardId, Stripe,
 };
 use crate::model::storage_class::Tier;
 use crate::model::striping::Scheme;
@@ -124,7 +124,7 @@ impl PackWriter {
 
     /// Empties a queue, and returns whether a pack was written. A tier that fails does not block
     /// the other tiers.
-    pub(super) async fn flush(&self, queue: &mut PackQueue) -> Result<bool, RegionError> {
+    pub(super) async fn flush(&self, queue: &mut PackQueue) -> Result<bool, RequestError> {
         let (mut has_written, mut result) = (false, Ok(()));
         for ((tier, _), batch) in std::mem::take(&mut queue.batches) {
             match Box::pin(self.write_batch(tier, &batch, queue.generation)).await {
@@ -140,7 +140,7 @@ impl PackWriter {
         tier: Tier,
         mut batch: &[Queued],
         generation: u64,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let mut has_written = false;
         while !batch.is_empty() {
             let current = self.generation.lock().await;
@@ -169,7 +169,7 @@ impl PackWriter {
         source: &Pack,
         chunks: &[Queued],
         queue: &PackQueue,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let generation = self.generation.lock().await;
         let Some(stripe) = source.stripe.as_ref().filter(|_| *generation == queue.generation) else {
             return Ok(());
@@ -185,7 +185,7 @@ impl PackWriter {
     }
 
     /// Packs chunks that were recovered from unlisted data. Returns whether a pack was written.
-    pub(super) async fn write_chunks(&self, tier: Tier, mut chunks: Vec<Chunk>) -> Result<bool, RegionError> {
+    pub(super) async fn write_chunks(&self, tier: Tier, mut chunks: Vec<Chunk>) -> Result<bool, RequestError> {
         let tier = self.effective_tier(tier);
         let mut has_written = false;
         while !chunks.is_empty() {
@@ -201,7 +201,7 @@ impl PackWriter {
     }
 
     /// Returns the scheme and the holders of a new pack, or `None` for a cold pack.
-    async fn place(&self, tier: Tier, id: PackId) -> Result<Option<(Scheme, Vec<NodeId>)>, RegionError> {
+    async fn place(&self, tier: Tier, id: PackId) -> Result<Option<(Scheme, Vec<NodeId>)>, RequestError> {
         match tier {
             Tier::Cold => Ok(None),
             _ => RegionLayout::load(&self.region).await.place(tier, id).map(Some),
@@ -209,7 +209,7 @@ impl PackWriter {
     }
 
     /// Reads the queued chunks that have not moved. A later scan finds the unreadable chunks again.
-    async fn read_chunks(&self, queued: &[Queued]) -> Result<Vec<Chunk>, RegionError> {
+    async fn read_chunks(&self, queued: &[Queued]) -> Result<Vec<Chunk>, RequestError> {
         let ids: Vec<ChunkId> = queued.iter().map(|chunk| chunk.id).collect();
         let mut reads = Vec::new();
         for (chunk, location) in queued.iter().zip(self.reader.locate(&ids).await?) {
@@ -233,7 +233,7 @@ impl PackWriter {
         &self,
         id: ChunkId,
         location: Option<(Pack, Extent)>,
-    ) -> Result<Option<Chunk>, RegionError> {
+    ) -> Result<Option<Chunk>, RequestError> {
         match (self.region.chunks.stored().get(id).await, location) {
             (Ok(Some(bytes)), _) => {
                 let hashing = self
@@ -255,7 +255,7 @@ impl PackWriter {
         tier: Tier,
         placement: Option<(Scheme, Vec<NodeId>)>,
         chunks: Vec<Chunk>,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let intent = Pack {
             id,
             revision: 1,
@@ -293,12 +293,12 @@ impl PackWriter {
         scheme: Scheme,
         holders: Vec<NodeId>,
         chunks: Vec<Chunk>,
-    ) -> Result<(Option<Stripe>, Contents), RegionError> {
+    ) -> Result<(Option<Stripe>, PackContents), RequestError> {
         let (level, id, revision) = (self.region.options.compression_level, pack.id, pack.revision);
         let encode = move || {
             let size: usize = chunks.iter().map(|chunk| chunk.bytes().len()).sum();
             let padding = usize::from(scheme.data) * limits::SHARD_ALIGNMENT_BYTES as usize;
-            let (mut bytes, mut contents) = (Vec::with_capacity(size + padding), Contents::new());
+            let (mut bytes, mut contents) = (Vec::with_capacity(size + padding), PackContents::new());
             for chunk in chunks {
                 let stored = compress(chunk.bytes(), level);
                 let [offset, stored_len, len] =
@@ -349,7 +349,7 @@ impl PackWriter {
 
     /// Uploads a cold pack. The store verifies the upload's signed hash. Reading the last chunk
     /// back also proves that the object is complete and that this node may read it.
-    async fn upload(&self, id: PackId, chunks: Vec<Chunk>) -> Result<Contents, RegionError> {
+    async fn upload(&self, id: PackId, chunks: Vec<Chunk>) -> Result<PackContents, RequestError> {
         let (cold, path) = self.reader.cold_path(id).await?;
         let blobs = chunks
             .iter()
@@ -363,7 +363,7 @@ impl PackWriter {
         let (last, range) = chunks
             .last()
             .zip(ranges.last())
-            .ok_or_else(RegionError::unexpected)?;
+            .ok_or_else(RequestError::unexpected)?;
         let stored = self
             .reader
             .on_cold(TIMEOUT, cold.store.read(&path, range.clone()))

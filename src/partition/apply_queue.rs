@@ -15,7 +15,7 @@ use crate::ports::store::{Family, Store};
 use crate::raft::{AppliedRecord, CommittedEntry, RaftApplyError};
 use crate::storage::partition::{read_applied, read_value};
 use crate::topology::partition_queue::PartitionQueue;
-use crate::wire::group::{Proposal, ProposalBatch};
+use crate::wire::group::{PartitionProposal, ProposalBatch};
 use crate::wire::keys::raft::RaftEntryKey;
 use crate::wire::raft::decode_entry;
 
@@ -218,7 +218,7 @@ impl ApplyQueue {
     pub(super) fn proposal_in<'a>(
         &self,
         entry: &'a CommittedEntry,
-    ) -> Option<(&'a ProposalBatch, &'a Proposal)> {
+    ) -> Option<(&'a ProposalBatch, &'a PartitionProposal)> {
         let batch = entry.batch.as_ref()?;
         let (_, proposal) = batch
             .proposals

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::Namespace;
 use crate::model::limits;
@@ -35,7 +35,7 @@ pub(crate) fn read(
     is_newest_first: bool,
     limit: usize,
     filter: Option<PartitionFilter>,
-) -> Result<RawConflictPage, RegionError> {
+) -> Result<RawConflictPage, RequestError> {
     let matches = |key: &[u8], value: &[u8]| -> Result<bool, ReadError> {
         let partition = ConflictLogKey::decode(key)?.partition;
         Ok(filter.is_none_or(|filter| filter.partitions.contains(partition))
@@ -65,7 +65,7 @@ fn read_backward(
     matches: impl Fn(&[u8], &[u8]) -> Result<bool, ReadError>,
     mut end: Vec<u8>,
     limit: usize,
-) -> Result<RawConflictPage, RegionError> {
+) -> Result<RawConflictPage, RequestError> {
     let (mut entries, mut bytes, mut window_micros) = (Vec::new(), 0, 1_000_u64);
     while let Some((last, _)) = store.last(Family::ConflictLog, &[], &end)? {
         let last = ConflictLogKey::decode(&last)?;
@@ -110,7 +110,7 @@ fn invert(key: &[u8]) -> Bytes {
 
 impl RawConflictPage {
     /// Decodes the entries into a page for clients. The cursor is the ID of the last entry.
-    pub(crate) fn into_page(self, is_newest_first: bool) -> Result<ConflictPage, RegionError> {
+    pub(crate) fn into_page(self, is_newest_first: bool) -> Result<ConflictPage, RequestError> {
         let mut conflicts = Vec::with_capacity(self.entries.len());
         for (key, value) in self.entries {
             let key = if is_newest_first { invert(&key) } else { key };
@@ -145,9 +145,9 @@ pub(crate) fn parse_id(id: &str) -> Option<Vec<u8>> {
 }
 
 /// Returns the smallest key after the key encoded in `cursor`.
-pub(crate) fn start_after(cursor: &str) -> Result<Vec<u8>, RegionError> {
+pub(crate) fn start_after(cursor: &str) -> Result<Vec<u8>, RequestError> {
     let invalid = || {
-        RegionError::Invalid(
+        RequestError::Invalid(
             "after: invalid cursor for this listing; pass the `next` value from the previous page".to_owned(),
         )
     };

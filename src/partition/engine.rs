@@ -1,5 +1,5 @@
 //! The partition's single write path: batches queued work into an entry, replicates and writes the
-//! entry, and responds. The shell executes the resulting [`Command`]s and owns the timers.
+//! entry, and responds. The shell executes the resulting [`PartitionCommand`]s and owns the timers.
 //!
 //! Invariant 7: nothing else changes the state while an entry is being written. If the write fails,
 //! the digest is reloaded from the store. The state is reloaded too, unless the store rejected the
@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::model::digest::{Digest, RowHasher};
+use crate::model::digest::{DigestTree, RowHasher};
 use crate::model::entry::ResyncStep;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::{TransactionRejection, WriteResult};
 use crate::model::ids::{PartitionId, RegionId, ReplicaId};
@@ -25,7 +25,7 @@ use crate::model::region_list::Epoch;
 use crate::model::replication::inbox::{Dequeued, Inbox};
 use crate::model::tick::Tick;
 use crate::model::vector::Dot;
-use crate::partition::entry::{Command, InFlight, Waiters};
+use crate::partition::entry::{PartitionCommand, InFlight, Waiters};
 use crate::partition::maintenance::{Maintenance, MaintenanceQueue, notify_done};
 use crate::partition::message::{DrainResult, PendingWrite, Receipts};
 use crate::partition::replication::{Readiness, Replication};
@@ -58,7 +58,7 @@ pub(super) struct PartitionEngine {
     pub(super) services: Arc<EngineServices>,
     pub(super) partition: PartitionId,
     pub(super) state: PartitionState,
-    pub(super) digest: Digest,
+    pub(super) digest: DigestTree,
     pub(super) hasher: RowHasher,
     pub(super) replication: Replication,
     pub(super) blocked: Option<BlockReason>,
@@ -94,11 +94,11 @@ pub(super) struct PartitionEngine {
 fn send_results(writes: Vec<PendingWrite>, results: Vec<Result<WriteResult, TransactionRejection>>) {
     for (write, result) in writes.into_iter().zip(results) {
         let result = result.map_err(|rejection| match &rejection {
-            TransactionRejection::Reused(_) => RegionError::Conflict(rejection.to_string()),
+            TransactionRejection::Reused(_) => RequestError::Conflict(rejection.to_string()),
             TransactionRejection::Full(_) | TransactionRejection::OverAllowance(_) => {
-                RegionError::unavailable(rejection.to_string())
+                RequestError::unavailable(rejection.to_string())
             }
-            TransactionRejection::QuotaExceeded(_) => RegionError::QuotaExceeded(rejection.to_string()),
+            TransactionRejection::QuotaExceeded(_) => RequestError::QuotaExceeded(rejection.to_string()),
         });
         // The caller may have stopped waiting.
         let _ = write.reply.send(result);
@@ -126,9 +126,9 @@ impl PartitionEngine {
     }
 
     /// Returns the next command, or `Wait` while an entry is being written.
-    pub(super) fn next(&mut self, now: WallTime) -> Command {
+    pub(super) fn next(&mut self, now: WallTime) -> PartitionCommand {
         if self.in_flight.is_some() {
-            return Command::Wait;
+            return PartitionCommand::Wait;
         }
         self.discard_fenced_commits();
         let next = self.next_repair(now);
@@ -140,7 +140,7 @@ impl PartitionEngine {
     /// Starts a pending repair or search index step, which is local to this node and needs no
     /// consensus. The work is deferred while an entry is in flight, because that entry was built on
     /// the previous rows and index.
-    pub(super) fn next_repair(&mut self, now: WallTime) -> Option<Command> {
+    pub(super) fn next_repair(&mut self, now: WallTime) -> Option<PartitionCommand> {
         let closed_reason = self.closed_reason();
         if closed_reason.is_none() && (self.blocked.is_some() || !self.is_idle()) {
             return None;
@@ -170,9 +170,9 @@ impl PartitionEngine {
 
     /// Builds the next entry from queued maintenance, or else from remote commits and client
     /// writes.
-    fn next_entry(&mut self, now: WallTime) -> Command {
+    fn next_entry(&mut self, now: WallTime) -> PartitionCommand {
         if let Some(BlockReason::Stopped(reason) | BlockReason::Store { reason, .. }) = &self.blocked {
-            let error = RegionError::unavailable(reason.clone());
+            let error = RequestError::unavailable(reason.clone());
             return self.reject_all(&error);
         }
         match self.replication.readiness() {
@@ -181,14 +181,14 @@ impl PartitionEngine {
                 return self.reject_all(&error);
             }
             Readiness::Ready if self.blocked.is_none() => {}
-            Readiness::Ready | Readiness::Busy => return Command::Wait,
+            Readiness::Ready | Readiness::Busy => return PartitionCommand::Wait,
         }
         let maintenance = self
             .maintenance
             .next(self.services.database.store.as_ref(), &self.state);
         let is_resyncing = matches!(maintenance, Some((Maintenance::Resync(_), _)));
         if !self.is_synced && !is_resyncing {
-            let error = RegionError::unavailable(
+            let error = RequestError::unavailable(
                 "this region has not finished resyncing the partition from other regions",
             );
             return self.reject_all(&error);
@@ -204,7 +204,7 @@ impl PartitionEngine {
                         Space::measure(&self.services, self.partition).rejection(|| ReserveShare::None)
                 {
                     notify_done(done, Err(reason.to_owned()));
-                    return Command::Continue;
+                    return PartitionCommand::Continue;
                 }
                 waiters.done = done;
                 self.build(now, |engine, builder| maintenance.add_to(engine, builder, now))
@@ -232,12 +232,12 @@ impl PartitionEngine {
     }
 
     /// Publishes the number of buffered remote commits and responds to finished drain requests,
-    /// then returns `Command::Wait`.
-    fn go_idle(&mut self) -> Command {
+    /// then returns `PartitionCommand::Wait`.
+    fn go_idle(&mut self) -> PartitionCommand {
         self.publish_buffered_count();
         // Writes may have been dequeued and discarded without producing an entry.
         self.notify_drained();
-        Command::Wait
+        PartitionCommand::Wait
     }
 
     /// Builds an entry on top of the applied state.
@@ -272,7 +272,7 @@ impl PartitionEngine {
     /// Checks invariant 18: replaying an entry on the same rows produces the same writes as
     /// building it. `digest` is the partition digest from before the entry. It is provided only in
     /// simulation, and the check is skipped without it.
-    fn check_determinism(&self, built: BuiltEntry, digest: Option<Digest>) -> Result<BuiltEntry, EntryError> {
+    fn check_determinism(&self, built: BuiltEntry, digest: Option<DigestTree>) -> Result<BuiltEntry, EntryError> {
         if let Some(mut digest) = digest.filter(|_| !mutation::is_on(Mutation::PurgeOneReplica)) {
             let (store, partition) = (self.services.database.store.as_ref(), self.partition);
             let rows = StoredRows { store, partition };
@@ -406,7 +406,7 @@ impl PartitionEngine {
     /// Rechecks the conditions that may have changed while a write was queued: the region's
     /// membership, the leadership epoch, the binding, the bucket settings, the disk space and the
     /// client's limit on bytes read.
-    fn check_write(&self, write: &PendingWrite, space: &Space, now: Tick) -> Result<(), RegionError> {
+    fn check_write(&self, write: &PendingWrite, space: &Space, now: Tick) -> Result<(), RequestError> {
         let region = self.services.identity.region;
         let (list, writes) = (self.services.peers.list(), &write.transaction.writes);
         // A sealed region is still a voter, and its own removal may need its vote.
@@ -417,7 +417,7 @@ impl PartitionEngine {
         };
         if list.is_sealed(&region) && (list.is_fenced(&region) || !is_vote()) {
             // `NotHome` makes the coordinator route the request again.
-            return Err(RegionError::NotHome(format!(
+            return Err(RequestError::NotHome(format!(
                 "region {region} is leaving the cluster and accepts no writes: use another region"
             )));
         }
@@ -432,10 +432,10 @@ impl PartitionEngine {
             .scope
             .check_transaction(&catalogs.namespaces, &write.transaction)?;
         if catalogs.namespaces.is_superseded(&write.transaction) {
-            return Err(RegionError::BucketChanged);
+            return Err(RequestError::BucketChanged);
         }
         if let Some(reason) = space.rejection(|| space::transaction_share(&write.transaction)) {
-            return Err(RegionError::unavailable(reason));
+            return Err(RequestError::unavailable(reason));
         }
         write.admission.check_read_credit(now)
     }
@@ -458,7 +458,7 @@ impl PartitionEngine {
     }
 
     /// Replicates an entry within the region. The entry is written once it is committed.
-    fn replicate(&mut self, mut built: BuiltEntry, mut waiters: Waiters) -> Command {
+    fn replicate(&mut self, mut built: BuiltEntry, mut waiters: Waiters) -> PartitionCommand {
         for trace in waiters
             .writes
             .iter_mut()
@@ -479,7 +479,7 @@ impl PartitionEngine {
     }
 
     /// Writes a committed entry.
-    pub(super) fn write(&mut self, mut entry: InFlight) -> Command {
+    pub(super) fn write(&mut self, mut entry: InFlight) -> PartitionCommand {
         if entry.built.entry.resync_step == Some(ResyncStep::Join) {
             return self.join(entry);
         }
@@ -487,14 +487,14 @@ impl PartitionEngine {
         if writes.is_empty() {
             self.complete(entry);
             self.notify_drained();
-            return Command::Continue;
+            return PartitionCommand::Continue;
         }
         if space::is_admitted(&entry) {
             writes.mark_admitted();
         }
         let durability = self.replication.durability(&entry.built.entry);
         self.in_flight = Some(entry);
-        Command::Write(writes, durability)
+        PartitionCommand::Write(writes, durability)
     }
 
     /// Handles the result of writing the in-flight entry.

@@ -6,7 +6,7 @@ use futures_util::FutureExt as _;
 
 use super::*;
 use crate::admission::Admissions;
-use crate::admission::pools::{Share, ShareKind};
+use crate::admission::pools::{PoolShare, ShareKind};
 use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, EncodedCommit, Replaces};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{Key, SubKey};
@@ -15,7 +15,7 @@ use crate::model::record::{RecordId, RecordType};
 use crate::model::request::{Operation, Precondition, Transaction, WriteRejection, WriteRequest};
 use crate::model::vector::VersionVector;
 use crate::partition::apply_queue::ApplyQueue;
-use crate::partition::message::Origin;
+use crate::partition::message::CommitOrigin;
 use crate::ports::store::Durability;
 use crate::replication::kit_test::{P, TestNode, dot};
 use crate::storage::new_references::NewReferences;
@@ -69,7 +69,7 @@ pub(crate) fn test_record(services: &EngineServices) -> RecordId {
     RecordId::new(namespace, RecordType::Register, key.unwrap())
 }
 
-type ResponseReceiver = oneshot::Receiver<Result<WriteResult, RegionError>>;
+type ResponseReceiver = oneshot::Receiver<Result<WriteResult, RequestError>>;
 
 /// Builds a transaction that writes `record` the given number of times.
 pub(crate) fn pending_write(record: &RecordId, writes: usize) -> (PendingWrite, ResponseReceiver) {
@@ -107,7 +107,7 @@ async fn entries_fit_one_message_and_remote_commits_do_not_starve_writes() {
     let mut engine = test_engine(&services);
     let record = test_record(&services);
     let commits = [(1, 1), (2, 4), (6, 4)].map(|(first_seq, changes)| commit(&record, first_seq, changes));
-    let origin = Origin {
+    let origin = CommitOrigin {
         region: dot("eu", 1).replica.region,
         receipts: None,
     };
@@ -115,7 +115,7 @@ async fn entries_fit_one_message_and_remote_commits_do_not_starve_writes() {
     let mut response = submit(&mut engine, &record, 4);
 
     let mut entries = Vec::new();
-    while let Command::Write(writes, _) = engine.next(now) {
+    while let PartitionCommand::Write(writes, _) = engine.next(now) {
         let entry = &engine.in_flight.as_ref().unwrap().built.entry;
         assert!(encode_entry(entry).len() <= limits::CALL_BODY_BYTES_MAX);
         let regions = entry.commits.iter().map(|encoded| encoded.commit.origin.region);
@@ -161,7 +161,7 @@ async fn only_unknown_write_outcome_triggers_reference_rescan() {
     );
     let mut fail = |error| {
         let mut response = submit(&mut engine, &record, 1);
-        assert!(matches!(engine.next(now), Command::Write(..)));
+        assert!(matches!(engine.next(now), PartitionCommand::Write(..)));
         engine.on_written(Err(error));
         let response = response.try_recv().unwrap();
         if engine.needs_recovery() {
@@ -177,8 +177,8 @@ async fn only_unknown_write_outcome_triggers_reference_rescan() {
         waiting_sets: 1,
         waiting_bytes: 1,
     });
-    let is_unknown = |error: &RegionError| match error {
-        RegionError::Unavailable { outcome_unknown, .. } => *outcome_unknown,
+    let is_unknown = |error: &RequestError| match error {
+        RequestError::Unavailable { outcome_unknown, .. } => *outcome_unknown,
         other => panic!("{other:?}"),
     };
     assert_eq!((is_unknown(&rejected), notification), (false, None));
@@ -213,7 +213,7 @@ fn submit_removal(engine: &mut PartitionEngine, fields: impl IntoIterator<Item =
 
 fn run_entry(engine: &mut PartitionEngine) {
     let now = engine.services.clock.now();
-    if let Command::Write(writes, _) = engine.next(now) {
+    if let PartitionCommand::Write(writes, _) = engine.next(now) {
         engine
             .services
             .database
@@ -277,7 +277,7 @@ async fn writes_beyond_the_read_budget_wait_for_the_next_entry_and_delay_a_drain
 async fn writes_are_charged_to_their_client_for_the_rows_they_read() {
     let mut engine = engine_with_large_map().await;
     let services = Arc::clone(&engine.services);
-    let share = Arc::new(Share::new(ShareKind::Tenant));
+    let share = Arc::new(PoolShare::new(ShareKind::Tenant));
     let admissions = Admissions::default();
     let tenant = admissions.admit_to_share(Some(&share), 0, None).unwrap();
     let rate = usize::try_from(limits::WRITE_READ_BYTES_PER_SECOND).unwrap();
@@ -294,7 +294,7 @@ async fn writes_are_charged_to_their_client_for_the_rows_they_read() {
     assert!(tenant.check_read_credit(start).is_err());
 
     tenant.charge_read_bytes(600 * rate, start);
-    assert!(matches!(remove_as_tenant(1), Err(RegionError::Overloaded(_))));
+    assert!(matches!(remove_as_tenant(1), Err(RequestError::Overloaded(_))));
     let mut other = submit_removal(&mut engine, [0]);
     run_entry(&mut engine);
     assert!(other.try_recv().unwrap().is_ok());

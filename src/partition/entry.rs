@@ -9,10 +9,10 @@ use crate::partition::message::PendingWrite;
 use crate::ports::store::{Durability, WriteSet};
 use crate::raft::CommittedEntry;
 use crate::storage::partition::{BuiltEntry, SnapshotError};
-use crate::wire::group::Proposal;
+use crate::wire::group::PartitionProposal;
 
 /// An action that the partition engine returns for its I/O layer, `PartitionShell`, to execute.
-pub(super) enum Command {
+pub(super) enum PartitionCommand {
     /// Wait for the next message.
     Wait,
     /// Nothing needs to be written. Poll the engine again.
@@ -21,7 +21,7 @@ pub(super) enum Command {
     Yield,
     Write(WriteSet, Durability),
     /// Propose an entry to the Raft group.
-    Propose(Proposal),
+    Propose(PartitionProposal),
     /// Install a snapshot or another region's rows, and report the result.
     Install(Box<dyn FnOnce() -> Result<(), SnapshotError> + Send>),
 }

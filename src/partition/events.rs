@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::model::change::{Change, Commit};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feed::{ChangeId, Effect, Event, Resolution, Selector, Value};
 use crate::model::ids::{LogIndex, Seq};
 use crate::model::limits;
@@ -20,9 +20,9 @@ use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::{RecordType, RowId};
 use crate::model::rows::Row;
 use crate::model::vector::{Dot, VersionVector};
-use crate::partition::reading::Reader;
+use crate::partition::reading::LiveRowReader;
 use crate::ports::store::Family;
-use crate::storage::partition::{LogTail, NextEntry, ObjectReader, StoredRows, read_state, scan};
+use crate::storage::partition::{LogTail, NextEntry, ObjectRowReader, StoredRows, read_state, scan};
 use crate::wire::consumer::is_consumer;
 use crate::wire::keys::log::LogKey;
 use crate::wire::keys::row::{KeyRange, RowKey};
@@ -30,15 +30,15 @@ use crate::wire::log_requests::{LogFilter, LogPage, LogRequest};
 use crate::wire::values;
 
 /// Returns the visible value of a row, or `None` if it has none.
-pub(crate) fn value_of(reader: &Reader<'_>, id: &RowId) -> Result<Option<Value>, RegionError> {
-    let Reader {
+pub(crate) fn value_of(reader: &LiveRowReader<'_>, id: &RowId) -> Result<Option<Value>, RequestError> {
+    let LiveRowReader {
         store,
         partition,
         now,
     } = *reader;
     if id.record.record_type == RecordType::Object {
         let version =
-            ObjectReader::new(&StoredRows { store, partition }, &id.record).version(id.sub_key.as_ref())?;
+            ObjectRowReader::new(&StoredRows { store, partition }, &id.record).version(id.sub_key.as_ref())?;
         return Ok(version.map(Value::Object));
     }
     let row = reader.row(id)?;
@@ -84,8 +84,8 @@ fn can_have_value(id: &RowId) -> bool {
 }
 
 /// Executes a request on the local replica. Blocks on disk I/O.
-pub(crate) fn serve(reader: &Reader<'_>, request: &LogRequest) -> Result<LogPage, RegionError> {
-    let Reader { store, partition, .. } = *reader;
+pub(crate) fn serve(reader: &LiveRowReader<'_>, request: &LogRequest) -> Result<LogPage, RequestError> {
+    let LiveRowReader { store, partition, .. } = *reader;
     let state = &read_state(store, partition)?;
     let mut builder = PageBuilder {
         reader,
@@ -115,7 +115,7 @@ pub(crate) fn serve(reader: &Reader<'_>, request: &LogRequest) -> Result<LogPage
 }
 
 struct PageBuilder<'a> {
-    reader: &'a Reader<'a>,
+    reader: &'a LiveRowReader<'a>,
     state: &'a PartitionState,
     tail: LogTail<'a>,
     page: LogPage,
@@ -125,7 +125,7 @@ struct PageBuilder<'a> {
 impl PageBuilder<'_> {
     /// Lowers a position to a prefix of the log. Otherwise, a consumer could receive a change
     /// without the concurrent change that overruled it later in this log.
-    fn rewind(&mut self, mut position: VersionVector) -> Result<(), RegionError> {
+    fn rewind(&mut self, mut position: VersionVector) -> Result<(), RequestError> {
         position.intersect(&self.state.vector);
         match self.tail.next_entry(&position)? {
             NextEntry::End => {}
@@ -139,7 +139,7 @@ impl PageBuilder<'_> {
         Ok(())
     }
 
-    fn read(&mut self, mut position: VersionVector, filter: &LogFilter) -> Result<(), RegionError> {
+    fn read(&mut self, mut position: VersionVector, filter: &LogFilter) -> Result<(), RequestError> {
         if let LogFilter::Sink { origin, .. } = filter {
             let is_skipped = |dot: &Dot| origin.is_some_and(|origin| dot.replica.region != origin);
             let skipped: VersionVector = self.state.vector.iter().filter(is_skipped).collect();
@@ -189,7 +189,7 @@ impl PageBuilder<'_> {
     }
 
     /// Returns whether the log has any change after `position` other than consumer positions.
-    fn has_activity_after(&self, position: &VersionVector) -> Result<bool, RegionError> {
+    fn has_activity_after(&self, position: &VersionVector) -> Result<bool, RequestError> {
         let (SYSTEM_PARTITION, NextEntry::At(first)) =
             (self.state.partition, self.tail.next_entry(position)?)
         else {
@@ -203,7 +203,7 @@ impl PageBuilder<'_> {
     }
 
     /// Returns a page of consecutive log entries, or none if `first` has just been truncated.
-    fn entries_from(&self, first: LogIndex) -> Result<Vec<Bytes>, RegionError> {
+    fn entries_from(&self, first: LogIndex) -> Result<Vec<Bytes>, RequestError> {
         let range = LogKey::range(self.state.partition, first, self.state.applied_index.next());
         let (mut entries, mut bytes) = (Vec::new(), 0);
         scan(self.reader.store, Family::Log, &range, |key, commit| {
@@ -219,7 +219,7 @@ impl PageBuilder<'_> {
 
     /// Adds the selected changes of a commit that follow the sequence number `after`. Returns the
     /// last sequence number that was processed.
-    fn add_changes(&mut self, commit: &Commit, after: Seq, filter: &LogFilter) -> Result<Seq, RegionError> {
+    fn add_changes(&mut self, commit: &Commit, after: Seq, filter: &LogFilter) -> Result<Seq, RequestError> {
         let mut resolutions = Vec::new();
         if commit.changes.iter().any(|change| filter.selects(&change.record)) {
             match self.tail.resolutions(commit)? {
@@ -268,7 +268,7 @@ impl PageBuilder<'_> {
         commit: &Commit,
         index: usize,
         resolution: Option<Resolution>,
-    ) -> Result<Option<Event>, RegionError> {
+    ) -> Result<Option<Event>, RequestError> {
         let (Change { record, delta }, meta) = (&commit.changes[index], commit.change_meta(index));
         let sub_key = match record.record_type {
             RecordType::Object => delta.part().map(owning_version),
@@ -298,7 +298,7 @@ impl PageBuilder<'_> {
         }))
     }
 
-    fn scan(&mut self, selector: &Selector, from: &[u8]) -> Result<(), RegionError> {
+    fn scan(&mut self, selector: &Selector, from: &[u8]) -> Result<(), RequestError> {
         let range = RowKey::namespace_range(self.state.partition, &selector.namespace);
         let range = KeyRange {
             from: range.from.max(from.to_vec()),

@@ -18,7 +18,7 @@ use crate::model::limits;
 use crate::model::replication::inbox::MissingRange;
 use crate::model::vector::Dot;
 use crate::partition::apply_window::ApplyWindow;
-use crate::partition::message::{Origin, PartitionMessage};
+use crate::partition::message::{CommitOrigin, PartitionMessage};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::error_chain;
 use crate::ports::link::{Connection, LinkError};
@@ -30,7 +30,7 @@ use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::batch;
 use crate::wire::codec::DecodeError;
-use crate::wire::messages::{Batch, Message};
+use crate::wire::messages::{ReplicationBatch, Message};
 
 /// Interval between checks for whether the source of a fetch has become unreachable.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -255,7 +255,7 @@ impl Fetcher {
                     let has_room = window.reserve(partition, &commits).await;
                     let should_yield = self.should_yield(partition, &commits);
                     // No receipts are needed, because any commits still missing are fetched again.
-                    let origin = Origin {
+                    let origin = CommitOrigin {
                         region,
                         receipts: None,
                     };
@@ -284,7 +284,7 @@ impl Fetcher {
 fn requested_commits(
     partition: PartitionId,
     missing: &MissingRange,
-    packed: Batch,
+    packed: ReplicationBatch,
 ) -> Result<Vec<EncodedCommit>, FetchError> {
     let mut commits = Vec::new();
     for (part, encoded) in batch::unpack(packed)?.parts {

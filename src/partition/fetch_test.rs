@@ -8,7 +8,7 @@ use crate::ports::link_conformance::within;
 use crate::replication::kit_test::{
     MemoryConnection, P, TestNode, commit, dot, large_commit, next_message, run_all_tasks, vector,
 };
-use crate::wire::messages::{Batch, Commits};
+use crate::wire::messages::{ReplicationBatch, Commits};
 
 fn missing() -> MissingRange {
     let last = dot("eu", 1);
@@ -38,7 +38,7 @@ async fn respond(streams: &mut UnboundedReceiver<Stream>, has_commit: bool) {
     if has_commit {
         let encoded = EncodedCommit::from(commit(dot("eu", 1))).bytes;
         let parts = vec![(P, vec![encoded])];
-        let fetched = Message::Fetched(Batch::Plain(Commits { parts }));
+        let fetched = Message::Fetched(ReplicationBatch::Plain(Commits { parts }));
         stream.sender.send(fetched.encode()).await.unwrap();
     }
     let end = Message::FetchEnd { complete: has_commit };
@@ -105,7 +105,7 @@ async fn long_fetch_continues_while_the_partition_applies_it() {
             let mut stream = streams.recv().await.unwrap();
             for seq in 1..=20 {
                 let parts = vec![(P, vec![large_commit(dot("eu", seq)).bytes])];
-                let batch = Message::Fetched(Batch::Plain(Commits { parts }));
+                let batch = Message::Fetched(ReplicationBatch::Plain(Commits { parts }));
                 stream.sender.send(batch.encode()).await.unwrap();
             }
             let end = Message::FetchEnd { complete: true };

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use crate::model::entry::Entry;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::{RaftIndex, RaftNodeId, Term};
 use crate::partition::engine::{BlockReason, PartitionEngine};
-use crate::partition::entry::{Command, InFlight, Waiters};
+use crate::partition::entry::{PartitionCommand, InFlight, Waiters};
 use crate::partition::message::Leadership;
 use crate::partition::replication::RaftMember;
 use crate::partition::services::EngineServices;
@@ -101,7 +101,7 @@ impl PartitionEngine {
 
     /// Handles gaining or losing leadership. Returns the first command that a new leader must
     /// execute.
-    pub(super) fn on_leadership_change(&mut self, leadership: Option<Leadership>) -> Command {
+    pub(super) fn on_leadership_change(&mut self, leadership: Option<Leadership>) -> PartitionCommand {
         // Buffered commits and queued maintenance are left to the next leader. Notify their
         // senders, which would otherwise never get an acknowledgment.
         self.inbox.clear();
@@ -152,7 +152,7 @@ impl PartitionEngine {
 
     /// Returns the command that applies the next committed Raft entry. Returns `None` if no entry
     /// is queued or the store must recover first.
-    pub(super) fn next_committed(&mut self) -> Option<Command> {
+    pub(super) fn next_committed(&mut self) -> Option<PartitionCommand> {
         let member = self.replication.member()?;
         if self.blocked.is_some() || member.has_left {
             return None;
@@ -164,11 +164,11 @@ impl PartitionEngine {
         {
             member.pending_proposal.close();
             self.roll_back();
-            return Some(Command::Continue);
+            return Some(PartitionCommand::Continue);
         }
         while let Some(to_apply) = self.member().apply_queue.front() {
             if self.member().is_inline && !self.member().is_prebuilt(&to_apply) {
-                return Some(Command::Yield);
+                return Some(PartitionCommand::Yield);
             }
             match self.apply(to_apply) {
                 Ok(None) => {}
@@ -184,14 +184,14 @@ impl PartitionEngine {
             if !member.is_inline {
                 member.apply_queue.refill(self.services.database.store.as_ref());
             }
-            return Some(Command::Yield);
+            return Some(PartitionCommand::Yield);
         }
         self.notify_drained();
         None
     }
 
     /// Applies a committed Raft entry. Returns `None` if the entry is already applied.
-    fn apply(&mut self, to_apply: Arc<CommittedEntry>) -> Result<Option<Command>, String> {
+    fn apply(&mut self, to_apply: Arc<CommittedEntry>) -> Result<Option<PartitionCommand>, String> {
         let committed = self.member().classify_committed(&to_apply);
         if committed.is_applied {
             self.member().apply_queue.on_written(to_apply.applied.index);
@@ -206,7 +206,7 @@ impl PartitionEngine {
             self.reject(lost.waiters, &error, RewindReason::NotLeader, NOT_LEADER);
             self.roll_back();
             if self.blocked.is_some() {
-                return Ok(Some(Command::Continue));
+                return Ok(Some(PartitionCommand::Continue));
             }
         }
         let mut to_apply = vec![to_apply];
@@ -301,7 +301,7 @@ impl PartitionEngine {
     /// determine whether it was committed.
     pub(super) fn abandon_proposal(&mut self, reason: &str) {
         if let Some(open) = self.member().pending_proposal.close() {
-            let error = RegionError::Unavailable {
+            let error = RequestError::Unavailable {
                 reason: reason.to_owned(),
                 outcome_unknown: true,
             };

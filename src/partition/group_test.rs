@@ -7,7 +7,7 @@ use std::task::{Context, Wake, Waker};
 
 use super::*;
 use crate::model::change::{Change, Commit, ConflictPolicy, Content, Delta, Replaces};
-use crate::model::consensus::Epoch;
+use crate::model::consensus::LeaderEpoch;
 use crate::model::entry::ResyncStep;
 use crate::model::hlc::WallTime;
 use crate::model::samples_test::member;
@@ -18,14 +18,14 @@ use crate::ports::clock::Clock as _;
 use crate::ports::store::StoreError;
 use crate::replication::kit_test::{P, commit, dot};
 use crate::topology::partition_table::PartitionView;
-use crate::wire::group::{Proposal, ProposalBatch, encode_entry};
+use crate::wire::group::{PartitionProposal, ProposalBatch, encode_entry};
 use crate::wire::raft::{StoredApplied, StoredEntry, StoredLogId, StoredPayload};
 
 /// Builds a committed entry proposed by another node at wall time `index` seconds.
 fn committed_entry(index: u64, entry: Entry) -> CommittedEntry {
     let (term, leader) = (1, member("us-2"));
     let at = WallTime::from_micros(index * 1_000_000);
-    let proposal = Proposal {
+    let proposal = PartitionProposal {
         number: index,
         entry: Some(encode_entry(&Entry { at, ..entry }).into()),
     };
@@ -35,7 +35,7 @@ fn committed_entry(index: u64, entry: Entry) -> CommittedEntry {
         index: RaftIndex(index),
     };
     let batch = ProposalBatch {
-        epoch: Epoch { term, leader },
+        epoch: LeaderEpoch { term, leader },
         boot_id: 1,
         proposals: vec![(P, proposal)],
     };
@@ -103,7 +103,7 @@ async fn apply(batch_size: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
     let mut written = Vec::new();
     for entries in entries(&services).chunks(batch_size) {
         enqueue(&mut engine, entries);
-        while let Command::Write(writes, durability) = engine.next(services.clock.now()) {
+        while let PartitionCommand::Write(writes, durability) = engine.next(services.clock.now()) {
             written.push(engine.in_flight.as_ref().unwrap().committed.len());
             if written.len() == 1 {
                 engine.on_written(Err(StoreError::Overloaded {
@@ -145,7 +145,7 @@ async fn replay_never_runs_on_a_senders_thread() {
     let mut engine = follower(&services);
     enqueue(&mut engine, &entries(&services));
     engine.member().is_inline = true;
-    assert!(matches!(engine.next(services.clock.now()), Command::Yield));
+    assert!(matches!(engine.next(services.clock.now()), PartitionCommand::Yield));
 }
 
 /// Reads the partition's view at the moment of the wakeup, as a waiter on another thread might.
@@ -165,7 +165,7 @@ async fn applied_index_is_published_atomically_with_the_state() {
     let services = test_services(&[]).await;
     let mut engine = follower(&services);
     enqueue(&mut engine, &entries(&services)[..2]);
-    let Command::Write(writes, durability) = engine.next(services.clock.now()) else {
+    let PartitionCommand::Write(writes, durability) = engine.next(services.clock.now()) else {
         panic!("committed entries must be written");
     };
     let observer = Arc::new(ViewObserver {

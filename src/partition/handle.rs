@@ -6,8 +6,8 @@ use parking_lot::RwLock;
 use tokio::sync::{Mutex, OwnedMutexGuard, oneshot};
 
 use crate::admission::Admission;
-use crate::model::consensus::Epoch;
-use crate::model::errors::RegionError;
+use crate::model::consensus::LeaderEpoch;
+use crate::model::errors::RequestError;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::PartitionId;
 use crate::model::request::Transaction;
@@ -65,14 +65,14 @@ impl PartitionHandle {
     /// Executes a transaction through [`PartitionMessage::Write`].
     ///
     /// # Errors
-    /// Returns [`RegionError::NotLeader`] if `required_epoch` is set and that leadership epoch has
+    /// Returns [`RequestError::NotLeader`] if `required_epoch` is set and that leadership epoch has
     /// ended. Also fails if the partition rejects the write or is unavailable.
     pub async fn write(
         &self,
-        required_epoch: Option<Epoch>,
+        required_epoch: Option<LeaderEpoch>,
         transaction: Transaction,
         admission: Admission,
-    ) -> Result<WriteResult, RegionError> {
+    ) -> Result<WriteResult, RequestError> {
         let (reply, response) = oneshot::channel();
         let write = PendingWrite {
             transaction,
@@ -97,10 +97,10 @@ impl PartitionHandle {
     ///
     /// # Errors
     /// An error means that earlier writes may still take effect.
-    pub async fn drain(&self) -> Result<(), RegionError> {
+    pub async fn drain(&self) -> Result<(), RequestError> {
         let drained = self.call(PartitionMessage::Drain).await;
         let drained = drained.ok_or_else(|| self.failure_error(false))?;
-        drained.map_err(|reason| RegionError::unavailable(format!("partition {}: {reason}", self.partition)))
+        drained.map_err(|reason| RequestError::unavailable(format!("partition {}: {reason}", self.partition)))
     }
 
     /// Stops the partition's writes and waits until no write is in flight. Returns `false` if the
@@ -128,8 +128,8 @@ impl PartitionHandle {
         response.await.ok()
     }
 
-    fn failure_error(&self, outcome_unknown: bool) -> RegionError {
-        RegionError::Unavailable {
+    fn failure_error(&self, outcome_unknown: bool) -> RequestError {
+        RequestError::Unavailable {
             reason: format!(
                 "partition {} has failed on this node and is restarting automatically: try \
                  again; if the error persists, check the node's log",

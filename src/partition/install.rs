@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use crate::model::entry::ResyncStep;
 use crate::partition::engine::{BlockReason, PartitionEngine};
-use crate::partition::entry::{Command, InFlight};
+use crate::partition::entry::{PartitionCommand, InFlight};
 use crate::partition::maintenance::notify_done;
 use crate::storage::partition::join_rows;
 use crate::topology::partition_table::WHOLE_LOG;
-use crate::wire::snapshot::StoredJoin;
+use crate::wire::snapshot::PendingRowMerge;
 
 impl PartitionEngine {
     /// Returns the command to install a pending snapshot, if any. All other work is blocked during
     /// the install.
-    pub(super) fn next_snapshot(&mut self) -> Option<Command> {
+    pub(super) fn next_snapshot(&mut self) -> Option<PartitionCommand> {
         if let Some(reason) = self.closed_reason() {
             self.replication.member()?.reject_snapshot(&reason);
         }
@@ -23,7 +23,7 @@ impl PartitionEngine {
         }
         let snapshot = self.replication.member()?.take_snapshot()?;
         self.begin_install();
-        Some(Command::Install(Box::new(move || {
+        Some(PartitionCommand::Install(Box::new(move || {
             let _staging = snapshot.staging;
             snapshot.receiver.finish()
         })))
@@ -31,7 +31,7 @@ impl PartitionEngine {
 
     /// Merges another region's rows into the partition, once a resync has received and staged all
     /// of them. The merge takes multiple store writes.
-    pub(super) fn join(&mut self, mut entry: InFlight) -> Command {
+    pub(super) fn join(&mut self, mut entry: InFlight) -> PartitionCommand {
         // A join entry is never batched with other entries. It stays in the apply queue, where it
         // is skipped if the join succeeds, and retried otherwise.
         let applied = entry
@@ -43,8 +43,8 @@ impl PartitionEngine {
         let at = entry.built.entry.at;
         let (store, partition) = (Arc::clone(&self.services.database.store), self.partition);
         let region = self.services.identity.region;
-        Command::Install(Box::new(move || {
-            join_rows(store.as_ref(), partition, &StoredJoin { at, applied, region })
+        PartitionCommand::Install(Box::new(move || {
+            join_rows(store.as_ref(), partition, &PendingRowMerge { at, applied, region })
         }))
     }
 

@@ -6,8 +6,8 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use crate::admission::Admission;
 use crate::model::change::EncodedCommit;
-use crate::model::consensus::Epoch;
-use crate::model::errors::RegionError;
+use crate::model::consensus::LeaderEpoch;
+use crate::model::errors::RequestError;
 use crate::model::hlc::Hlc;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::{PartitionId, RegionId};
@@ -33,7 +33,7 @@ pub trait Receipts: Send + Sync + 'static {
 }
 
 #[derive(Clone)]
-pub struct Origin {
+pub struct CommitOrigin {
     /// Region that sent the commits, which may have relayed them from another region.
     pub region: RegionId,
     /// Sink for acknowledgments. `None` for fetched commits.
@@ -56,7 +56,7 @@ pub type DrainResult = Result<(), String>;
 /// This node's leadership of the partition's Raft group.
 #[derive(Debug, Clone)]
 pub struct Leadership {
-    pub epoch: Epoch,
+    pub epoch: LeaderEpoch,
     /// Exclusive lower bound for new timestamps. Previous leaders may have closed timestamps up to
     /// this value.
     pub floor: Hlc,
@@ -70,12 +70,12 @@ pub type AppliedSender = oneshot::Sender<Result<(), RaftApplyError>>;
 pub struct PendingWrite {
     pub transaction: Transaction,
     /// If set, the write may execute only in this leadership epoch.
-    pub required_epoch: Option<Epoch>,
+    pub required_epoch: Option<LeaderEpoch>,
     /// The request's admission permit. Holding it until the response is sent limits the number of
     /// queued writes.
     pub admission: Admission,
     /// Reply channel. The receiver may have been dropped.
-    pub reply: oneshot::Sender<Result<WriteResult, RegionError>>,
+    pub reply: oneshot::Sender<Result<WriteResult, RequestError>>,
 }
 
 pub enum PartitionMessage {
@@ -83,7 +83,7 @@ pub enum PartitionMessage {
     Write(PendingWrite),
     /// Delivers remote commits, in log order.
     Offer {
-        origin: Origin,
+        origin: CommitOrigin,
         commits: Vec<EncodedCommit>,
         /// The lane's backpressure permit, held until the commits have been offered to the inbox.
         permit: Option<tokio::sync::OwnedSemaphorePermit>,

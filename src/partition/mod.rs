@@ -37,7 +37,7 @@ pub(crate) use catalogs::Catalogs;
 pub use handle::PartitionHandle;
 pub use maintenance::{Maintenance, MaintenanceReply};
 pub use message::{
-    AppliedSender, DrainResult, Leadership, Origin, PartitionMessage, PendingWrite, Receipts,
+    AppliedSender, DrainResult, Leadership, CommitOrigin, PartitionMessage, PendingWrite, Receipts,
     ReceivedSnapshot,
 };
 pub(crate) use services::EngineServices;

@@ -17,7 +17,7 @@ use crate::model::workspace::RowSource as _;
 use crate::partition::reading::PartitionFilter;
 use crate::partition::search::Searcher;
 use crate::ports::store::{Family, Store};
-use crate::storage::partition::{ObjectReader, ReadError, StoredRows, scan};
+use crate::storage::partition::{ObjectRowReader, ReadError, StoredRows, scan};
 use crate::wire::keys::names::{Listing, NameKey};
 use crate::wire::keys::row::RowKey;
 use crate::wire::values;
@@ -37,7 +37,7 @@ pub(crate) fn read(
     Ok(match query {
         ObjectQuery::Version { bucket, key, id } => {
             let record = RecordId::new(bucket.clone(), RecordType::Object, key.clone());
-            QueryResult::Object(ObjectReader::new(&rows_of(&record), &record).version(id.as_ref())?)
+            QueryResult::Object(ObjectRowReader::new(&rows_of(&record), &record).version(id.as_ref())?)
         }
         ObjectQuery::Upload {
             bucket,
@@ -73,7 +73,7 @@ pub(crate) fn read(
                     && let Ok(key) = Key::new(&entry.position.name)
                 {
                     let record = RecordId::new(listing.bucket.clone(), RecordType::Object, key);
-                    summary.storage = ObjectReader::new(&rows_of(&record), &record).storage(summary)?;
+                    summary.storage = ObjectRowReader::new(&rows_of(&record), &record).storage(summary)?;
                 }
             }
             QueryResult::Objects(page)

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::digest::{Digest, RowHasher};
+use crate::model::digest::{DigestTree, RowHasher};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::ids::{Incarnation, Namespace, PartitionId, ReplicaId};
 use crate::model::object::{ObjectVersion, version_id};
@@ -32,7 +32,7 @@ pub(crate) fn bucket() -> Namespace {
 /// A node with all partitions.
 pub(crate) struct Node {
     pub(crate) store: MemoryStore,
-    partitions: Vec<(PartitionState, Digest)>,
+    partitions: Vec<(PartitionState, DigestTree)>,
     timestamp: u64,
 }
 
@@ -42,7 +42,7 @@ impl Node {
         Self {
             store: MemoryStore::new(),
             partitions: partitions
-                .map(|partition| (PartitionState::new(partition), Digest::default()))
+                .map(|partition| (PartitionState::new(partition), DigestTree::default()))
                 .collect(),
             timestamp: 0,
         }

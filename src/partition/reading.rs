@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::limits;
@@ -29,7 +29,7 @@ pub(super) fn page<T>(
     range: &KeyRange,
     limit: usize,
     mut decode: impl FnMut(&[u8], &[u8]) -> Result<Option<(T, usize)>, ReadError>,
-) -> Result<(Vec<T>, bool), RegionError> {
+) -> Result<(Vec<T>, bool), RequestError> {
     let (mut found, mut bytes, mut is_truncated) = (Vec::new(), 0, false);
     scan(store, family, range, |key, value| {
         let Some((next, size)) = decode(key, value)? else {
@@ -55,7 +55,7 @@ const COUNTED_BYTES_MAX: usize = 64 * 1024;
 const READ_ATTEMPTS_MAX: usize = 16;
 
 /// Reads the rows of one partition, without expired and dropped values.
-pub(crate) struct Reader<'a> {
+pub(crate) struct LiveRowReader<'a> {
     pub(crate) store: &'a dyn Store,
     pub(crate) partition: PartitionId,
     pub(crate) now: WallTime,
@@ -64,7 +64,7 @@ pub(crate) struct Reader<'a> {
 /// Member or field names with their values, their expiration times, and the next page's cursor.
 type Parts<T> = (Vec<(String, T)>, BTreeMap<String, WallTime>, Option<String>);
 
-impl Reader<'_> {
+impl LiveRowReader<'_> {
     fn stored(&self, id: &RowId) -> Result<Option<Row>, ReadError> {
         let (store, partition) = (self.store, self.partition);
         StoredRows { store, partition }.row(id)
@@ -75,8 +75,8 @@ impl Reader<'_> {
     fn with_marker<T>(
         &self,
         record: &RecordId,
-        read: impl Fn(Option<&DropMarker>) -> Result<T, RegionError>,
-    ) -> Result<T, RegionError> {
+        read: impl Fn(Option<&DropMarker>) -> Result<T, RequestError>,
+    ) -> Result<T, RequestError> {
         if Collection::for_type(record.record_type).is_none() {
             return read(None);
         }
@@ -89,14 +89,14 @@ impl Reader<'_> {
                 return Ok(result);
             }
         }
-        Err(RegionError::unavailable(format!(
+        Err(RequestError::unavailable(format!(
             "the {} was dropped repeatedly during the read: try again",
             record.record_type.name()
         )))
     }
 
     /// Reads one row. A row that was never written is returned as empty.
-    pub(crate) fn row(&self, id: &RowId) -> Result<Row, RegionError> {
+    pub(crate) fn row(&self, id: &RowId) -> Result<Row, RequestError> {
         self.with_marker(&id.record, |marker| {
             let row = self
                 .stored(id)?
@@ -114,7 +114,7 @@ impl Reader<'_> {
         record: &RecordId,
         request: &PageRequest,
         value_of: impl Fn(&Row) -> Option<(T, usize)>,
-    ) -> Result<Parts<T>, RegionError> {
+    ) -> Result<Parts<T>, RequestError> {
         let range = RowKey::parts_range(self.partition, record, request.after.as_deref());
         let (parts, is_truncated) = self.with_marker(record, |marker| {
             page(self.store, Family::Rows, &range, request.limit, |key, value| {
@@ -143,7 +143,7 @@ impl Reader<'_> {
         &self,
         record: &RecordId,
         request: &PageRequest,
-    ) -> Result<MemberPage, RegionError> {
+    ) -> Result<MemberPage, RequestError> {
         let (members, expirations, next) =
             self.parts(record, request, |row| row.has_value().then_some(((), 0)))?;
         let members = members.into_iter().map(|(member, ())| member).collect();
@@ -154,7 +154,7 @@ impl Reader<'_> {
         })
     }
 
-    pub(crate) fn fields(&self, record: &RecordId, request: &PageRequest) -> Result<FieldPage, RegionError> {
+    pub(crate) fn fields(&self, record: &RecordId, request: &PageRequest) -> Result<FieldPage, RequestError> {
         let (fields, expirations, next) = self.parts(record, request, |row| match row {
             Row::Field(row) => row
                 .visible()
@@ -170,7 +170,7 @@ impl Reader<'_> {
 
     /// Returns the size to list for a record with a [`Summary::Transient`] of `stored` parts, or
     /// `None` if nothing in the record is visible.
-    fn visible_size(&self, record: &RecordId, stored: u64) -> Result<Option<u64>, RegionError> {
+    fn visible_size(&self, record: &RecordId, stored: u64) -> Result<Option<u64>, RequestError> {
         if !record.record_type.has_parts() {
             return Ok(self.row(&record.clone().row())?.has_value().then_some(0));
         }
@@ -214,7 +214,7 @@ pub(crate) fn list(
     limit: usize,
     (now, count): (WallTime, PartitionCount),
     filter: Option<PartitionFilter>,
-) -> Result<ListingPage, RegionError> {
+) -> Result<ListingPage, RequestError> {
     let (mut keys, mut range) = (Vec::new(), NameKey::range(listing));
     loop {
         let (entries, is_truncated) =
@@ -233,7 +233,7 @@ pub(crate) fn list(
         for (mut listed, transient) in entries {
             if let Some(record) = transient {
                 let partition = partition_of(&record.namespace, &record.key, count);
-                match (Reader {
+                match (LiveRowReader {
                     store,
                     partition,
                     now,

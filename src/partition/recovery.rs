@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use crate::model::digest::{Digest, RowHasher};
+use crate::model::digest::{DigestTree, RowHasher};
 use crate::model::ids::PartitionId;
 use crate::model::mutation::{self, Mutation};
 use crate::model::partition::PartitionState;
@@ -41,7 +41,7 @@ impl PartitionEngine {
         let mut engine = Self {
             partition,
             state: PartitionState::new(partition),
-            digest: Digest::default(),
+            digest: DigestTree::default(),
             hasher: RowHasher::default(),
             replication,
             blocked: None,

@@ -1,9 +1,9 @@
 //! Handles entries that cannot be built or written, and notifies their waiters.
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::workspace::ApplyError;
 use crate::partition::engine::PartitionEngine;
-use crate::partition::entry::{Command, InFlight, Waiters};
+use crate::partition::entry::{PartitionCommand, InFlight, Waiters};
 use crate::partition::maintenance::notify_done;
 use crate::ports::clock::Clock as _;
 use crate::ports::error_chain;
@@ -20,7 +20,7 @@ impl PartitionEngine {
         );
         // Other nodes may have applied a committed entry.
         let nothing_written = is_rejected && entry.committed.is_empty();
-        let rejection = RegionError::Unavailable {
+        let rejection = RequestError::Unavailable {
             reason: error.to_string(),
             outcome_unknown: !nothing_written,
         };
@@ -43,7 +43,7 @@ impl PartitionEngine {
     ///
     /// After a transient error, such as a failure to open a file, the partition waits for the store
     /// to recover. Any other error stops the partition.
-    pub(super) fn reject_entry(&mut self, waiters: Waiters, error: &EntryError) -> Command {
+    pub(super) fn reject_entry(&mut self, waiters: Waiters, error: &EntryError) -> PartitionCommand {
         let text = error_chain(error);
         let may_recover = matches!(
             error,
@@ -58,12 +58,12 @@ impl PartitionEngine {
         let rejection = if is_unreadable && self.replication.is_replicated() {
             // The node gives up its leadership, and the next leader can serve a retry.
             self.services.health.on_unreadable(self.services.clock.tick());
-            RegionError::unavailable(
+            RequestError::unavailable(
                 "the partition leader cannot read its disk: nothing was changed; retry in a few \
                  seconds, when another node has taken over",
             )
         } else {
-            RegionError::Internal(text.clone())
+            RequestError::Internal(text.clone())
         };
         self.reject(waiters, &rejection, reason, &text);
         if may_recover {
@@ -72,12 +72,12 @@ impl PartitionEngine {
         } else {
             self.stop(text);
         }
-        Command::Continue
+        PartitionCommand::Continue
     }
 
     /// Sends `error` to all waiters of an entry that failed or has an unknown outcome. If the entry
     /// contained commits from other regions, requests that those regions resend them.
-    pub(super) fn reject(&self, waiters: Waiters, error: &RegionError, reason: RewindReason, detail: &str) {
+    pub(super) fn reject(&self, waiters: Waiters, error: &RequestError, reason: RewindReason, detail: &str) {
         for write in waiters.writes {
             let _ = write.reply.send(Err(error.clone()));
         }
@@ -86,20 +86,20 @@ impl PartitionEngine {
     }
 
     /// Rejects all queued writes and replicated maintenance with `error`.
-    pub(super) fn reject_all(&mut self, error: &RegionError) -> Command {
+    pub(super) fn reject_all(&mut self, error: &RequestError) -> PartitionCommand {
         self.maintenance.reject(error);
         self.dequeued_writes += self.pending.len() as u64;
         for write in self.pending.drain(..) {
             let _ = write.reply.send(Err(error.clone()));
         }
         self.notify_drained();
-        Command::Wait
+        PartitionCommand::Wait
     }
 
     /// Returns the error for a write that reaches a node other than the leader.
-    pub(super) fn not_leader(&self) -> RegionError {
+    pub(super) fn not_leader(&self) -> RequestError {
         let leader = self.services.groups.leader(self.partition);
-        RegionError::NotLeader {
+        RequestError::NotLeader {
             leader: leader.filter(|leader| *leader != self.services.identity.node),
         }
     }

@@ -15,7 +15,7 @@ use crate::model::replication::inbox::{MissingRange, OfferOutcome};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 use crate::partition::engine::{BlockReason, PartitionEngine};
-use crate::partition::message::Origin;
+use crate::partition::message::CommitOrigin;
 use crate::telemetry::violations::Violation;
 use crate::wire::messages::RewindReason;
 
@@ -27,7 +27,7 @@ impl PartitionEngine {
 
     /// Buffers remote commits in log order. Stops at the first rejected commit, because later
     /// commits depend on it.
-    pub(super) fn offer(&mut self, origin: &Origin, commits: Vec<EncodedCommit>, now: WallTime, tick: Tick) {
+    pub(super) fn offer(&mut self, origin: &CommitOrigin, commits: Vec<EncodedCommit>, now: WallTime, tick: Tick) {
         if let Some(receipts) = &origin.receipts {
             self.lanes.insert(origin.region, Arc::clone(receipts));
         }
@@ -137,7 +137,7 @@ impl PartitionEngine {
 
     /// Notifies the sending region that its commit was rejected. If this node fetched the commit
     /// itself, the rejection is only logged.
-    fn reject_commit(&self, origin: &Origin, reason: RewindReason, detail: &str) {
+    fn reject_commit(&self, origin: &CommitOrigin, reason: RewindReason, detail: &str) {
         let (region, partition) = (self.services.identity.region, self.partition);
         match &origin.receipts {
             Some(receipts) => {

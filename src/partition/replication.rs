@@ -13,16 +13,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
-use crate::model::consensus::{Epoch, MemberId, OpenProposal, ProposalId, Resolution};
+use crate::model::consensus::{LeaderEpoch, MemberId, OpenProposal, ProposalId, ProposalResolution};
 use crate::model::entry::{Entry, ResyncStep};
 use crate::model::raft::RaftIndex;
 use crate::partition::apply_queue::ApplyQueue;
-use crate::partition::entry::{Command, InFlight};
+use crate::partition::entry::{PartitionCommand, InFlight};
 use crate::partition::message::{AppliedSender, Leadership, ReceivedSnapshot};
 use crate::ports::entropy::Entropy;
 use crate::ports::store::Durability;
 use crate::raft::{CommittedEntry, RaftApplyError};
-use crate::wire::group::{Proposal, decode_entry, encode_entry};
+use crate::wire::group::{PartitionProposal, decode_entry, encode_entry};
 
 /// Replication mode of a partition within its region.
 pub(super) enum Replication {
@@ -71,7 +71,7 @@ pub(super) struct RaftMember {
 }
 
 /// The effect of a committed entry on this node.
-pub(super) struct Committed {
+pub(super) struct CommitEffect {
     /// Whether the entry has already been applied. This happens if the partition is ahead of the
     /// group's checkpoint, or if a store write with an unknown outcome succeeded.
     pub(super) is_applied: bool,
@@ -139,7 +139,7 @@ impl Replication {
     }
 
     /// Returns the epoch in which this node leads the Raft group, if it does.
-    pub(super) fn epoch(&self) -> Option<Epoch> {
+    pub(super) fn epoch(&self) -> Option<LeaderEpoch> {
         self.leadership().map(|leadership| leadership.epoch)
     }
 
@@ -190,7 +190,7 @@ impl Replication {
     ///
     /// Entries that change nothing are also proposed, so that a deposed leader cannot respond from
     /// stale state.
-    pub(super) fn replicate(&mut self, entry: InFlight) -> ControlFlow<Command, InFlight> {
+    pub(super) fn replicate(&mut self, entry: InFlight) -> ControlFlow<PartitionCommand, InFlight> {
         match self {
             Self::Solo => ControlFlow::Continue(entry),
             Self::Raft(member) => {
@@ -241,20 +241,20 @@ impl RaftMember {
         self.pending_proposal.is_open() || self.applied < self.apply_queue.last()
     }
 
-    fn propose(&mut self, entry: Option<Bytes>) -> (Epoch, Command) {
+    fn propose(&mut self, entry: Option<Bytes>) -> (LeaderEpoch, PartitionCommand) {
         let epoch = self.leadership.as_ref().expect("only leaders propose").epoch;
         self.proposals += 1;
         let number = self.proposals;
-        (epoch, Command::Propose(Proposal { number, entry }))
+        (epoch, PartitionCommand::Propose(PartitionProposal { number, entry }))
     }
 
     /// Handles gaining or losing leadership. For a new leader, returns the command that proposes
     /// the barrier entry.
-    pub(super) fn set_leadership(&mut self, leadership: Option<Leadership>) -> Command {
+    pub(super) fn set_leadership(&mut self, leadership: Option<Leadership>) -> PartitionCommand {
         (self.is_serving, self.barrier) = (false, None);
         self.leadership = leadership;
         if self.leadership.is_none() {
-            return Command::Wait;
+            return PartitionCommand::Wait;
         }
         let (_, command) = self.propose(None);
         self.barrier = Some(self.proposals);
@@ -263,7 +263,7 @@ impl RaftMember {
 
     /// Starts serving reads and writes. Returns the epoch, or `None` if this node is no longer the
     /// leader.
-    pub(super) fn start_serving(&mut self) -> Option<Epoch> {
+    pub(super) fn start_serving(&mut self) -> Option<LeaderEpoch> {
         self.is_serving = self.leadership.is_some();
         self.leadership.as_ref().map(|leadership| leadership.epoch)
     }
@@ -330,10 +330,10 @@ impl RaftMember {
     }
 
     /// Determines the effect of a committed entry on this node.
-    pub(super) fn classify_committed(&mut self, entry: &CommittedEntry) -> Committed {
+    pub(super) fn classify_committed(&mut self, entry: &CommittedEntry) -> CommitEffect {
         let (index, number) = (entry.applied.index, self.local_number(entry));
         let proposal = self.apply_queue.proposal_in(entry);
-        let mut committed = Committed {
+        let mut committed = CommitEffect {
             is_applied: self.applied.is_some_and(|applied| index <= applied),
             is_barrier: number.is_some() && number == self.barrier,
             local: None,
@@ -347,8 +347,8 @@ impl RaftMember {
             .epoch
             .and_then(|epoch| self.pending_proposal.on_applied(epoch, number.map(ProposalId)));
         match resolved {
-            Some((local, Resolution::Applied)) => committed.local = Some(local),
-            Some((lost, Resolution::NeverApplied)) => committed.lost = Some(lost),
+            Some((local, ProposalResolution::Applied)) => committed.local = Some(local),
+            Some((lost, ProposalResolution::NeverApplied)) => committed.lost = Some(lost),
             // An earlier proposal from this process either precedes the barrier in the log or is
             // lost.
             None if committed.is_barrier => committed.lost = self.pending_proposal.close(),

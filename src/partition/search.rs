@@ -14,7 +14,7 @@ use crate::model::record::{RecordId, RecordType};
 use crate::model::search::{Attribute, Comparison, FoundObject, IndexState, Search, SearchPage};
 use crate::partition::reading::PartitionFilter;
 use crate::ports::store::{Family, Store};
-use crate::storage::partition::{ObjectReader, ReadError, StoredRows, scan};
+use crate::storage::partition::{ObjectRowReader, ReadError, StoredRows, scan};
 use crate::topology::partition_table::PartitionTable;
 use crate::wire::keys::names::{Listing, NameKey};
 use crate::wire::keys::row::KeyRange;
@@ -144,7 +144,7 @@ impl Searcher<'_> {
             return Ok(None);
         }
         let record = RecordId::new(bucket.clone(), RecordType::Object, key.clone());
-        ObjectReader::new(&StoredRows { store, partition }, &record).searchable()
+        ObjectRowReader::new(&StoredRows { store, partition }, &record).searchable()
     }
 
     fn candidates(

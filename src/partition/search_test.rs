@@ -6,7 +6,7 @@ use super::*;
 use crate::model::object::{ObjectVersion, null_version};
 use crate::model::request::Operation;
 use crate::model::search::Comparison::{AtLeast, Equal, Greater, Less, StartsWith};
-use crate::model::search::Condition;
+use crate::model::search::SearchCondition;
 use crate::partition::objects::tests::{Node, bucket, count};
 
 /// Enough objects for several build steps in each partition.
@@ -69,7 +69,7 @@ impl Fixture {
     }
 
     fn check(&self, prefix: &str, tests: &[(&str, Comparison, &str)], is_indexed: bool) {
-        let conditions = tests.iter().map(|&(name, comparison, operand)| Condition {
+        let conditions = tests.iter().map(|&(name, comparison, operand)| SearchCondition {
             attribute: Attribute::Tag(name.to_owned()),
             comparison,
             operand: operand.into(),

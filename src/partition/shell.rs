@@ -13,7 +13,7 @@ use crate::model::replication::inbox::{Blocked, MissingRange};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 use crate::partition::engine::PartitionEngine;
-use crate::partition::entry::{Command, InFlight};
+use crate::partition::entry::{PartitionCommand, InFlight};
 use crate::partition::fetch::Fetcher;
 use crate::partition::mailbox::{Mailbox, Shell};
 use crate::partition::message::PartitionMessage;
@@ -182,12 +182,12 @@ impl PartitionShell {
     }
 
     /// Executes an engine command and returns whether more work may be ready.
-    fn execute(&self, mailbox: &Arc<Mailbox<Self>>, command: Command) -> bool {
+    fn execute(&self, mailbox: &Arc<Mailbox<Self>>, command: PartitionCommand) -> bool {
         let (services, partition) = (&self.engine.services, self.engine.partition);
         match command {
-            Command::Wait => return false,
-            Command::Continue => {}
-            Command::Write(writes, durability) => {
+            PartitionCommand::Wait => return false,
+            PartitionCommand::Continue => {}
+            PartitionCommand::Write(writes, durability) => {
                 let sender = Arc::clone(mailbox);
                 let done = Box::new(move |result| {
                     sender.send(PartitionMessage::Written(result));
@@ -199,11 +199,11 @@ impl PartitionShell {
                 services.database.committer.submit(writes, durability, done);
                 return false;
             }
-            Command::Yield => {
+            PartitionCommand::Yield => {
                 mailbox.send(PartitionMessage::Committed);
                 return false;
             }
-            Command::Propose(proposal) => {
+            PartitionCommand::Propose(proposal) => {
                 let leadership = self
                     .engine
                     .replication
@@ -213,7 +213,7 @@ impl PartitionShell {
                 leadership.group.propose(epoch, boot_id, partition, proposal);
                 return false;
             }
-            Command::Install(install) => {
+            PartitionCommand::Install(install) => {
                 let (sender, blocking) = (Arc::clone(mailbox), services.database.blocking);
                 let writer = Arc::clone(&self.writer);
                 let install = move || {

@@ -22,7 +22,7 @@ use crate::ports::entropy::Entropy;
 use crate::ports::link::{Connection, Stream};
 use crate::ports::response_window::acknowledge_frame;
 use crate::ports::stall::detect_stall;
-use crate::storage::partition::{IncomingRows, PartitionPlacement, SnapshotError};
+use crate::storage::partition::{IncomingRows, PartitionSlot, SnapshotError};
 use crate::wire::messages::Message;
 use crate::wire::snapshot::SnapshotId;
 
@@ -141,7 +141,7 @@ impl RowFetcher {
             snapshot,
             wanted,
         };
-        let place = PartitionPlacement {
+        let place = PartitionSlot {
             partition,
             count: self.partition_count,
         };

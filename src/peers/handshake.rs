@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use crate::model::feature_level::{FeatureLevel, LevelState};
 use crate::model::hubs::routes::PeerNode;
-use crate::model::region_list::{Comparison, Epoch, RegionList};
+use crate::model::region_list::{RegionListComparison, Epoch, RegionList};
 use crate::peers::error::{ConnectionError, HANDSHAKE_TIMEOUT, HandshakeError};
 use crate::peers::streams::{next, open, unexpected};
 use crate::ports::link::{Connection, DialTarget, PeerIdentity, Priority, Stream};
@@ -200,7 +200,7 @@ impl Handshaker {
         }
         let is_fenced = !is_local && list.state(&region).is_some_and(|state| !state.is_linked());
         if let Some(remote) =
-            remote.filter(|remote| !is_fenced && list.compare(remote) == Comparison::Conflicting)
+            remote.filter(|remote| !is_fenced && list.compare(remote) == RegionListComparison::Conflicting)
         {
             return Err(HandshakeError::Membership(format!(
                 "{node} has the region list at {remote}, which conflicts with {list} on {}: a new \

@@ -16,7 +16,7 @@ use crate::ports::link::{LinkError, Stream};
 use crate::ports::response_window::{ResponseWindow, ResponseWindows};
 use crate::ports::store::Store;
 use crate::storage::Database;
-use crate::storage::partition::{ReadError, Scrub, SnapshotSource, SourceError};
+use crate::storage::partition::{ReadError, PartitionScrubber, SnapshotSource, SourceError};
 use crate::supervision::Throttle;
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
@@ -129,7 +129,7 @@ impl RowServer {
         sums: Vec<Option<u64>>,
     ) -> Result<(), ServeError> {
         let read = move |store: &dyn Store| -> Result<Message, ReadError> {
-            let local = Scrub::open(store, partition)?;
+            let local = PartitionScrubber::open(store, partition)?;
             let leaves = local.digest.leaves_in_differing_groups(&sums);
             let vector = local.vector;
             Ok(Message::Digest { vector, leaves })

@@ -1,7 +1,7 @@
 //! Port for work that may block on disk I/O. Runs the work on dedicated threads, or inline when
 //! execution must be deterministic.
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 
 /// Amount added to the Unix nice value of background threads. Under CPU contention, a background
 /// thread gets about a third of the CPU time of a normal thread. Clients take priority, but a fully
@@ -22,7 +22,7 @@ pub enum BlockingWork {
 #[error("blocking task did not complete: {0}")]
 pub struct BlockingTaskError(String);
 
-impl From<BlockingTaskError> for RegionError {
+impl From<BlockingTaskError> for RequestError {
     fn from(error: BlockingTaskError) -> Self {
         Self::Internal(error.to_string())
     }

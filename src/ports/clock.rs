@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::model::health::{clock_offset_ms, median_ms};
 use crate::model::hlc::WallTime;
 use crate::model::mutation::{self, Mutation};
-use crate::model::steady_time::{Checkpoint, STEP_MAX, SteadyTime, Support, is_far_future};
+use crate::model::steady_time::{SteadyTimeCheckpoint, STEP_MAX, SteadyTime, Support, is_far_future};
 use crate::model::tick::Tick;
 
 /// A physical clock. Wall time may jump in either direction, so only the hybrid logical clock may
@@ -164,12 +164,12 @@ impl ClusterClock {
 
     /// Returns the steady time of the last synchronization.
     #[must_use]
-    pub fn checkpoint(&self) -> Checkpoint {
+    pub fn checkpoint(&self) -> SteadyTimeCheckpoint {
         self.steady.lock().checkpoint
     }
 
     /// Continues from the checkpoint of an earlier process. Must precede any use of the clock.
-    pub fn resume(&self, checkpoint: Checkpoint) {
+    pub fn resume(&self, checkpoint: SteadyTimeCheckpoint) {
         let tick = self.local.tick();
         *self.steady.lock() = SteadyTime { checkpoint, tick };
         self.synchronize([], []);

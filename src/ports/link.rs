@@ -37,7 +37,7 @@ impl From<&PeerIdentity> for PeerNode {
 
 /// Status of a node's certificate and trusted certificate authorities.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Credentials {
+pub struct TlsCredentialStatus {
     /// Time after which peers reject this node's certificate.
     pub expires: SystemTime,
     /// Certificate authorities that the node trusts.
@@ -48,7 +48,7 @@ pub struct Credentials {
     pub revoked_connections: u64,
 }
 
-impl Credentials {
+impl TlsCredentialStatus {
     /// Creates credentials for a network without certificate authorities.
     #[cfg(any(test, feature = "testing"))]
     #[must_use]
@@ -76,7 +76,7 @@ pub struct TrustedCa {
 }
 
 /// Callback that returns the node's current credentials.
-pub type CredentialsFn = Arc<dyn Fn() -> Credentials + Send + Sync>;
+pub type CredentialsFn = Arc<dyn Fn() -> TlsCredentialStatus + Send + Sync>;
 
 /// Identity and address of a peer to dial.
 #[derive(Debug, Clone, PartialEq, Eq)]

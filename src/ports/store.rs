@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::ports::error_chain;
 pub use crate::ports::write_set::{ReserveShare, Update, WriteSet};
 use crate::wire::keys::row::KeyRange;
@@ -200,7 +200,7 @@ pub enum StoreError {
     Closed,
 }
 
-impl From<StoreError> for RegionError {
+impl From<StoreError> for RequestError {
     fn from(error: StoreError) -> Self {
         Self::Unreadable(error_chain(&error))
     }

@@ -16,7 +16,7 @@ use crate::wire::raft::StoredMembers;
 
 /// Reason that a membership change failed or could not be confirmed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeError {
+pub enum MembershipChangeError {
     /// This node is not the leader, or lost leadership. The change may still have taken effect.
     #[error("this node no longer leads the Raft group")]
     NotLeader,
@@ -33,11 +33,11 @@ impl Group {
     /// catch up.
     ///
     /// # Errors
-    /// Returns [`ChangeError`] if the change cannot be confirmed.
+    /// Returns [`MembershipChangeError`] if the change cannot be confirmed.
     pub async fn add_learners(
         &self,
         members: impl IntoIterator<Item = MemberId> + Send,
-    ) -> Result<(), ChangeError> {
+    ) -> Result<(), MembershipChangeError> {
         let nodes = members
             .into_iter()
             .map(|member| (RaftNodeId::from(member), NodeRole::Active));
@@ -48,9 +48,9 @@ impl Group {
     /// learners. Removed voters become learners.
     ///
     /// # Errors
-    /// Returns [`ChangeError`] if the change cannot be confirmed. It may have been partially
+    /// Returns [`MembershipChangeError`] if the change cannot be confirmed. It may have been partially
     /// applied.
-    pub async fn set_voters(&self, voters: &BTreeSet<MemberId>) -> Result<(), ChangeError> {
+    pub async fn set_voters(&self, voters: &BTreeSet<MemberId>) -> Result<(), MembershipChangeError> {
         let voters = voters.iter().copied().map(RaftNodeId::from);
         self.change(ChangeMembers::ReplaceAllVoters(voters.collect()))
             .await
@@ -59,8 +59,8 @@ impl Group {
     /// Removes learners from the group.
     ///
     /// # Errors
-    /// Returns [`ChangeError`] if the change cannot be confirmed.
-    pub async fn remove_learners(&self, members: &BTreeSet<MemberId>) -> Result<(), ChangeError> {
+    /// Returns [`MembershipChangeError`] if the change cannot be confirmed.
+    pub async fn remove_learners(&self, members: &BTreeSet<MemberId>) -> Result<(), MembershipChangeError> {
         let nodes = members.iter().copied().map(RaftNodeId::from);
         self.change(ChangeMembers::RemoveNodes(nodes.collect())).await
     }
@@ -68,8 +68,8 @@ impl Group {
     /// Sets the roles of nodes in one change. A node that is not a member is added as a learner.
     ///
     /// # Errors
-    /// Returns [`ChangeError`] if the change cannot be confirmed.
-    pub async fn set_roles(&self, roles: Members) -> Result<(), ChangeError> {
+    /// Returns [`MembershipChangeError`] if the change cannot be confirmed.
+    pub async fn set_roles(&self, roles: Members) -> Result<(), MembershipChangeError> {
         let nodes = roles
             .into_iter()
             .map(|(member, role)| (RaftNodeId::from(member), role));
@@ -100,16 +100,16 @@ impl Group {
         })
     }
 
-    async fn change(&self, change: ChangeMembers<RaftNodeId, NodeRole>) -> Result<(), ChangeError> {
+    async fn change(&self, change: ChangeMembers<RaftNodeId, NodeRole>) -> Result<(), MembershipChangeError> {
         // `retain = true` keeps removed voters as learners.
         let changed = self.raft.change_membership(change, true).await;
         match changed {
             Ok(_) => Ok(()),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(ChangeError::NotLeader),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(MembershipChangeError::NotLeader),
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),
-            ))) => Err(ChangeError::InProgress),
-            Err(error) => Err(ChangeError::Rejected(error.to_string())),
+            ))) => Err(MembershipChangeError::InProgress),
+            Err(error) => Err(MembershipChangeError::Rejected(error.to_string())),
         }
     }
 }

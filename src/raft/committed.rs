@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::model::consensus::Epoch;
+use crate::model::consensus::LeaderEpoch;
 use crate::model::raft::RaftIndex;
 use crate::wire::codec::DecodeError;
 use crate::wire::group::ProposalBatch;
@@ -33,7 +33,7 @@ pub struct CommittedEntry {
     /// The group's state after the entry. A partition stores it atomically with the entry's rows.
     pub applied: AppliedRecord,
     /// Epoch in which the entry was logged. `None` for a group's initial membership.
-    pub epoch: Option<Epoch>,
+    pub epoch: Option<LeaderEpoch>,
     pub is_membership: bool,
     /// `None` for blank and membership entries, which concern every partition.
     pub batch: Option<ProposalBatch>,
@@ -61,7 +61,7 @@ impl CommittedEntry {
         let (term, index, bytes) = (id.term.0, id.index, encode_applied(applied).into());
         Ok(Self {
             applied: AppliedRecord { index, bytes },
-            epoch: id.leader.member().map(|leader| Epoch { term, leader }),
+            epoch: id.leader.member().map(|leader| LeaderEpoch { term, leader }),
             is_membership: applied.members_from == Some(id),
             batch,
             size_bytes,

@@ -20,9 +20,9 @@ use super::committed::CommittedEntry;
 use super::log_test_kit::{GROUP, Machine, entries, id, log_on, node};
 use super::network::RaftPeer;
 use super::ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
-use super::types::{GroupTypes, Vote};
+use super::types::{GroupTypes, OpenraftVote};
 use super::{Group, GroupParts, VOTE_TIMEOUT_MS};
-use crate::model::consensus::{Epoch, GroupId, MemberId, NodeRole};
+use crate::model::consensus::{LeaderEpoch, GroupId, MemberId, NodeRole};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::raft::{RaftIndex, Term};
@@ -121,11 +121,11 @@ impl VotePolicy for StubEnvironment {
 
     fn on_diverged(&self, _: GroupId, _: StoredVote) {}
 
-    fn on_group_start(&self, _: GroupId, _: Option<Epoch>) {}
+    fn on_group_start(&self, _: GroupId, _: Option<LeaderEpoch>) {}
 
-    fn observe_epoch(&self, _: GroupId, _: Epoch) {}
+    fn observe_epoch(&self, _: GroupId, _: LeaderEpoch) {}
 
-    fn may_vote(&self, _: GroupId, _: Epoch) -> bool {
+    fn may_vote(&self, _: GroupId, _: LeaderEpoch) -> bool {
         self.pending_votes.fetch_add(1, Ordering::SeqCst);
         true
     }
@@ -143,9 +143,9 @@ impl VotePolicy for StubEnvironment {
         Hlc::ZERO
     }
 
-    fn on_voter_floor(&self, _: GroupId, _: Epoch, _: Hlc) {}
+    fn on_voter_floor(&self, _: GroupId, _: LeaderEpoch, _: Hlc) {}
 
-    fn adopt_floor(&self, _: GroupId, _: Epoch) -> Option<Hlc> {
+    fn adopt_floor(&self, _: GroupId, _: LeaderEpoch) -> Option<Hlc> {
         None
     }
 
@@ -262,7 +262,7 @@ async fn dropped_replica_rejects_candidates_behind_its_former_log() {
 /// Builds a leader's append request with the given entries and commit index.
 fn append(indexes: Range<u64>, committed: Option<u64>) -> AppendEntriesRequest<GroupTypes> {
     AppendEntriesRequest {
-        vote: Vote::new_committed(1, node("n4")),
+        vote: OpenraftVote::new_committed(1, node("n4")),
         prev_log_id: indexes.start.checked_sub(1).map(|index| id(1, index)),
         entries: entries(1, indexes),
         leader_commit: committed.map(|index| id(1, index)),
@@ -276,7 +276,7 @@ async fn former_leader_sends_nothing_on_stale_replication_streams() {
     let mut log = log_on(GROUP, &machine.store, &machine.committer);
     let (stub, vote) = (
         Arc::<StubEnvironment>::default(),
-        Vote::new_committed(1, node("n4")),
+        OpenraftVote::new_committed(1, node("n4")),
     );
     log.save_vote(&vote).await.unwrap();
     let mut peers = parts(&machine, &stub).peers(&Arc::default(), &log);
@@ -286,7 +286,7 @@ async fn former_leader_sends_nothing_on_stale_replication_streams() {
         let option = RPCOption::new(Duration::from_secs(1));
         assert!(stream.append_entries(append(0..0, None), option).await.is_err());
         assert_eq!(stub.sent.load(Ordering::SeqCst), 1);
-        log.save_vote(&Vote::new(2, node("n1"))).await.unwrap();
+        log.save_vote(&OpenraftVote::new(2, node("n1"))).await.unwrap();
     }
 }
 

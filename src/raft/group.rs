@@ -18,10 +18,10 @@ use super::network::RaftPeers;
 use super::ports::{AllowedVote, GroupMachine, GroupNetwork, GroupRpcError, VotePolicy};
 use super::proposer::Proposer;
 use super::read_rounds::ReadRounds;
-use super::retention::Retention;
+use super::retention::RaftLogRetention;
 use super::snapshot_sender::SnapshotSender;
-use super::types::{EncodedProposal, GroupTypes, LogId, StorageError, Vote, epoch_of};
-use crate::model::consensus::{Epoch, GroupId, MemberId};
+use super::types::{EncodedProposal, GroupTypes, LogId, StorageError, OpenraftVote, epoch_of};
+use crate::model::consensus::{LeaderEpoch, GroupId, MemberId};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
@@ -30,7 +30,7 @@ use crate::ports::blocking::BlockingWork;
 use crate::ports::entropy::Entropy;
 use crate::ports::store::{Committer, Store};
 use crate::storage::partition::{read_checkpoint, read_drop};
-use crate::wire::group::{Appended, CommittedUpto, GroupRequest, GroupResponse, Proposal};
+use crate::wire::group::{Appended, CommittedUpto, GroupRequest, GroupResponse, PartitionProposal};
 use crate::wire::raft::{StoredEntry, StoredLogId, StoredVote};
 
 /// Heartbeat interval passed to openraft. It is very long because openraft wakes one task per group
@@ -91,7 +91,7 @@ impl GroupParts {
         // After a restart, openraft would resume as the leader. If the disk was rolled back, it
         // would then reuse log IDs.
         if let Some(vote) = leader_vote.filter(|_| !self.policy.is_recovered(self.group)) {
-            let candidacy = Vote::new(vote.leader_id.term, vote.leader_id.node_id);
+            let candidacy = OpenraftVote::new(vote.leader_id.term, vote.leader_id.node_id);
             log.save_vote(&candidacy).await?;
         }
         self.policy
@@ -115,7 +115,7 @@ impl GroupParts {
                 entropy: Arc::clone(&self.entropy),
                 network: Arc::clone(&self.network),
                 commit_tracker: Arc::clone(commit_tracker),
-                retention: Arc::new(Retention::new(
+                retention: Arc::new(RaftLogRetention::new(
                     self.group,
                     self.retained_entries,
                     log.sizes.clone(),
@@ -147,7 +147,7 @@ pub struct Group {
     read_rounds: Arc<ReadRounds>,
     dispatched: watch::Receiver<RaftIndex>,
     commit_tracker: Arc<CommitTracker>,
-    pub(super) retention: Arc<Retention>,
+    pub(super) retention: Arc<RaftLogRetention>,
     /// Held while handling a snapshot request or purging the log.
     pub(super) snapshot_lock: Arc<tokio::sync::Mutex<()>>,
     /// Highest log ID held by any earlier replica of this group that this node has dropped. The
@@ -240,14 +240,14 @@ impl Group {
     }
 
     /// Adds a partition's proposal to the next batch. The outcome is observed through the log.
-    pub fn propose(&self, epoch: Epoch, boot_id: u64, partition: PartitionId, proposal: Proposal) {
+    pub fn propose(&self, epoch: LeaderEpoch, boot_id: u64, partition: PartitionId, proposal: PartitionProposal) {
         self.proposer.propose(epoch, boot_id, partition, proposal);
     }
 
     /// Removes and returns the partition's proposal if it has not been submitted to the log. Works
     /// even after the group has stopped.
     #[must_use]
-    pub fn withdraw(&self, partition: PartitionId) -> Option<Proposal> {
+    pub fn withdraw(&self, partition: PartitionId) -> Option<PartitionProposal> {
         self.proposer.withdraw(partition)
     }
 
@@ -416,7 +416,7 @@ impl Group {
     /// the election directly, because openraft does not allow a leader to campaign.
     pub async fn step_down(&self, next: MemberId) -> bool {
         let term = self.status().term;
-        let vote = Vote::new(term + 1, RaftNodeId::from(next));
+        let vote = OpenraftVote::new(term + 1, RaftNodeId::from(next));
         // Use a synthetic log ID above every local entry, so that the log comparison always passes.
         let last = LogId::new(
             CommittedLeaderId::new(term, RaftNodeId::from(self.local_id)),
@@ -440,7 +440,7 @@ impl Group {
                 ..
             } => self.append(vote, previous, entries, committed).await,
             GroupRequest::Vote { vote, last, .. } => {
-                let rpc = VoteRequest::new(Vote::from(vote), last.map(LogId::from));
+                let rpc = VoteRequest::new(OpenraftVote::from(vote), last.map(LogId::from));
                 let group = self.clone();
                 // Run to completion even if the caller cancels, because the outcome of an allowed
                 // vote must be recorded.
@@ -482,7 +482,7 @@ impl Group {
     ) -> Result<GroupResponse, GroupRpcError> {
         let ids = previous.into_iter().chain(entries.iter().map(|entry| entry.id));
         self.check_leader(vote, ids, &[]).await?;
-        let vote = Vote::from(vote);
+        let vote = OpenraftVote::from(vote);
         if let Some(epoch) = epoch_of(&vote) {
             self.policy.observe_epoch(self.id, epoch);
         }

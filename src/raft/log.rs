@@ -32,8 +32,8 @@ use tokio::sync::oneshot;
 use super::ports::VotePolicy;
 use super::recent::RecentEntries;
 use super::sizes::EntrySizes;
-use super::types::{Entry, GroupTypes, LogId, StorageError, StorageIoError, Vote, epoch_of};
-use crate::model::consensus::{Epoch, GroupId, MemberId, NodeRole};
+use super::types::{OpenraftEntry, GroupTypes, LogId, StorageError, StorageIoError, OpenraftVote, epoch_of};
+use crate::model::consensus::{LeaderEpoch, GroupId, MemberId, NodeRole};
 use crate::model::hlc::Hlc;
 use crate::model::limits;
 use crate::model::mutation::{self, Mutation};
@@ -67,21 +67,21 @@ pub struct GroupLogReader {
     recent: RecentEntries,
     /// Detects whether this node's vote has moved to another candidate or term since this reader
     /// was created.
-    candidacy: Candidacy,
+    candidacy: VotePeriod,
 }
 
 /// A period during which this node's vote stays with the same candidate or leader in the same term.
 /// Openraft tasks can outlive the leadership that started them, so they must check whether this
 /// period has ended.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Candidacy {
+pub(super) struct VotePeriod {
     /// Number of times that this node's vote has moved to a different candidate or term.
     changes: Arc<AtomicU64>,
     /// Value of `changes` at the start of this candidacy.
     number: u64,
 }
 
-impl Candidacy {
+impl VotePeriod {
     /// Returns the current candidacy.
     pub(super) fn current(&self) -> Self {
         Self {
@@ -98,7 +98,7 @@ impl Candidacy {
 impl GroupLogReader {
     /// Reads the entries in `first..end`, stopping before `bytes_max` is exceeded. The first entry
     /// is included regardless of its size.
-    fn entries(&self, first: RaftIndex, end: RaftIndex, bytes_max: usize) -> Result<Vec<Entry>, ReadError> {
+    fn entries(&self, first: RaftIndex, end: RaftIndex, bytes_max: usize) -> Result<Vec<OpenraftEntry>, ReadError> {
         let range = RaftEntryKey::range(self.group, first, end);
         let (mut entries, mut bytes) = (Vec::new(), 0);
         let mut corruption = None;
@@ -129,7 +129,7 @@ impl GroupLogReader {
     /// Entries that do not start at `start`, because of a concurrent purge, would leave a gap in
     /// the follower's log. If the vote has changed since this reader was created, the preceding
     /// entries may have been replaced.
-    fn sendable(&self, start: u64, entries: Vec<Entry>) -> Vec<Entry> {
+    fn sendable(&self, start: u64, entries: Vec<OpenraftEntry>) -> Vec<OpenraftEntry> {
         let is_next = entries.first().is_some_and(|entry| entry.log_id.index == start);
         if is_next && !self.candidacy.is_over() {
             entries
@@ -151,10 +151,10 @@ impl GroupLogReader {
         Ok(mark.map(LogId::from))
     }
 
-    fn vote(&self) -> Result<Option<Vote>, ReadError> {
+    fn vote(&self) -> Result<Option<OpenraftVote>, ReadError> {
         let vote = self.store.get(Family::Raft, &raft::vote(self.group))?;
         let vote = vote.map(|bytes| decode_vote(&bytes)).transpose()?;
-        Ok(vote.map(Vote::from))
+        Ok(vote.map(OpenraftVote::from))
     }
 }
 
@@ -165,7 +165,7 @@ impl RaftLogReader<GroupTypes> for GroupLogReader {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> Result<Vec<OpenraftEntry>, StorageError> {
         let (first, end) = half_open(&range);
         if let Some(entries) = self.recent.read(first.0, end.0, usize::MAX) {
             return Ok(entries);
@@ -175,7 +175,7 @@ impl RaftLogReader<GroupTypes> for GroupLogReader {
 
     /// Returns the entries for one append request. Old entries may need disk I/O, so cache misses
     /// run on the blocking pool.
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<OpenraftEntry>, StorageError> {
         if let Some(entries) = self.recent.read(start, end, limits::RAFT_READ_BYTES_MAX) {
             return Ok(self.sendable(start, entries));
         }
@@ -198,7 +198,7 @@ pub struct GroupLog {
     /// The local member ID and the policy to notify of votes.
     policy: Option<(MemberId, Arc<dyn VotePolicy>)>,
     /// Candidate of the most recent vote.
-    candidate: Option<Epoch>,
+    candidate: Option<LeaderEpoch>,
     pub(super) sizes: EntrySizes,
 }
 
@@ -216,7 +216,7 @@ impl GroupLog {
             store,
             blocking,
             recent: RecentEntries::new(group.partition_count()),
-            candidacy: Candidacy::default(),
+            candidacy: VotePeriod::default(),
         };
         Self {
             reader,
@@ -227,7 +227,7 @@ impl GroupLog {
         }
     }
 
-    pub(super) fn candidacy(&self) -> Candidacy {
+    pub(super) fn candidacy(&self) -> VotePeriod {
         self.reader.candidacy.current()
     }
 
@@ -294,7 +294,7 @@ impl GroupLog {
 
     /// Notifies the vote policy that a vote is about to be stored. If this node won the election
     /// and must adopt a new closed timestamp floor, adds that floor to `set` and returns the floor.
-    fn before_save_vote(&self, vote: &Vote, set: &mut WriteSet) -> Option<Hlc> {
+    fn before_save_vote(&self, vote: &OpenraftVote, set: &mut WriteSet) -> Option<Hlc> {
         let (local_id, policy) = self.policy.as_ref()?;
         let epoch = epoch_of(vote)?;
         policy.observe_epoch(self.reader.group, epoch);
@@ -310,7 +310,7 @@ impl GroupLog {
         Some(floor)
     }
 
-    fn after_save_vote(&self, vote: &Vote, adopted: Option<Hlc>, is_durable: bool) {
+    fn after_save_vote(&self, vote: &OpenraftVote, adopted: Option<Hlc>, is_durable: bool) {
         let Some((local_id, policy)) = &self.policy else {
             return;
         };
@@ -335,11 +335,11 @@ impl RaftLogReader<GroupTypes> for GroupLog {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> Result<Vec<OpenraftEntry>, StorageError> {
         self.reader.try_get_log_entries(range).await
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<OpenraftEntry>, StorageError> {
         self.get_log_reader()
             .await
             .limited_get_log_entries(start, end)
@@ -367,7 +367,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         }
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &OpenraftVote) -> Result<(), StorageError> {
         // Invalidate existing readers before writing anything under the new vote.
         let candidate = epoch_of(vote);
         if self.candidate != candidate {
@@ -386,7 +386,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         written.map_err(|error| StorageIoError::write_vote(AnyError::new(&error)).into())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
+    async fn read_vote(&mut self) -> Result<Option<OpenraftVote>, StorageError> {
         let vote = self.reader.vote();
         let vote = vote.map_err(|error| StorageIoError::read_vote(AnyError::new(&error)))?;
         // A restarted leader continues its candidacy.
@@ -396,13 +396,13 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<GroupTypes>) -> Result<(), StorageError>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = OpenraftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut set = WriteSet::new();
         // The leader rejects new data when disks are full, but deletes must still commit.
         set.mark_admitted();
-        let entries: Vec<Entry> = entries.into_iter().collect();
+        let entries: Vec<OpenraftEntry> = entries.into_iter().collect();
         for entry in &entries {
             let entry = StoredEntry::from(entry.clone());
             let key = RaftEntryKey {

@@ -36,7 +36,7 @@ async fn entries_vote_and_purge_mark_survive_a_crash() {
         log.purge(id(1, 3)).await.unwrap();
         log.truncate(id(1, 8)).await.unwrap();
         log.blocking_append(entries(2, 8..9)).await.unwrap();
-        let vote = Vote::new_committed(3, node("n2"));
+        let vote = OpenraftVote::new_committed(3, node("n2"));
         log.save_vote(&vote).await.unwrap();
 
         let machine = machine.crash();
@@ -107,7 +107,7 @@ async fn replication_reader_returns_nothing_after_gap_or_vote_change() {
     for is_cached in [true, false] {
         let machine = Machine::in_memory(&MemoryStore::new());
         let mut log = machine.log(GROUP);
-        log.save_vote(&Vote::new(1, node("n1"))).await.unwrap();
+        log.save_vote(&OpenraftVote::new(1, node("n1"))).await.unwrap();
         log.blocking_append(entries(1, 0..6)).await.unwrap();
         if !is_cached {
             log = machine.log(GROUP);
@@ -115,7 +115,7 @@ async fn replication_reader_returns_nothing_after_gap_or_vote_change() {
         }
         let mut sender = log.get_log_reader().await;
         // The node wins the election with the same vote.
-        log.save_vote(&Vote::new_committed(1, node("n1"))).await.unwrap();
+        log.save_vote(&OpenraftVote::new_committed(1, node("n1"))).await.unwrap();
         log.purge(id(1, 1)).await.unwrap();
         assert!(sender.limited_get_log_entries(0, 6).await.unwrap().is_empty());
         assert_eq!(
@@ -123,7 +123,7 @@ async fn replication_reader_returns_nothing_after_gap_or_vote_change() {
             entries(1, 2..6)
         );
         // A new leader replaces entries that the old replication stream has already sent.
-        log.save_vote(&Vote::new_committed(2, node("n2"))).await.unwrap();
+        log.save_vote(&OpenraftVote::new_committed(2, node("n2"))).await.unwrap();
         log.truncate(id(1, 3)).await.unwrap();
         log.blocking_append(entries(2, 3..6)).await.unwrap();
         assert!(sender.limited_get_log_entries(4, 6).await.unwrap().is_empty());
@@ -151,7 +151,7 @@ async fn crash_exposes_committer_that_skips_sync() {
     let committer: Arc<dyn Committer> = Arc::new(LyingCommitter(memory.clone()));
     let mut log = log_on(GROUP, &store, &committer);
     log.blocking_append(entries(1, 0..2)).await.unwrap();
-    log.save_vote(&Vote::new(1, node("n1"))).await.unwrap();
+    log.save_vote(&OpenraftVote::new(1, node("n1"))).await.unwrap();
     memory.crash(0);
     assert!(all_entries(&mut log).await.is_empty());
     assert_eq!(log.read_vote().await.unwrap(), None);
@@ -169,7 +169,7 @@ async fn truncate_and_purge_become_durable_with_next_sync() {
         assert_eq!(memory.deferred_writes(), 2);
         assert_eq!(all_entries(&mut log).await, entries(1, 2..4));
         if is_synced {
-            log.save_vote(&Vote::new(2, node("n2"))).await.unwrap();
+            log.save_vote(&OpenraftVote::new(2, node("n2"))).await.unwrap();
         }
         let machine = machine.crash();
         let mut log = machine.log(GROUP);
@@ -201,7 +201,7 @@ async fn indeterminate_write_fails_without_affecting_other_groups() {
         other.blocking_append(entries(1, 0..3)).await.unwrap();
 
         memory.fail_next_writes(1, outcome);
-        let error = log.save_vote(&Vote::new(1, node("n1"))).await.unwrap_err();
+        let error = log.save_vote(&OpenraftVote::new(1, node("n1"))).await.unwrap_err();
         assert!(
             error_text(&error).contains("its outcome is unknown"),
             "{}",
@@ -222,7 +222,7 @@ async fn full_disk_allows_only_purge_and_truncate() {
     memory.set_full(true);
     let error = log.blocking_append(entries(1, 10..11)).await.unwrap_err();
     assert!(error_text(&error).contains("disk full"), "{}", error_text(&error));
-    assert!(log.save_vote(&Vote::new(1, node("n1"))).await.is_err());
+    assert!(log.save_vote(&OpenraftVote::new(1, node("n1"))).await.is_err());
     log.purge(id(1, 4)).await.unwrap();
     log.truncate(id(1, 8)).await.unwrap();
     assert_eq!(all_entries(&mut log).await, entries(1, 5..8));
@@ -347,7 +347,7 @@ async fn corrupt_entry_is_an_error_not_a_gap() {
 const PARTITIONS: u16 = 64;
 
 /// Returns the expected purge marker and entries of a partition's log at the end of the test.
-fn expected_log(partition: u16) -> (Option<LogId>, Vec<Entry>) {
+fn expected_log(partition: u16) -> (Option<LogId>, Vec<OpenraftEntry>) {
     let term = u64::from(partition) + 1;
     match partition % 3 {
         0 => (None, entries(term, 0..1000)),
@@ -373,7 +373,7 @@ async fn populate(mut log: GroupLog, partition: u16) {
             log.blocking_append(entries(term + 1, 900..950)).await.unwrap();
         }
     }
-    log.save_vote(&Vote::new(term, node("n1"))).await.unwrap();
+    log.save_vote(&OpenraftVote::new(term, node("n1"))).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

@@ -9,7 +9,7 @@ use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader};
 use tempfile::TempDir;
 
 use super::log::GroupLog;
-use super::types::{EncodedProposal, Entry, LogId};
+use super::types::{EncodedProposal, OpenraftEntry, LogId};
 use crate::model::consensus::GroupId;
 use crate::model::ids::{Incarnation, PartitionId};
 use crate::model::raft::RaftNodeId;
@@ -31,18 +31,18 @@ pub(super) fn id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term, node("n1")), index)
 }
 
-pub(super) fn entry_with_payload(term: u64, index: u64, proposal: Bytes) -> Entry {
-    Entry {
+pub(super) fn entry_with_payload(term: u64, index: u64, proposal: Bytes) -> OpenraftEntry {
+    OpenraftEntry {
         log_id: id(term, index),
         payload: EntryPayload::Normal(EncodedProposal(proposal)),
     }
 }
 
-pub(super) fn entry(term: u64, index: u64) -> Entry {
+pub(super) fn entry(term: u64, index: u64) -> OpenraftEntry {
     entry_with_payload(term, index, Bytes::from(format!("group {index} of term {term}")))
 }
 
-pub(super) fn entries(term: u64, indexes: std::ops::Range<u64>) -> Vec<Entry> {
+pub(super) fn entries(term: u64, indexes: std::ops::Range<u64>) -> Vec<OpenraftEntry> {
     indexes.map(|index| entry(term, index)).collect()
 }
 
@@ -55,7 +55,7 @@ pub(super) fn log_on(group: GroupId, store: &Arc<dyn Store>, committer: &Arc<dyn
     )
 }
 
-pub(super) async fn all_entries(log: &mut GroupLog) -> Vec<Entry> {
+pub(super) async fn all_entries(log: &mut GroupLog) -> Vec<OpenraftEntry> {
     log.try_get_log_entries(..).await.unwrap()
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::committed::CommittedEntry;
 use super::ports::GroupMachine;
 use super::proposer::Proposer;
-use super::types::{Entry, EntryApplied, GroupTypes, LogId, SnapshotData, StorageError, StorageIoError};
+use super::types::{OpenraftEntry, EntryApplied, GroupTypes, LogId, SnapshotData, StorageError, StorageIoError};
 use crate::model::consensus::{GroupId, NodeRole};
 use crate::model::raft::{RaftIndex, RaftNodeId};
 use crate::ports::store::Store;
@@ -77,10 +77,10 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<EntryApplied>, StorageError>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = OpenraftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let decode = |entry: Entry| CommittedEntry::decode(entry.into(), &mut self.applied);
+        let decode = |entry: OpenraftEntry| CommittedEntry::decode(entry.into(), &mut self.applied);
         let committed: Result<Vec<_>, _> = entries.into_iter().map(decode).collect();
         let committed = committed.map_err(|error| StorageIoError::read_logs(AnyError::new(&error)))?;
         // Submit the next batch first, so that it is replicated while these entries are applied.

@@ -39,7 +39,7 @@ mod state_machine_test_kit;
 #[cfg(test)]
 mod suite_test;
 
-pub use changes::ChangeError;
+pub use changes::MembershipChangeError;
 pub use committed::{AppliedRecord, CommittedEntry};
 pub use group::{Group, GroupFailure, GroupParts, VOTE_TIMEOUT_MS};
 pub use log::{GroupLog, GroupLogReader};

@@ -13,11 +13,11 @@ use openraft::raft::{
 use openraft::{OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot};
 
 use super::commit_tracker::CommitTracker;
-use super::log::Candidacy;
+use super::log::VotePeriod;
 use super::machine::applied_of;
 use super::ports::{GroupNetwork, GroupRpcError, TRANSFER_TIMEOUT, VotePolicy};
 use super::snapshot_sender::SnapshotSender;
-use super::types::{GroupTypes, LogId, Vote, epoch_of};
+use super::types::{GroupTypes, LogId, OpenraftVote, epoch_of};
 use crate::model::consensus::{GroupId, MemberId, NodeRole};
 use crate::model::raft::RaftNodeId;
 use crate::wire::group::{Appended, CommittedUpto, GroupRequest, GroupResponse};
@@ -44,7 +44,7 @@ pub(super) struct RaftPeers {
     pub(super) policy: Arc<dyn VotePolicy>,
     pub(super) commit_tracker: Arc<CommitTracker>,
     pub(super) snapshot_sender: SnapshotSender,
-    pub(super) candidacy: Candidacy,
+    pub(super) candidacy: VotePeriod,
 }
 
 /// Openraft network client for one member.
@@ -55,7 +55,7 @@ pub(super) struct RaftPeer {
     policy: Arc<dyn VotePolicy>,
     commit_tracker: Arc<CommitTracker>,
     snapshot_sender: SnapshotSender,
-    candidacy: Candidacy,
+    candidacy: VotePeriod,
     /// Last log ID that the member has acknowledged to this client.
     matching: Option<LogId>,
 }
@@ -223,7 +223,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
                 if !is_granted && last > rpc.last_log_id {
                     self.policy.on_rejected_for_stale_log(self.group);
                 }
-                Ok(VoteResponse::new(Vote::from(vote), last, is_granted))
+                Ok(VoteResponse::new(OpenraftVote::from(vote), last, is_granted))
             }
             _ => Err(self.unexpected().into()),
         }
@@ -237,7 +237,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
     /// snapshot that openraft requested.
     async fn full_snapshot(
         &mut self,
-        vote: Vote,
+        vote: OpenraftVote,
         snapshot: Snapshot<GroupTypes>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,

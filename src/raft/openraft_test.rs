@@ -20,7 +20,7 @@ use openraft::{
 
 use super::log_test_kit::{GROUP, Machine, entries, id, log_bounds, node};
 use super::state_machine_test_kit::TestStateMachine;
-use super::types::{EncodedProposal, GroupTypes, LogId, Vote};
+use super::types::{EncodedProposal, GroupTypes, LogId, OpenraftVote};
 use crate::model::consensus::NodeRole;
 use crate::model::raft::RaftNodeId;
 use crate::storage::MemoryStore;
@@ -81,7 +81,7 @@ impl RaftNetwork<GroupTypes> for Link {
 
     async fn full_snapshot(
         &mut self,
-        _: Vote,
+        _: OpenraftVote,
         _: Snapshot<GroupTypes>,
         _: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
@@ -216,12 +216,12 @@ async fn leader_ignores_election_trigger_but_steps_down_on_synthetic_vote() {
 
     leader.trigger().elect().await.unwrap();
     let vote = leader.with_raft_state(|state| *state.vote_ref()).await.unwrap();
-    assert_eq!(vote, Vote::new_committed(term, node("n1")));
+    assert_eq!(vote, OpenraftVote::new_committed(term, node("n1")));
 
     // This ID is greater than any in the leader's log. The vote is rejected until openraft's own
     // lease expires.
     let beyond = LogId::new(last.leader_id, u64::MAX);
-    let request_vote = || leader.vote(VoteRequest::new(Vote::new(term + 1, node("n3")), Some(beyond)));
+    let request_vote = || leader.vote(VoteRequest::new(OpenraftVote::new(term + 1, node("n3")), Some(beyond)));
     while !request_vote().await.unwrap().vote_granted {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -256,7 +256,7 @@ async fn log_purged_past_applied_index_loads_without_error() {
     log.blocking_append(entries(1, 0..10)).await.unwrap();
     state_machine.apply(entries(1, 0..5)).await.unwrap();
     log.purge(id(1, 20)).await.unwrap();
-    log.save_vote(&Vote::new_committed(1, node("n2"))).await.unwrap();
+    log.save_vote(&OpenraftVote::new_committed(1, node("n2"))).await.unwrap();
 
     let machine = machine.crash();
     let mut log = machine.log(GROUP);

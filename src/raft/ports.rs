@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::committed::CommittedEntry;
 use crate::model::consensus::recovery::LogPosition;
-use crate::model::consensus::{Epoch, GroupId, MemberId};
+use crate::model::consensus::{LeaderEpoch, GroupId, MemberId};
 use crate::model::hlc::Hlc;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
@@ -121,14 +121,14 @@ pub trait GroupMachine: Send + Sync + 'static {
 /// ([`crate::model::consensus::closed_timestamp`]). Methods must not block.
 pub trait VotePolicy: Send + Sync + 'static {
     /// Records the stored vote of a group that is starting.
-    fn on_group_start(&self, group: GroupId, stored: Option<Epoch>);
+    fn on_group_start(&self, group: GroupId, stored: Option<LeaderEpoch>);
 
     /// Records that a group has reached `epoch`.
-    fn observe_epoch(&self, group: GroupId, epoch: Epoch);
+    fn observe_epoch(&self, group: GroupId, epoch: LeaderEpoch);
 
     /// Returns whether this node may vote for `candidate`. If so, the caller must then call
     /// [`Self::on_vote_finished`].
-    fn may_vote(&self, group: GroupId, candidate: Epoch) -> bool;
+    fn may_vote(&self, group: GroupId, candidate: LeaderEpoch) -> bool;
 
     /// Records the outcome of a vote that `may_vote` allowed. `is_granted` is true if the vote was
     /// granted and durably stored.
@@ -141,12 +141,12 @@ pub trait VotePolicy: Send + Sync + 'static {
     fn floor(&self) -> Hlc;
 
     /// Records the closed timestamp floor sent by a voter that voted for this node.
-    fn on_voter_floor(&self, group: GroupId, candidate: Epoch, floor: Hlc);
+    fn on_voter_floor(&self, group: GroupId, candidate: LeaderEpoch, floor: Hlc);
 
     /// Called when this node wins an election. Returns the closed timestamp floor to store with the
     /// vote, if any. If a floor is returned, [`Self::on_floor_adopted`] is called with the result
     /// of the write.
-    fn adopt_floor(&self, group: GroupId, epoch: Epoch) -> Option<Hlc>;
+    fn adopt_floor(&self, group: GroupId, epoch: LeaderEpoch) -> Option<Hlc>;
 
     /// Records the result of storing the closed timestamp floor returned by `adopt_floor`. If
     /// `is_durable` is false, the floor may or may not have been stored.

@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep_until};
 
 use super::committed::CommittedEntry;
 use super::types::GroupTypes;
-use crate::model::consensus::Epoch;
+use crate::model::consensus::LeaderEpoch;
 use crate::model::ids::PartitionId;
-use crate::wire::group::{Proposal, ProposalBatch};
+use crate::wire::group::{PartitionProposal, ProposalBatch};
 
 /// Maximum total size of the proposals in a batch, unless the first proposal is larger. At this
 /// size, the fixed cost of a log entry is negligible.
@@ -43,9 +43,9 @@ type Outcome = oneshot::Receiver<ClientWriteResult<GroupTypes>>;
 type Submit = Box<dyn Fn(Bytes) -> Option<Outcome> + Send + Sync>;
 
 struct Queued {
-    epoch: Epoch,
+    epoch: LeaderEpoch,
     partition: PartitionId,
-    proposal: Proposal,
+    proposal: PartitionProposal,
 }
 
 impl Queued {
@@ -71,7 +71,7 @@ struct Delay {
 #[derive(Default)]
 struct State {
     /// Latest epoch of any proposal or committed entry.
-    epoch: Option<Epoch>,
+    epoch: Option<LeaderEpoch>,
     boot_id: u64,
     /// Unsubmitted proposals in arrival order, at most one per partition. Proposals of earlier
     /// epochs remain here until they are withdrawn or replaced.
@@ -91,13 +91,13 @@ fn batch_id(batch: &ProposalBatch) -> Option<BatchId> {
 
 impl State {
     /// Stops waiting for a batch of an earlier epoch, which may never be committed.
-    fn observe_epoch(&mut self, epoch: Option<Epoch>) {
+    fn observe_epoch(&mut self, epoch: Option<LeaderEpoch>) {
         if epoch > self.epoch {
             (self.epoch, self.in_flight) = (epoch, None);
         }
     }
 
-    fn withdraw(&mut self, partition: PartitionId) -> Option<Proposal> {
+    fn withdraw(&mut self, partition: PartitionId) -> Option<PartitionProposal> {
         let at = self
             .queue
             .iter()
@@ -147,7 +147,7 @@ impl Proposer {
 
     /// Queues a proposal in place of the partition's unsubmitted proposal, if any. Only a barrier
     /// can follow an unresolved proposal, and applying the barrier resolves that proposal as lost.
-    pub(super) fn propose(&self, epoch: Epoch, boot_id: u64, partition: PartitionId, proposal: Proposal) {
+    pub(super) fn propose(&self, epoch: LeaderEpoch, boot_id: u64, partition: PartitionId, proposal: PartitionProposal) {
         let mut state = self.state.lock();
         state.observe_epoch(Some(epoch));
         state.boot_id = boot_id;
@@ -161,7 +161,7 @@ impl Proposer {
     }
 
     /// Removes and returns the partition's proposal if it has not been submitted.
-    pub(super) fn withdraw(&self, partition: PartitionId) -> Option<Proposal> {
+    pub(super) fn withdraw(&self, partition: PartitionId) -> Option<PartitionProposal> {
         self.state.lock().withdraw(partition)
     }
 

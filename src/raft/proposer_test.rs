@@ -15,9 +15,9 @@ struct Fixture {
     log: Arc<Mutex<Vec<Submitted>>>,
 }
 
-fn epoch(term: u64) -> Epoch {
+fn epoch(term: u64) -> LeaderEpoch {
     let leader = member("a");
-    Epoch { term, leader }
+    LeaderEpoch { term, leader }
 }
 
 impl Fixture {
@@ -38,7 +38,7 @@ impl Fixture {
     fn propose(&self, term: u64, partition: u16, bytes: usize) {
         let (number, entry) = (bytes as u64, Some(vec![0; bytes].into()));
         self.proposer
-            .propose(epoch(term), 7, PartitionId(partition), Proposal { number, entry });
+            .propose(epoch(term), 7, PartitionId(partition), PartitionProposal { number, entry });
     }
 
     /// Commits the submitted batch at `position`, or a blank entry.

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use openraft::EntryPayload;
 
-use super::types::{EncodedProposal, Entry};
+use super::types::{EncodedProposal, OpenraftEntry};
 use crate::model::limits;
 
 #[derive(Default)]
@@ -18,7 +18,7 @@ struct EntryCache {
     /// Number of partitions in the group, which scales the limits.
     partitions: usize,
     /// Entries with consecutive indexes.
-    entries: VecDeque<Entry>,
+    entries: VecDeque<OpenraftEntry>,
     bytes: usize,
 }
 
@@ -27,7 +27,7 @@ struct EntryCache {
 pub(super) struct RecentEntries(Arc<Mutex<EntryCache>>);
 
 /// Returns the size of an entry's proposal. The rest of the entry is negligible.
-fn payload_bytes(entry: &Entry) -> usize {
+fn payload_bytes(entry: &OpenraftEntry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(EncodedProposal(bytes)) => bytes.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
@@ -35,7 +35,7 @@ fn payload_bytes(entry: &Entry) -> usize {
 }
 
 impl EntryCache {
-    fn push(&mut self, entry: Entry) {
+    fn push(&mut self, entry: OpenraftEntry) {
         let last = self.entries.back();
         if last.is_some_and(|last| last.log_id.index + 1 != entry.log_id.index) {
             self.clear();
@@ -77,7 +77,7 @@ impl RecentEntries {
     }
 
     /// Caches entries that were written successfully.
-    pub(super) fn extend(&self, entries: Vec<Entry>) {
+    pub(super) fn extend(&self, entries: Vec<OpenraftEntry>) {
         let mut cache = self.lock();
         for entry in entries {
             cache.push(entry);
@@ -112,7 +112,7 @@ impl RecentEntries {
 
     /// Returns the entries in `first..end` that fit in `bytes_max`, but at least one. Returns
     /// `None` if the range is empty or not fully cached.
-    pub(super) fn read(&self, first: u64, end: u64, bytes_max: usize) -> Option<Vec<Entry>> {
+    pub(super) fn read(&self, first: u64, end: u64, bytes_max: usize) -> Option<Vec<OpenraftEntry>> {
         let cache = self.lock();
         let first_cached = cache.entries.front()?.log_id.index;
         let from = usize::try_from(first.checked_sub(first_cached)?).ok()?;
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
     use crate::raft::log_test_kit::{entries, entry, entry_with_payload};
 
-    fn indexes(entries: Option<Vec<Entry>>) -> Option<Vec<u64>> {
+    fn indexes(entries: Option<Vec<OpenraftEntry>>) -> Option<Vec<u64>> {
         entries.map(|entries| entries.iter().map(|entry| entry.log_id.index).collect())
     }
 

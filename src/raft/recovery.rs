@@ -9,8 +9,8 @@ use openraft::{CommittedLeaderId, RaftState};
 use super::group::Group;
 use super::ports::{GroupRpcError, rpc_error};
 use super::status::members_of;
-use super::types::{LogId, Vote};
-use crate::model::consensus::Epoch;
+use super::types::{LogId, OpenraftVote};
+use crate::model::consensus::LeaderEpoch;
 use crate::model::consensus::recovery::{LogPosition, ReplicaReport, are_on_different_branches};
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::{RaftNodeId, Term};
@@ -24,7 +24,7 @@ fn position(id: LogId) -> LogPosition {
     StoredLogId::from(id).rank()
 }
 
-fn rank(vote: &Vote) -> (Term, RaftNodeId) {
+fn rank(vote: &OpenraftVote) -> (Term, RaftNodeId) {
     (Term(vote.leader_id.term), vote.leader_id.node_id)
 }
 
@@ -88,13 +88,13 @@ impl Group {
         }
         // No log is longer than this one, so openraft compares only the votes.
         let last = LogId::new(CommittedLeaderId::new(u64::MAX, candidate), u64::MAX);
-        let request = VoteRequest::new(Vote::new(term.0, candidate), Some(last));
+        let request = VoteRequest::new(OpenraftVote::new(term.0, candidate), Some(last));
         let response = self.raft.vote(request).await;
         let is_raised = response.is_ok_and(|response| rank(&response.vote) >= (term, candidate));
         if is_raised && candidate.member().is_none() {
             // Leaders of earlier terms must lose their leases, although the vote names no member.
             let (term, leader) = (term.0.saturating_sub(1), self.local_id);
-            self.policy.observe_epoch(self.id, Epoch { term, leader });
+            self.policy.observe_epoch(self.id, LeaderEpoch { term, leader });
         }
         is_raised
     }

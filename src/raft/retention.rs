@@ -31,7 +31,7 @@ struct Pin {
 }
 
 /// The retention policy of one group's log.
-pub(super) struct Retention {
+pub(super) struct RaftLogRetention {
     partitions: u64,
     /// Number of entries kept before the checkpoint.
     entries: u64,
@@ -50,7 +50,7 @@ struct LogProgress {
     matched: BTreeMap<MemberId, u64>,
 }
 
-impl Retention {
+impl RaftLogRetention {
     pub(super) fn new(group: GroupId, entries_per_partition: u64, sizes: EntrySizes) -> Self {
         let partitions = group.partition_count() as u64;
         Self {
@@ -187,10 +187,10 @@ mod tests {
     const MIB: u64 = 1024 * 1024;
 
     /// Returns the policy for a log with entries 0 through 100 of `entry_bytes` each.
-    fn retention(retained: u64, entry_bytes: u64) -> Retention {
+    fn retention(retained: u64, entry_bytes: u64) -> RaftLogRetention {
         let sizes = EntrySizes::default();
         (0..=100).for_each(|index| sizes.append(index, entry_bytes));
-        Retention::new(REGION_GROUP, retained, sizes)
+        RaftLogRetention::new(REGION_GROUP, retained, sizes)
     }
 
     fn log(checkpoint: u64, follower: u64) -> LogProgress {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::commit_tracker::CommitTracker;
 use super::ports::{GroupNetwork, GroupRpcError, TRANSFER_TIMEOUT, rpc_error};
-use super::retention::Retention;
+use super::retention::RaftLogRetention;
 use crate::model::consensus::{GroupId, MemberId};
 use crate::model::ids::PartitionId;
 use crate::ports::blocking::BlockingWork;
@@ -34,7 +34,7 @@ pub(super) struct SnapshotSender {
     pub(super) entropy: Arc<dyn Entropy>,
     pub(super) network: Arc<dyn GroupNetwork>,
     pub(super) commit_tracker: Arc<CommitTracker>,
-    pub(super) retention: Arc<Retention>,
+    pub(super) retention: Arc<RaftLogRetention>,
 }
 
 impl SnapshotSender {

@@ -4,7 +4,7 @@ use openraft::storage::RaftLogStorageExt as _;
 
 use super::dropped_test::start;
 use super::log_test_kit::{GROUP, Machine, entries, id, log_bounds, node};
-use super::types::{LogId, Vote};
+use super::types::{LogId, OpenraftVote};
 use super::{Group, GroupRpcError};
 use crate::model::consensus::NodeRole;
 use crate::model::vector::VersionVector;
@@ -35,7 +35,7 @@ fn store_position(machine: &Machine, key: &[u8], last: LogId) {
 }
 
 fn leader(term: u64) -> StoredVote {
-    Vote::new_committed(term, node("n1")).into()
+    OpenraftVote::new_committed(term, node("n1")).into()
 }
 
 /// Returns a snapshot at index 55. The first partition is idle, and the second is further ahead.

@@ -8,7 +8,7 @@ use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, OptionalSend, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StoredMembership};
 use tokio::sync::oneshot;
 
-use super::types::{Entry, EntryApplied, GroupTypes, LogId, SnapshotData, StorageError, StorageIoError};
+use super::types::{OpenraftEntry, EntryApplied, GroupTypes, LogId, SnapshotData, StorageError, StorageIoError};
 use crate::model::consensus::GroupId;
 use crate::model::consensus::NodeRole;
 use crate::model::raft::RaftNodeId;
@@ -90,7 +90,7 @@ impl RaftStateMachine<GroupTypes> for TestStateMachine {
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<EntryApplied>, StorageError>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
+        I: IntoIterator<Item = OpenraftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut applied = self.applied();

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::group::{Group, GroupFailure};
 use super::types::epoch_of;
-use crate::model::consensus::{Epoch, GroupMembers, Members, NodeRole, Voters};
+use crate::model::consensus::{LeaderEpoch, GroupMembers, Members, NodeRole, Voters};
 use crate::model::raft::RaftNodeId;
 
 /// The local view of a Raft group.
@@ -17,7 +17,7 @@ pub struct RaftStatus {
     /// The term of the latest vote.
     pub term: u64,
     /// The current leader, if known.
-    pub leader: Option<Epoch>,
+    pub leader: Option<LeaderEpoch>,
     /// Whether this node is the leader.
     pub is_leader: bool,
     pub members: GroupMembers,

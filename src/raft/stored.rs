@@ -2,7 +2,7 @@
 
 use openraft::{CommittedLeaderId, EntryPayload};
 
-use super::types::{EncodedProposal, Entry, LogId, Membership, Vote};
+use super::types::{EncodedProposal, OpenraftEntry, LogId, OpenraftMembership, OpenraftVote};
 use crate::model::raft::{RaftIndex, Term};
 use crate::wire::raft::{StoredEntry, StoredLogId, StoredMembers, StoredPayload, StoredVote};
 
@@ -25,8 +25,8 @@ impl From<StoredLogId> for LogId {
     }
 }
 
-impl From<Vote> for StoredVote {
-    fn from(vote: Vote) -> Self {
+impl From<OpenraftVote> for StoredVote {
+    fn from(vote: OpenraftVote) -> Self {
         Self {
             term: Term(vote.leader_id.term),
             leader: vote.leader_id.node_id,
@@ -35,7 +35,7 @@ impl From<Vote> for StoredVote {
     }
 }
 
-impl From<StoredVote> for Vote {
+impl From<StoredVote> for OpenraftVote {
     fn from(stored: StoredVote) -> Self {
         let StoredVote {
             term,
@@ -50,8 +50,8 @@ impl From<StoredVote> for Vote {
     }
 }
 
-impl From<&Membership> for StoredMembers {
-    fn from(membership: &Membership) -> Self {
+impl From<&OpenraftMembership> for StoredMembers {
+    fn from(membership: &OpenraftMembership) -> Self {
         Self {
             voters: membership.get_joint_config().clone(),
             nodes: membership.nodes().map(|(node, role)| (*node, *role)).collect(),
@@ -59,14 +59,14 @@ impl From<&Membership> for StoredMembers {
     }
 }
 
-impl From<StoredMembers> for Membership {
+impl From<StoredMembers> for OpenraftMembership {
     fn from(stored: StoredMembers) -> Self {
         Self::new(stored.voters, stored.nodes)
     }
 }
 
-impl From<Entry> for StoredEntry {
-    fn from(entry: Entry) -> Self {
+impl From<OpenraftEntry> for StoredEntry {
+    fn from(entry: OpenraftEntry) -> Self {
         let payload = match entry.payload {
             EntryPayload::Blank => StoredPayload::Blank,
             EntryPayload::Normal(EncodedProposal(bytes)) => StoredPayload::Proposal(bytes),
@@ -79,7 +79,7 @@ impl From<Entry> for StoredEntry {
     }
 }
 
-impl From<StoredEntry> for Entry {
+impl From<StoredEntry> for OpenraftEntry {
     fn from(stored: StoredEntry) -> Self {
         let payload = match stored.payload {
             StoredPayload::Blank => EntryPayload::Blank,
@@ -121,23 +121,23 @@ mod tests {
         let payloads = [
             EntryPayload::Blank,
             EntryPayload::Normal(EncodedProposal(Bytes::from_static(b"group"))),
-            EntryPayload::Membership(Membership::new(joint, nodes)),
-            EntryPayload::Membership(Membership::default()),
+            EntryPayload::Membership(OpenraftMembership::new(joint, nodes)),
+            EntryPayload::Membership(OpenraftMembership::default()),
         ];
         for payload in payloads {
-            let entry = Entry {
+            let entry = OpenraftEntry {
                 log_id: LogId::new(CommittedLeaderId::new(5, node("a")), 9),
                 payload,
             };
             let stored = StoredEntry::from(entry.clone());
-            assert_eq!(Entry::from(stored), entry);
+            assert_eq!(OpenraftEntry::from(stored), entry);
         }
         for vote in [
-            Vote::default(),
-            Vote::new(4, node("a")),
-            Vote::new_committed(4, node("a")),
+            OpenraftVote::default(),
+            OpenraftVote::new(4, node("a")),
+            OpenraftVote::new_committed(4, node("a")),
         ] {
-            assert_eq!(Vote::from(StoredVote::from(vote)), vote);
+            assert_eq!(OpenraftVote::from(StoredVote::from(vote)), vote);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::model::consensus::{Epoch, NodeRole};
+use crate::model::consensus::{LeaderEpoch, NodeRole};
 use crate::model::raft::RaftNodeId;
 
 /// Openraft type configuration for a region's Raft groups.
@@ -37,15 +37,15 @@ pub struct EntryApplied;
 pub struct SnapshotData(pub Bytes);
 
 pub(super) type LogId = openraft::LogId<RaftNodeId>;
-pub(super) type Vote = openraft::Vote<RaftNodeId>;
-pub(super) type Entry = openraft::Entry<GroupTypes>;
-pub(super) type Membership = openraft::Membership<RaftNodeId, NodeRole>;
+pub(super) type OpenraftVote = openraft::Vote<RaftNodeId>;
+pub(super) type OpenraftEntry = openraft::Entry<GroupTypes>;
+pub(super) type OpenraftMembership = openraft::Membership<RaftNodeId, NodeRole>;
 pub(super) type StorageError = openraft::StorageError<RaftNodeId>;
 pub(super) type StorageIoError = openraft::StorageIOError<RaftNodeId>;
 
 /// Returns the epoch that a vote is for, or `None` for a group's initial vote.
-pub(super) fn epoch_of(vote: &Vote) -> Option<Epoch> {
+pub(super) fn epoch_of(vote: &OpenraftVote) -> Option<LeaderEpoch> {
     let leader = vote.leader_id.node_id.member()?;
     let term = vote.leader_id.term;
-    Some(Epoch { term, leader })
+    Some(LeaderEpoch { term, leader })
 }

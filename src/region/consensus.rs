@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::model::consensus::{
-    Layout, LocalMembership, MemberId, Members, NodeRole, Plan, REGION_GROUP, ReplicationFactor, SplitLevel,
+    Layout, LocalMembership, MemberId, Members, NodeRole, MembershipPlan, REGION_GROUP, ReplicationFactor, SplitLevel,
 };
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionCount, PartitionId, RegionId, Zone};
@@ -52,7 +52,7 @@ impl Consensus {
         let (started, local_id, partitions) = (clock.tick(), membership.local, identity.partitions);
         let members = membership.initial_members.iter();
         let members: Members = members.map(|member| (*member, NodeRole::Active)).collect();
-        let plan = Plan::new(layout, factor, members, &zones(&configured));
+        let plan = MembershipPlan::new(layout, factor, members, &zones(&configured));
         Self {
             local_id,
             region: identity.region,
@@ -92,8 +92,8 @@ impl Consensus {
         self.request_level(state, level);
     }
 
-    pub(super) fn plan(&self, layout: Layout, members: Members) -> Plan {
-        Plan::new(layout, self.factor, members, &self.zones())
+    pub(super) fn plan(&self, layout: Layout, members: Members) -> MembershipPlan {
+        MembershipPlan::new(layout, self.factor, members, &self.zones())
     }
 
     pub(super) fn zones(&self) -> BTreeMap<NodeId, Zone> {

@@ -20,7 +20,7 @@ pub(super) struct Divergence {
 
 /// The progress of dropping or rebuilding one replica.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Departure {
+pub(super) struct ReplicaTeardown {
     /// Whether this node is about to drop its replica.
     pub(super) is_leaving: bool,
     /// Whether the replica is dropped to free a full disk, although this node stays a member.
@@ -34,16 +34,16 @@ pub(super) struct Departure {
     pub(super) rebuild: Option<Arc<Rebuild>>,
 }
 
-/// The [`Departure`] of each group. Outlives restarts of the groups.
+/// The [`ReplicaTeardown`] of each group. Outlives restarts of the groups.
 #[derive(Debug)]
-pub(super) struct Departures(Mutex<BTreeMap<GroupId, Departure>>);
+pub(super) struct ReplicaTeardowns(Mutex<BTreeMap<GroupId, ReplicaTeardown>>);
 
-impl Departures {
+impl ReplicaTeardowns {
     pub(super) fn new(layout: Layout) -> Self {
         Self(Mutex::new(
             layout
                 .groups()
-                .map(|group| (group, Departure::default()))
+                .map(|group| (group, ReplicaTeardown::default()))
                 .collect(),
         ))
     }
@@ -57,7 +57,7 @@ impl Departures {
     }
 
     /// Changes the departure of a group. Returns `None` if the group has been split.
-    pub(super) fn update<T>(&self, group: GroupId, change: impl FnOnce(&mut Departure) -> T) -> Option<T> {
+    pub(super) fn update<T>(&self, group: GroupId, change: impl FnOnce(&mut ReplicaTeardown) -> T) -> Option<T> {
         self.0.lock().get_mut(&group).map(change)
     }
 
@@ -88,7 +88,7 @@ impl Departures {
 
     /// Records that the log of `leader` conflicts with the local replica.
     pub(super) fn on_diverged(&self, group: GroupId, leader: StoredVote) {
-        self.update(group, |Departure { divergence, .. }| {
+        self.update(group, |ReplicaTeardown { divergence, .. }| {
             if divergence.is_none_or(|known| known.leader != leader && !known.is_resolved) {
                 *divergence = Some(Divergence {
                     leader,
@@ -147,7 +147,7 @@ mod tests {
             is_committed: true,
         };
         for has_diverged in [false, true] {
-            let departures = Departures::new(layouts[0]);
+            let departures = ReplicaTeardowns::new(layouts[0]);
             if has_diverged {
                 departures.on_diverged(group, leader);
                 departures.update(group, |found| {

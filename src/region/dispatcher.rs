@@ -21,7 +21,7 @@ use crate::raft::{AppliedRecord, CommittedEntry, GroupFailure, GroupMachine, Raf
 use crate::region::group_partitions::GroupPartitions;
 use crate::storage::Database;
 use crate::storage::partition::{
-    PartitionPlacement, SnapshotError, SnapshotReceiver, read_applied, read_checkpoint,
+    PartitionSlot, SnapshotError, SnapshotReceiver, read_applied, read_checkpoint,
 };
 use crate::topology::group_table::GroupTable;
 use crate::topology::partition_table::PartitionTable;
@@ -267,7 +267,7 @@ impl GroupMachine for Dispatcher {
             let _staging = staging;
             let mut receiver = match receiver {
                 Some(receiver) => receiver,
-                None => SnapshotReceiver::start(store, PartitionPlacement { partition, count }, id)?,
+                None => SnapshotReceiver::start(store, PartitionSlot { partition, count }, id)?,
             };
             let next_chunk = if chunk.is_empty() {
                 receiver.next_expected()

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::model::consensus::{Epoch, LocalMembership, NodeRole};
+use crate::model::consensus::{LeaderEpoch, LocalMembership, NodeRole};
 use crate::model::entry::Entry;
 use crate::model::raft::Term;
 use crate::model::samples_test::member;
@@ -13,7 +13,7 @@ use crate::ports::blocking::BlockingWork;
 use crate::ports::store::{Committer, Completion, Update};
 use crate::replication::kit_test::{P, Q, TestNode, commit, dot};
 use crate::storage::{FailedWrite, MemoryStore};
-use crate::wire::group::{self, Proposal, ProposalBatch};
+use crate::wire::group::{self, PartitionProposal, ProposalBatch};
 use crate::wire::keys::raft::RaftEntryKey;
 use crate::wire::raft::{StoredEntry, StoredLogId, StoredMembers, StoredPayload, encode_entry};
 
@@ -126,7 +126,7 @@ impl Follower {
             commits: vec![commit(dot("eu", seq)).into()],
             ..Entry::default()
         };
-        let proposal = |bytes: Vec<u8>| Proposal {
+        let proposal = |bytes: Vec<u8>| PartitionProposal {
             number: seq,
             entry: Some(bytes.into()),
         };
@@ -134,7 +134,7 @@ impl Follower {
             .iter()
             .map(|id| (*id, proposal(group::encode_entry(&entry))));
         let batch = ProposalBatch {
-            epoch: Epoch {
+            epoch: LeaderEpoch {
                 term: 1,
                 leader: member("us-2"),
             },

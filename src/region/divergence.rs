@@ -18,7 +18,7 @@ use crate::model::raft::Term;
 use crate::model::vector::VersionVector;
 use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
-use crate::region::departures::{Departure, Departures};
+use crate::region::departures::{ReplicaTeardown, ReplicaTeardowns};
 use crate::region::running::RunningGroups;
 use crate::topology::group_table::GroupTable;
 use crate::topology::partition_table::PartitionTable;
@@ -33,7 +33,7 @@ pub(super) struct Salvager {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) client: Arc<NodeClient>,
-    pub(super) departures: Arc<Departures>,
+    pub(super) departures: Arc<ReplicaTeardowns>,
     pub(super) groups: Arc<GroupTable>,
     pub(super) table: Arc<PartitionTable>,
     pub(super) salvage: Arc<SalvageRequests>,
@@ -122,7 +122,7 @@ impl Salvager {
     fn on_response(
         &self,
         group: GroupId,
-        departure: &mut Departure,
+        departure: &mut ReplicaTeardown,
         (node, leader): (NodeId, StoredVote),
         response: Option<&GroupResponse>,
     ) {

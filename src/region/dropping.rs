@@ -22,7 +22,7 @@ use crate::model::mutation::{self, Mutation};
 use crate::ports::error_chain;
 use crate::ports::store::{Durability, Family, StoreError};
 use crate::region::consensus::Consensus;
-use crate::region::departures::Departures;
+use crate::region::departures::ReplicaTeardowns;
 use crate::region::directory::GroupDirectory;
 use crate::region::divergence::Salvager;
 use crate::region::group_partitions::GroupPartitions;
@@ -49,7 +49,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct ReplicaDropper {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
-    pub(super) departures: Arc<Departures>,
+    pub(super) departures: Arc<ReplicaTeardowns>,
     pub(super) directory: Arc<GroupDirectory>,
     pub(super) outdated: Arc<OutdatedReplicas>,
     pub(super) salvager: Arc<Salvager>,

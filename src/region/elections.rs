@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::model::consensus::votes::VOTER_LEASE_MS;
-use crate::model::consensus::{Epoch, GroupId, MemberId};
+use crate::model::consensus::{LeaderEpoch, GroupId, MemberId};
 use crate::raft::{Group, VotePolicy as _};
 use crate::region::consensus::Consensus;
 use crate::region::disk::DiskWatch;
@@ -13,7 +13,7 @@ use crate::region::running::RunningGroups;
 use crate::region::voting::Voting;
 
 /// Decides when this node campaigns or steps down.
-pub(super) struct Elections {
+pub(super) struct LeaderElections {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) voting: Arc<Voting>,
@@ -21,7 +21,7 @@ pub(super) struct Elections {
     pub(super) disk: Arc<DiskWatch>,
 }
 
-impl Elections {
+impl LeaderElections {
     /// Returns the groups in which to start an election. This node's vote is reserved in each, so
     /// the caller must run [`Self::campaign`].
     pub(super) fn due_campaigns(&self) -> Vec<Group> {
@@ -67,7 +67,7 @@ impl Elections {
             return;
         };
         let leader = self.consensus.local_id;
-        if self.voting.may_vote(group, Epoch { term, leader }) {
+        if self.voting.may_vote(group, LeaderEpoch { term, leader }) {
             self.campaign(raft).await;
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::model::consensus::recovery::LogPosition;
 use crate::model::consensus::votes::lease_holds;
 use crate::model::consensus::{
-    Candidacy, ClosedTimestamp, Epoch, GroupId, GroupMembers, MemberId, Members, Plan, Voters,
+    Candidacy, ClosedTimestamp, LeaderEpoch, GroupId, GroupMembers, MemberId, Members, MembershipPlan, Voters,
 };
 use crate::model::hlc::Hlc;
 use crate::model::mutation::{self, Mutation};
@@ -15,7 +15,7 @@ use crate::raft::RaftStatus;
 
 /// State of a group that this node leads.
 pub(super) struct LeaderState {
-    pub(super) epoch: Epoch,
+    pub(super) epoch: LeaderEpoch,
     pub(super) closed: ClosedTimestamp,
     /// Time at which this leader last granted the lease to itself.
     pub(super) local_grant_at: Option<Tick>,
@@ -41,7 +41,7 @@ pub(super) struct MembershipChange {
 
 /// The recovery state of one group on this node.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Recovery {
+pub(super) struct GroupRecoveryState {
     /// Whether recovery has finished. Until it has, the node does not vote, accept entries or grant
     /// leases in the group.
     pub(super) is_finished: bool,
@@ -65,14 +65,14 @@ pub(super) struct GroupState {
     /// Last epoch in which this node started a leadership transfer. A transfer releases the members
     /// from the leases they granted, so this node can no longer rely on a lease in that epoch. Kept
     /// outside `leading`, because a restarted group can resume the epoch.
-    yielded: Option<Epoch>,
+    yielded: Option<LeaderEpoch>,
     /// Closed timestamp floors that voters sent with their votes for this node, each paired with
     /// the epoch of the election.
-    pub(super) voter_floors: Vec<(Epoch, Hlc)>,
+    pub(super) voter_floors: Vec<(LeaderEpoch, Hlc)>,
     /// Whether the local replica is surplus: the placement plan does not assign the group to
     /// this node, and this node is not its leader.
     pub(super) is_spare: bool,
-    pub(super) recovery: Recovery,
+    pub(super) recovery: GroupRecoveryState,
 }
 
 impl GroupState {
@@ -94,7 +94,7 @@ impl GroupState {
             yielded: None,
             voter_floors: Vec::new(),
             is_spare: false,
-            recovery: Recovery::default(),
+            recovery: GroupRecoveryState::default(),
         }
     }
 
@@ -119,7 +119,7 @@ impl GroupState {
     }
 
     /// Returns the epoch in which this node leads the group, if any.
-    pub(super) fn led_epoch(&self) -> Option<Epoch> {
+    pub(super) fn led_epoch(&self) -> Option<LeaderEpoch> {
         self.leading.as_ref().map(|leading| leading.epoch)
     }
 
@@ -164,7 +164,7 @@ impl GroupState {
 
     /// Gives up the lease for a leadership transfer. Returns the epoch, or `None` if this node is
     /// not the leader or is already transferring.
-    pub(super) fn start_transfer(&mut self) -> Option<Epoch> {
+    pub(super) fn start_transfer(&mut self) -> Option<LeaderEpoch> {
         let leading = self.leading.as_mut().filter(|leading| !leading.is_transferring)?;
         leading.is_transferring = true;
         self.yielded = Some(leading.epoch);
@@ -224,7 +224,7 @@ impl GroupState {
     }
 
     /// Returns the voters in order of leadership preference.
-    pub(super) fn order(&self, plan: &Plan) -> Vec<MemberId> {
+    pub(super) fn order(&self, plan: &MembershipPlan) -> Vec<MemberId> {
         let planned = plan.order(self.members.group);
         let voters = &self.members.voters;
         let mut order = planned.to_vec();
@@ -255,7 +255,7 @@ mod tests {
         let lead = |group: &mut GroupState, term: u64| {
             let status = RaftStatus {
                 term,
-                leader: Some(Epoch { term, leader }),
+                leader: Some(LeaderEpoch { term, leader }),
                 is_leader: true,
                 members: group.members.clone(),
             };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::model::consensus::{Epoch, GroupId, REGION_GROUP};
+use crate::model::consensus::{LeaderEpoch, GroupId, REGION_GROUP};
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::raft::Term;
 use crate::partition::Leadership;
@@ -76,7 +76,7 @@ impl Leaders {
     }
 
     /// Publishes that this node has gained or lost leadership of a group.
-    fn publish_leadership(&self, group: GroupId, epoch: Option<Epoch>, status: &RaftStatus) {
+    fn publish_leadership(&self, group: GroupId, epoch: Option<LeaderEpoch>, status: &RaftStatus) {
         let region = self.consensus.region;
         let leader = match epoch {
             Some(epoch) => {
@@ -148,7 +148,7 @@ impl Leaders {
 
     /// Stops accepting new requests as the leader. Returns the epoch, or `None` if this node is not
     /// the leader or is already transferring.
-    pub(super) fn start_transfer(&self, group: GroupId) -> Option<Epoch> {
+    pub(super) fn start_transfer(&self, group: GroupId) -> Option<LeaderEpoch> {
         let _transition = self.transition.lock();
         let epoch = self.consensus.lock().group_mut(group)?.start_transfer()?;
         self.partitions
@@ -158,7 +158,7 @@ impl Leaders {
     }
 
     /// Resumes serving if this node is still the leader in `epoch`.
-    pub(super) fn resume(&self, group: GroupId, epoch: Epoch) {
+    pub(super) fn resume(&self, group: GroupId, epoch: LeaderEpoch) {
         let _transition = self.transition.lock();
         // Use the current instance, because the group may have restarted within the epoch.
         let Some(raft) = self.running.get(group) else {

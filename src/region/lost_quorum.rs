@@ -21,7 +21,7 @@ use crate::ports::error_chain;
 use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
 use crate::region::rebuilding::Rebuilder;
-use crate::region::recovery::Surveyor;
+use crate::region::recovery::RecoverySurveyor;
 use crate::region::running::RunningGroups;
 use crate::storage::Database;
 use crate::topology::fenced_nodes::FencedNodes;
@@ -43,7 +43,7 @@ pub struct QuorumRecovery {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) client: Arc<NodeClient>,
-    pub(super) surveyor: Arc<Surveyor>,
+    pub(super) surveyor: Arc<RecoverySurveyor>,
     pub(super) rebuilder: Arc<Rebuilder>,
     pub(super) groups: Arc<GroupTable>,
     pub(super) fenced: Arc<FencedNodes>,

@@ -12,7 +12,7 @@ use crate::model::mutation::{self, Mutation};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::peers::CallError;
 use crate::ports::store::{Durability, Family, WriteSet};
-use crate::raft::ChangeError;
+use crate::raft::MembershipChangeError;
 use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
 use crate::region::directory::GroupDirectory;
@@ -43,7 +43,7 @@ const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
 const REMOVE: NodeChange = NodeChange::Remove { fewer_replicas: true };
 
 /// Manages the region's membership, which the region group stores.
-pub struct Membership {
+pub struct NodeMembership {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) router: Arc<Router>,
@@ -58,7 +58,7 @@ pub struct Membership {
     pub(super) is_initial_member: bool,
 }
 
-impl Membership {
+impl NodeMembership {
     /// Returns the region's nodes and the progress of its groups toward the planned placement.
     pub async fn nodes_view(&self) -> NodesView {
         let groups = self.directory.all_groups().await;
@@ -372,9 +372,9 @@ impl Membership {
                 tracing::info!(%region, %member, %role, "changed a node's role in the region");
                 Some(Ok(()))
             }
-            Err(ChangeError::NotLeader) => None,
-            Err(ChangeError::InProgress) => Some(Err(ChangeNodeError::InProgress)),
-            Err(ChangeError::Rejected(reason)) => Some(Err(ChangeNodeError::Unknown(reason))),
+            Err(MembershipChangeError::NotLeader) => None,
+            Err(MembershipChangeError::InProgress) => Some(Err(ChangeNodeError::InProgress)),
+            Err(MembershipChangeError::Rejected(reason)) => Some(Err(ChangeNodeError::Unknown(reason))),
         }
     }
 

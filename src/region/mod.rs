@@ -9,7 +9,7 @@
 //!    `elections`, `transfers`, `log_upkeep`, `recovery`, `directory`, `reconcile`, `divergence`,
 //!    `outdated`, `dropping` and `rebuilding`.
 //! 3. The interface for higher layers, which addresses partitions: [`Router`], [`ReadIndex`],
-//!    [`LeaderWrites`], [`Membership`] and [`QuorumRecovery`].
+//!    [`LeaderWrites`], [`NodeMembership`] and [`QuorumRecovery`].
 //! 4. Drivers: `peers` and `service` handle requests from other nodes, and `tasks` supervises
 //!    `split`, `runner`, `ticker`, `pauses` and `node_health`. `parts` creates all components.
 //!
@@ -61,7 +61,7 @@ mod writes;
 pub use client::NodeClient;
 pub use log_upkeep::LogPurger;
 pub use lost_quorum::QuorumRecovery;
-pub use membership::Membership;
+pub use membership::NodeMembership;
 pub(crate) use parts::RaftParts;
 pub use read_index::ReadIndex;
 pub use router::{CallKind, FailedAttempts, Router};

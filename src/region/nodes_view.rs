@@ -2,7 +2,7 @@
 
 use crate::model::consensus::GroupId;
 use crate::model::ids::{Incarnation, NodeId, RegionId};
-use crate::model::placement::{Placement, PlacementName};
+use crate::model::placement::{PlacementRecord, PlacementName};
 
 /// The membership state of a node in its region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub struct NodesView {
 impl NodesView {
     /// Adds the partitions of a placement. They count as settled only if its engine is running and
     /// has the region's members. A removed node is `Leaving` until it has left the engine too.
-    pub fn include(&mut self, placement: &Placement, engine: Option<&Self>) {
+    pub fn include(&mut self, placement: &PlacementRecord, engine: Option<&Self>) {
         let partitions = placement.partitions.get();
         let is_current = |engine: &&Self| engine.states().eq(self.states());
         let settled = engine.filter(is_current).map_or(0, |engine| engine.settled);

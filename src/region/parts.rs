@@ -22,19 +22,19 @@ use crate::ports::entropy::Entropy;
 use crate::region::client::NodeClient;
 use crate::region::commit_index::CommitIndexQueue;
 use crate::region::consensus::Consensus;
-use crate::region::departures::Departures;
+use crate::region::departures::ReplicaTeardowns;
 use crate::region::directory::GroupDirectory;
 use crate::region::disk::DiskWatch;
 use crate::region::divergence::Salvager;
 use crate::region::dropping::ReplicaDropper;
-use crate::region::elections::Elections;
+use crate::region::elections::LeaderElections;
 use crate::region::group_partitions::GroupPartitions;
 use crate::region::heartbeats::Heartbeats;
 use crate::region::leaders::Leaders;
 use crate::region::leases::Leases;
 use crate::region::log_upkeep::{LogPurger, LogUpkeep};
 use crate::region::lost_quorum::QuorumRecovery;
-use crate::region::membership::Membership;
+use crate::region::membership::NodeMembership;
 use crate::region::node_health::HealthPoller;
 use crate::region::outdated::OutdatedReplicas;
 use crate::region::pauses::PauseSync;
@@ -42,7 +42,7 @@ use crate::region::peers::GroupEndpoints;
 use crate::region::read_index::ReadIndex;
 use crate::region::rebuilding::Rebuilder;
 use crate::region::reconcile::Reconciler;
-use crate::region::recovery::Surveyor;
+use crate::region::recovery::RecoverySurveyor;
 use crate::region::router::Router;
 use crate::region::runner::GroupRunners;
 use crate::region::running::RunningGroups;
@@ -50,7 +50,7 @@ use crate::region::service::GroupService;
 use crate::region::split::Splitter;
 use crate::region::tasks::{GroupTasks, RaftHandles};
 use crate::region::ticker::Ticker;
-use crate::region::transfers::Transfers;
+use crate::region::transfers::LeadershipTransfers;
 use crate::region::transport::RaftTransport;
 use crate::region::voting::Voting;
 use crate::region::writes::LeaderWrites;
@@ -126,7 +126,7 @@ impl RaftParts {
         ));
         let running = Arc::new(RunningGroups::default());
         let log_purger = LogPurger(Arc::clone(&running));
-        let departures = Arc::new(Departures::new(layout));
+        let departures = Arc::new(ReplicaTeardowns::new(layout));
         let commit_indexes = Arc::new(CommitIndexQueue::default());
         let client = Arc::new(NodeClient {
             connections: self.connections,
@@ -183,14 +183,14 @@ impl RaftParts {
             partitions: Arc::clone(&partitions),
             scrub: self.scrub,
         });
-        let elections = Arc::new(Elections {
+        let elections = Arc::new(LeaderElections {
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
             voting: Arc::clone(&voting),
             leases: Arc::clone(&leases),
             disk: Arc::clone(&disk),
         });
-        let transfers = Arc::new(Transfers {
+        let transfers = Arc::new(LeadershipTransfers {
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
             client: Arc::clone(&client),
@@ -207,7 +207,7 @@ impl RaftParts {
             compactions: BTreeMap::new(),
             applied_at_last_check: BTreeMap::new(),
         };
-        let surveyor = Arc::new(Surveyor {
+        let surveyor = Arc::new(RecoverySurveyor {
             departures: Arc::clone(&departures),
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
@@ -293,7 +293,7 @@ impl RaftParts {
             table: Arc::clone(&self.table),
             homes: self.homes,
         });
-        let membership = Arc::new(Membership {
+        let membership = Arc::new(NodeMembership {
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
             router: Arc::clone(&router),

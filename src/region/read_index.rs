@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::model::consensus::GroupId;
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -49,7 +49,7 @@ impl ReadIndex {
     /// Waits until local reads of the partition reflect every request that completed in the region
     /// before this call. Fails immediately if no quorum is reachable. The caller must apply a
     /// timeout.
-    pub async fn catch_up_with_leader(&self, partition: PartitionId) -> Result<(), RegionError> {
+    pub async fn catch_up_with_leader(&self, partition: PartitionId) -> Result<(), RequestError> {
         loop {
             let leader = self.router.leader_of(partition).await?;
             let index = if leader == self.local_node {

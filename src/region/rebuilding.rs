@@ -11,10 +11,10 @@ use crate::model::consensus::lost_quorum::Rebuild;
 use crate::model::limits;
 use crate::ports::store::{Durability, StoreError};
 use crate::region::consensus::Consensus;
-use crate::region::departures::Departures;
+use crate::region::departures::ReplicaTeardowns;
 use crate::region::dropping::wait_for_store;
 use crate::region::group_partitions::GroupPartitions;
-use crate::region::group_state::Recovery;
+use crate::region::group_state::GroupRecoveryState;
 use crate::region::running::RunningGroups;
 use crate::storage::Database;
 use crate::storage::group_rebuild::rebuild_group;
@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Rebuilder {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
-    pub(super) departures: Arc<Departures>,
+    pub(super) departures: Arc<ReplicaTeardowns>,
     pub(super) partitions: Arc<GroupPartitions>,
     pub(super) database: Database,
 }
@@ -80,9 +80,9 @@ impl Rebuilder {
         }
         // The new incarnation makes the survey after a restart unnecessary.
         self.consensus.lock().update(group, |group| {
-            group.recovery = Recovery {
+            group.recovery = GroupRecoveryState {
                 is_finished: true,
-                ..Recovery::default()
+                ..GroupRecoveryState::default()
             };
         });
         self.partitions.resume(group, false).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::model::consensus::{GroupId, MemberId, MembershipStep, REGION_GROUP};
 use crate::model::mutation::{self, Mutation};
-use crate::raft::{ChangeError, Group};
+use crate::raft::{MembershipChangeError, Group};
 use crate::region::consensus::Consensus;
 use crate::region::directory::GroupDirectory;
 use crate::region::group_partitions::GroupPartitions;
@@ -148,7 +148,7 @@ impl Reconciler {
         // Openraft never completes some requests on a deposed leader. The next round observes the
         // outcome.
         let done = tokio::time::timeout(STEP_TIMEOUT, execution).await;
-        let done = done.unwrap_or(Err(ChangeError::NotLeader));
+        let done = done.unwrap_or(Err(MembershipChangeError::NotLeader));
         self.consensus
             .lock()
             .update(group, |group| group.change.is_in_flight = false);

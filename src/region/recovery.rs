@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::model::consensus::recovery::{
-    REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, Rejoin, ReplicaReport, Survey, TORN_LOG_TIMEOUT_MS,
+    REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, Rejoin, ReplicaReport, RecoverySurvey, TORN_LOG_TIMEOUT_MS,
 };
 use crate::model::consensus::{GroupId, MemberId};
 use crate::model::ids::{Incarnation, NodeId};
@@ -18,14 +18,14 @@ use crate::model::tick::Tick;
 use crate::raft::Group;
 use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
-use crate::region::departures::Departures;
+use crate::region::departures::ReplicaTeardowns;
 use crate::region::group_partitions::GroupPartitions;
-use crate::region::group_state::{GroupState, Recovery};
+use crate::region::group_state::{GroupState, GroupRecoveryState};
 use crate::region::running::RunningGroups;
 use crate::supervision::{Activity, Failure};
 use crate::topology::continuity::Continuity;
 use crate::topology::node_table::NodeTable;
-use crate::wire::group::{GroupRequest, GroupResponse, NodeReport};
+use crate::wire::group::{GroupRequest, GroupResponse, NodeRaftReport};
 
 /// Interval between requests for the other nodes' Raft state while any group is still recovering.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,14 +35,14 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A group that is still recovering.
 struct Pending {
-    survey: Survey,
+    survey: RecoverySurvey,
     /// Time at which reports from a majority of the voters first became available.
     quorum_at: Option<Tick>,
 }
 
 /// Runs both sides of the survey with which a restarted node rejoins its groups.
-pub(super) struct Surveyor {
-    pub(super) departures: Arc<Departures>,
+pub(super) struct RecoverySurveyor {
+    pub(super) departures: Arc<ReplicaTeardowns>,
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) client: Arc<NodeClient>,
@@ -55,7 +55,7 @@ pub(super) struct Surveyor {
     pub(super) boot_id: u64,
 }
 
-impl Surveyor {
+impl RecoverySurveyor {
     /// Polls the other nodes for their Raft state until every group on this node has recovered.
     pub(super) async fn recover(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
         let (mut pending, mut restarted) = (self.pending_groups(BTreeMap::new()), 0);
@@ -97,7 +97,7 @@ impl Surveyor {
     /// Rejoining a recovered group could depose its leader and start a needless incarnation.
     fn pending_groups(&self, mut previous: BTreeMap<GroupId, Pending>) -> BTreeMap<GroupId, Pending> {
         let new = |group: &GroupState| {
-            let (survey, quorum_at) = (Survey::new(self.consensus.local_id), None);
+            let (survey, quorum_at) = (RecoverySurvey::new(self.consensus.local_id), None);
             let pending = previous.remove(&group.id());
             (group.id(), pending.unwrap_or(Pending { survey, quorum_at }))
         };
@@ -114,7 +114,7 @@ impl Surveyor {
         let Some(report) = self.replica_report(group).await else {
             return;
         };
-        let mut survey = Survey::new(self.consensus.local_id);
+        let mut survey = RecoverySurvey::new(self.consensus.local_id);
         survey.insert(self.consensus.local_id, report);
         let rejoin = Rejoin {
             required_log: None,
@@ -129,7 +129,7 @@ impl Surveyor {
     }
 
     /// Collects reports on `groups` from this node and from every node that responds.
-    pub(super) async fn survey(&self, groups: &BTreeSet<GroupId>) -> Vec<NodeReport> {
+    pub(super) async fn survey(&self, groups: &BTreeSet<GroupId>) -> Vec<NodeRaftReport> {
         let request = &GroupRequest::Survey(groups.clone());
         let requests = self.nodes.ids().map(|node| async move {
             let call = self.client.call_node(node, request, SURVEY_TIMEOUT);
@@ -165,7 +165,7 @@ impl Surveyor {
         Some((self.start_incarnation(&group.survey), true))
     }
 
-    fn start_incarnation(&self, survey: &Survey) -> Rejoin {
+    fn start_incarnation(&self, survey: &RecoverySurvey) -> Rejoin {
         // One value per process, so that all groups choose the same incarnation.
         survey.start_incarnation(self.earliest_incarnation, self.boot_id)
     }
@@ -192,7 +192,7 @@ impl Surveyor {
         let Some(group) = state.group_mut(group) else {
             return false;
         };
-        group.recovery = Recovery {
+        group.recovery = GroupRecoveryState {
             is_finished: true,
             required_log: rejoin.required_log,
             blocked_since: None,
@@ -228,11 +228,11 @@ impl Surveyor {
         GroupResponse::Surveyed(self.node_report(groups).await)
     }
 
-    async fn node_report(&self, groups: &BTreeSet<GroupId>) -> NodeReport {
+    async fn node_report(&self, groups: &BTreeSet<GroupId>) -> NodeRaftReport {
         let running = self.running.select(groups).into_iter();
         let reports =
             running.map(|raft| async move { Some((raft.id(), self.replica_report(raft.id()).await?)) });
-        NodeReport {
+        NodeRaftReport {
             member: self.consensus.local_id,
             replicas: join_all(reports).await.into_iter().flatten().collect(),
             reachable: self.consensus.reachable_peers(),

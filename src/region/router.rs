@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use crate::model::consensus::NodeRole;
 use crate::model::consensus::cover::cover;
 use crate::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::Hlc;
 use crate::model::ids::{NodeId, PartitionId};
 use crate::model::limits;
@@ -54,15 +54,15 @@ pub struct Router {
 impl Router {
     /// Returns the partition's leader, waiting for an election as long as a quorum is reachable.
     /// The caller must apply a timeout.
-    pub async fn leader_of(&self, partition: PartitionId) -> Result<NodeId, RegionError> {
+    pub async fn leader_of(&self, partition: PartitionId) -> Result<NodeId, RequestError> {
         loop {
             // A removed node must not act on its view of the region.
             if let Some(reason) = self.groups.expelled() {
-                return Err(RegionError::unavailable(reason));
+                return Err(RequestError::unavailable(reason));
             }
             if let Some(unreachable) = self.consensus.lost_majority(partition) {
                 let unreachable: Vec<String> = unreachable.iter().map(ToString::to_string).collect();
-                return Err(RegionError::unavailable(format!(
+                return Err(RequestError::unavailable(format!(
                     "this node cannot reach {}: too few nodes in this region remain for a \
                      quorum. Nothing was changed. Service resumes automatically when they return; \
                      until then, use another region or read at eventual consistency. If they are \

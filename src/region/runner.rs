@@ -11,7 +11,7 @@ use ractor::{Actor, ActorRef};
 use crate::model::consensus::{GroupId, LocalMembership};
 use crate::ports::entropy::Entropy;
 use crate::raft::{Group, GroupFailure, GroupMachine as _, GroupParts};
-use crate::region::departures::Departures;
+use crate::region::departures::ReplicaTeardowns;
 use crate::region::dispatcher::Dispatcher;
 use crate::region::dropping::{ReplicaDropper, wait_for_store};
 use crate::region::group_partitions::GroupPartitions;
@@ -41,7 +41,7 @@ pub(super) struct GroupRunners {
     pub(super) voting: Arc<Voting>,
     pub(super) transport: Arc<RaftTransport>,
     pub(super) leaders: Arc<Leaders>,
-    pub(super) departures: Arc<Departures>,
+    pub(super) departures: Arc<ReplicaTeardowns>,
     pub(super) dropper: Arc<ReplicaDropper>,
     pub(super) rebuilder: Arc<Rebuilder>,
     pub(super) partitions: Arc<GroupPartitions>,

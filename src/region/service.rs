@@ -14,11 +14,11 @@ use crate::region::directory::GroupDirectory;
 use crate::region::disk::DiskWatch;
 use crate::region::divergence::Salvager;
 use crate::region::lost_quorum::QuorumRecovery;
-use crate::region::membership::Membership;
+use crate::region::membership::NodeMembership;
 use crate::region::outdated::OutdatedReplicas;
 use crate::region::read_index::ReadIndex;
-use crate::region::recovery::Surveyor;
-use crate::region::transfers::Transfers;
+use crate::region::recovery::RecoverySurveyor;
+use crate::region::transfers::LeadershipTransfers;
 use crate::region::transport::RaftTransport;
 use crate::region::writes::LeaderWrites;
 use crate::telemetry::violations::{Violation, Violations};
@@ -32,9 +32,9 @@ pub(super) struct GroupService {
     pub(super) transport: Arc<RaftTransport>,
     pub(super) reads: Arc<ReadIndex>,
     pub(super) writes: Arc<LeaderWrites>,
-    pub(super) membership: Arc<Membership>,
-    pub(super) transfers: Arc<Transfers>,
-    pub(super) surveyor: Arc<Surveyor>,
+    pub(super) membership: Arc<NodeMembership>,
+    pub(super) transfers: Arc<LeadershipTransfers>,
+    pub(super) surveyor: Arc<RecoverySurveyor>,
     pub(super) recovery: Arc<QuorumRecovery>,
     pub(super) outdated: Arc<OutdatedReplicas>,
     pub(super) salvager: Arc<Salvager>,

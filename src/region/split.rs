@@ -13,7 +13,7 @@ use crate::model::consensus::Layout;
 use crate::model::limits;
 use crate::ports::store::StoreError;
 use crate::region::consensus::Consensus;
-use crate::region::departures::Departures;
+use crate::region::departures::ReplicaTeardowns;
 use crate::region::dropping::wait_for_store;
 use crate::region::runner::GroupRunners;
 use crate::storage::Database;
@@ -30,7 +30,7 @@ use crate::topology::group_table::GroupTable;
 pub(super) struct Splitter {
     pub(super) consensus: Arc<Consensus>,
     pub(super) runners: Arc<GroupRunners>,
-    pub(super) departures: Arc<Departures>,
+    pub(super) departures: Arc<ReplicaTeardowns>,
     pub(super) groups: Arc<GroupTable>,
     pub(super) database: Database,
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::health::monitor::HealthMonitor;
 use crate::model::consensus::{
-    ClosedTimestampFloor, Epoch, GroupId, Layout, Liveness, MemberId, NodeRole, Plan, REGION_GROUP,
+    ClosedTimestampFloor, LeaderEpoch, GroupId, Layout, Liveness, MemberId, NodeRole, MembershipPlan, REGION_GROUP,
     SplitLevel, VoterLeases, Voters,
 };
 use crate::model::hlc::Hlc;
@@ -21,7 +21,7 @@ const SPLIT_GRACE_MS: u64 = 3_000;
 /// The state that [`Consensus`](super::consensus::Consensus) guards.
 pub(super) struct State {
     local_id: MemberId,
-    pub(super) plan: Arc<Plan>,
+    pub(super) plan: Arc<MembershipPlan>,
     /// Layout that this node must split to. Its level never decreases.
     pub(super) target: Layout,
     /// Time of the last split in this process.
@@ -36,7 +36,7 @@ pub(super) struct State {
 }
 
 impl State {
-    pub(super) fn new(now: Tick, local_id: MemberId, plan: Plan, floor: Hlc) -> Self {
+    pub(super) fn new(now: Tick, local_id: MemberId, plan: MembershipPlan, floor: Hlc) -> Self {
         let layout = plan.layout();
         let groups: Vec<_> = layout
             .groups()
@@ -56,7 +56,7 @@ impl State {
     }
 
     /// Replaces the placement plan and the set of monitored peers.
-    pub(super) fn set_plan(&mut self, now: Tick, plan: Plan) {
+    pub(super) fn set_plan(&mut self, now: Tick, plan: MembershipPlan) {
         self.liveness.set_peers(plan.members().keys().copied(), now);
         self.local_replicas = planned_replicas(&plan, self.local_id, &self.groups);
         self.plan = Arc::new(plan);
@@ -75,7 +75,7 @@ impl State {
 
     /// Replaces each group with its children in the layout of `plan`. The groups that change must
     /// be stopped.
-    pub(super) fn split(&mut self, now: Tick, plan: Plan) {
+    pub(super) fn split(&mut self, now: Tick, plan: MembershipPlan) {
         for parent in std::mem::take(&mut self.groups) {
             let children: Vec<_> = plan.layout().children(parent.id()).collect();
             if children == [parent.id()] {
@@ -185,7 +185,7 @@ impl State {
 
     /// Releases the lease granted to the leader of `epoch`. On that leader, also stops lease
     /// renewals.
-    pub(super) fn release_lease(&mut self, now: Tick, group: GroupId, epoch: Epoch) {
+    pub(super) fn release_lease(&mut self, now: Tick, group: GroupId, epoch: LeaderEpoch) {
         let Some(group_state) = self.group_mut(group) else {
             return;
         };
@@ -225,7 +225,7 @@ impl State {
             // A node with an unreliable disk campaigns last, since it would give up leadership
             // again.
             order.sort_by_key(|member| is_disk_unreliable && *member == local_id);
-            let candidate = Epoch {
+            let candidate = LeaderEpoch {
                 term: group.term + 1,
                 leader: local_id,
             };
@@ -242,13 +242,13 @@ impl State {
 }
 
 /// Returns the groups that the plan assigns to `member`.
-fn planned_replicas(plan: &Plan, member: MemberId, groups: &[GroupState]) -> BTreeSet<GroupId> {
+fn planned_replicas(plan: &MembershipPlan, member: MemberId, groups: &[GroupState]) -> BTreeSet<GroupId> {
     let ids = groups.iter().map(GroupState::id);
     ids.filter(|id| plan.replicas(*id).contains(&member)).collect()
 }
 
 /// Returns the split level for the plan's members that are not leaving.
-pub(super) fn required_level(plan: &Plan) -> SplitLevel {
+pub(super) fn required_level(plan: &MembershipPlan) -> SplitLevel {
     let staying = plan.members().values().filter(|role| **role != NodeRole::Leaving);
     SplitLevel::for_nodes(staying.count())
 }
@@ -263,10 +263,10 @@ mod tests {
     use crate::model::ids::PartitionCount;
     use crate::model::samples_test::member;
 
-    fn plan(level: u8) -> Plan {
+    fn plan(level: u8) -> MembershipPlan {
         let layout = Layout::new(PartitionCount::new(64).unwrap(), SplitLevel(level));
         let members = ["a", "b", "c", "d"].map(|name| (member(name), NodeRole::Active));
-        Plan::new(
+        MembershipPlan::new(
             layout,
             ReplicationFactor::for_region(None, 3).unwrap(),
             members.into(),
@@ -288,7 +288,7 @@ mod tests {
     fn child_inherits_lease_and_ignores_late_changes_to_parent() {
         let (mut state, parent, child) = before_split();
         let now = Tick::default().plus_millis(VOTER_LEASE_MS);
-        let epoch = |term, name| Epoch {
+        let epoch = |term, name| LeaderEpoch {
             term,
             leader: member(name),
         };

@@ -14,18 +14,18 @@ use crate::region::client::NodeClient;
 use crate::region::dropping::ReplicaDropper;
 use crate::region::log_upkeep::LogPurger;
 use crate::region::lost_quorum::QuorumRecovery;
-use crate::region::membership::Membership;
+use crate::region::membership::NodeMembership;
 use crate::region::node_health::HealthPoller;
 use crate::region::pauses::PauseSync;
 use crate::region::peers::{GroupEndpoints, RegionPeers};
 use crate::region::progress::ProgressProbe;
 use crate::region::read_index::ReadIndex;
-use crate::region::recovery::Surveyor;
+use crate::region::recovery::RecoverySurveyor;
 use crate::region::router::Router;
 use crate::region::runner::GroupRunners;
 use crate::region::split::Splitter;
 use crate::region::ticker::Ticker;
-use crate::region::transfers::Transfers;
+use crate::region::transfers::LeadershipTransfers;
 use crate::region::transport::RaftTransport;
 use crate::region::writes::LeaderWrites;
 use crate::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
@@ -54,7 +54,7 @@ pub struct RaftHandles {
     pub client: Arc<NodeClient>,
     pub reads: Arc<ReadIndex>,
     pub writes: Arc<LeaderWrites>,
-    pub membership: Arc<Membership>,
+    pub membership: Arc<NodeMembership>,
     pub recovery: Arc<QuorumRecovery>,
     pub logs: LogPurger,
 }
@@ -68,9 +68,9 @@ pub(crate) struct GroupTasks {
     pub(super) endpoints: Arc<GroupEndpoints>,
     pub(super) splitter: Splitter,
     pub(super) runners: Arc<GroupRunners>,
-    pub(super) surveyor: Arc<Surveyor>,
+    pub(super) surveyor: Arc<RecoverySurveyor>,
     pub(super) transport: Arc<RaftTransport>,
-    pub(super) transfers: Arc<Transfers>,
+    pub(super) transfers: Arc<LeadershipTransfers>,
     pub(super) dropper: Arc<ReplicaDropper>,
     pub(super) health_poller: Arc<HealthPoller>,
     /// Initial state of the worker, cloned for each instance.
@@ -89,7 +89,7 @@ impl GroupTasks {
         let splitter = self.splitter.clone();
         tree.spawn_worker(Spec::new("split"), SPLIT, move || splitter.clone());
         let surveyor = Arc::clone(&self.surveyor);
-        tree.spawn_task(Spec::new("recovery").critical(), surveyor, Surveyor::recover);
+        tree.spawn_task(Spec::new("recovery").critical(), surveyor, RecoverySurveyor::recover);
         let ticker = self.ticker.clone();
         tree.spawn_worker(Spec::new("tick").critical(), TICK, move || ticker.clone());
         let (spec, transport) = (Spec::new("commit-index"), Arc::clone(&self.transport));

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 
 use crate::raft::Group;
-use crate::region::elections::Elections;
+use crate::region::elections::LeaderElections;
 use crate::region::heartbeats::Heartbeats;
 use crate::region::leaders::Leaders;
 use crate::region::leases::Leases;
 use crate::region::log_upkeep::LogUpkeep;
-use crate::region::membership::Membership;
+use crate::region::membership::NodeMembership;
 use crate::region::reconcile::Reconciler;
-use crate::region::recovery::Surveyor;
-use crate::region::transfers::Transfers;
+use crate::region::recovery::RecoverySurveyor;
+use crate::region::transfers::LeadershipTransfers;
 use crate::supervision::{Activity, Failure, Next, Worker};
 
 /// Number of rounds between membership reconciliation passes.
@@ -28,12 +28,12 @@ const MEMBERSHIP_ROUNDS: u64 = 50;
 /// in separate tasks.
 #[derive(Clone)]
 pub(super) struct Ticker {
-    pub(super) transfers: Arc<Transfers>,
+    pub(super) transfers: Arc<LeadershipTransfers>,
     pub(super) leaders: Arc<Leaders>,
-    pub(super) membership: Arc<Membership>,
+    pub(super) membership: Arc<NodeMembership>,
     pub(super) reconciler: Arc<Reconciler>,
-    pub(super) surveyor: Arc<Surveyor>,
-    pub(super) elections: Arc<Elections>,
+    pub(super) surveyor: Arc<RecoverySurveyor>,
+    pub(super) elections: Arc<LeaderElections>,
     pub(super) heartbeats: Arc<Heartbeats>,
     pub(super) leases: Arc<Leases>,
     pub(super) logs: LogUpkeep,

@@ -13,13 +13,13 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::health::monitor::HealthMonitor;
-use crate::model::consensus::{Epoch, GroupId, MemberId};
+use crate::model::consensus::{LeaderEpoch, GroupId, MemberId};
 use crate::model::ids::NodeId;
 use crate::model::tick::Tick;
 use crate::raft::{Group, VOTE_TIMEOUT_MS};
 use crate::region::client::NodeClient;
 use crate::region::consensus::Consensus;
-use crate::region::elections::Elections;
+use crate::region::elections::LeaderElections;
 use crate::region::group_partitions::GroupPartitions;
 use crate::region::group_state::GroupState;
 use crate::region::leaders::Leaders;
@@ -36,17 +36,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const STABLE_MS: u64 = 3_000;
 
 /// Selects successors and runs both sides of a leadership transfer.
-pub(super) struct Transfers {
+pub(super) struct LeadershipTransfers {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) client: Arc<NodeClient>,
     pub(super) leaders: Arc<Leaders>,
-    pub(super) elections: Arc<Elections>,
+    pub(super) elections: Arc<LeaderElections>,
     pub(super) partitions: Arc<GroupPartitions>,
     pub(super) health: Arc<HealthMonitor>,
 }
 
-impl Transfers {
+impl LeadershipTransfers {
     /// Returns the next group whose leadership should be transferred, and its successor. Groups are
     /// transferred one at a time, because a transfer blocks writes for about half a second.
     pub(super) fn next_transfer(&self) -> Option<(Group, MemberId)> {
@@ -147,21 +147,21 @@ impl Transfers {
         }
     }
 
-    async fn send_yield(&self, member: MemberId, group: GroupId, epoch: Epoch, next: NodeId) {
+    async fn send_yield(&self, member: MemberId, group: GroupId, epoch: LeaderEpoch, next: NodeId) {
         let request = GroupRequest::Yield { group, epoch, next };
         // A member that misses this stays bound by its lease for another second.
         let call = self.client.call_member(member, group, &request, YIELD_TIMEOUT);
         let _ = call.await;
     }
 
-    fn release_lease(&self, group: GroupId, epoch: Epoch) {
+    fn release_lease(&self, group: GroupId, epoch: LeaderEpoch) {
         let now = self.consensus.now();
         self.consensus.lock().release_lease(now, group, epoch);
     }
 
     /// Handles a leader's notification that it is giving up leadership of a group. Releases the
     /// lease granted to that leader, and starts an election if this node is the successor.
-    pub(super) async fn handle_yield(&self, group: GroupId, epoch: Epoch, next: NodeId) -> GroupResponse {
+    pub(super) async fn handle_yield(&self, group: GroupId, epoch: LeaderEpoch, next: NodeId) -> GroupResponse {
         self.release_lease(group, epoch);
         if next == self.consensus.local_id.node {
             self.elections.campaign_now(group).await;

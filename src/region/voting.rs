@@ -3,30 +3,30 @@
 use std::sync::Arc;
 
 use crate::model::consensus::recovery::LogPosition;
-use crate::model::consensus::{Epoch, GroupId};
+use crate::model::consensus::{LeaderEpoch, GroupId};
 use crate::model::hlc::Hlc;
 use crate::model::mutation::{self, Mutation};
 use crate::raft::VotePolicy;
 use crate::region::consensus::Consensus;
-use crate::region::departures::Departures;
+use crate::region::departures::ReplicaTeardowns;
 use crate::wire::raft::StoredVote;
 
 /// Decides whether this node may vote, based on its recovery state and the leases it has granted.
 pub(super) struct Voting {
     pub(super) consensus: Arc<Consensus>,
-    pub(super) departures: Arc<Departures>,
+    pub(super) departures: Arc<ReplicaTeardowns>,
 }
 
 impl VotePolicy for Voting {
-    fn on_group_start(&self, group: GroupId, stored: Option<Epoch>) {
+    fn on_group_start(&self, group: GroupId, stored: Option<LeaderEpoch>) {
         self.consensus.lock().voter_leases.start_group(group, stored);
     }
 
-    fn observe_epoch(&self, group: GroupId, epoch: Epoch) {
+    fn observe_epoch(&self, group: GroupId, epoch: LeaderEpoch) {
         self.consensus.lock().voter_leases.observe_epoch(group, epoch);
     }
 
-    fn may_vote(&self, group: GroupId, candidate: Epoch) -> bool {
+    fn may_vote(&self, group: GroupId, candidate: LeaderEpoch) -> bool {
         let now = self.consensus.now();
         let mut state = self.consensus.lock();
         state.is_recovered(group) && state.voter_leases.try_start_vote(now, group, candidate)
@@ -53,7 +53,7 @@ impl VotePolicy for Voting {
         self.consensus.lock().floor.floor()
     }
 
-    fn on_voter_floor(&self, group: GroupId, candidate: Epoch, floor: Hlc) {
+    fn on_voter_floor(&self, group: GroupId, candidate: LeaderEpoch, floor: Hlc) {
         if mutation::is_on(Mutation::IgnoreVoterFloors) {
             return;
         }
@@ -63,7 +63,7 @@ impl VotePolicy for Voting {
         });
     }
 
-    fn adopt_floor(&self, group: GroupId, epoch: Epoch) -> Option<Hlc> {
+    fn adopt_floor(&self, group: GroupId, epoch: LeaderEpoch) -> Option<Hlc> {
         let mut state = self.consensus.lock();
         let voter_floors = std::mem::take(&mut state.group_mut(group)?.voter_floors);
         let floors = voter_floors

@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::admission::Admission;
 use crate::catalog::homes::Homes;
-use crate::model::consensus::Epoch;
-use crate::model::errors::RegionError;
+use crate::model::consensus::LeaderEpoch;
+use crate::model::errors::RequestError;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::{Namespace, NodeId, PartitionId};
 use crate::model::limits;
@@ -74,7 +74,7 @@ impl LeaderWrites {
         partition: PartitionId,
         transaction: Transaction,
         admission: Admission,
-    ) -> Result<WriteResult, RegionError> {
+    ) -> Result<WriteResult, RequestError> {
         if self.router.leader_of(partition).await? != self.consensus.local_id.node {
             return Err(self.not_leader(partition));
         }
@@ -89,7 +89,7 @@ impl LeaderWrites {
 
     /// Returns the current epoch if this node leads the partition and accepts writes. Such a leader
     /// has applied every entry that was committed before it started serving.
-    fn serving_epoch(&self, partition: PartitionId) -> Option<Epoch> {
+    fn serving_epoch(&self, partition: PartitionId) -> Option<LeaderEpoch> {
         let epoch = self.consensus.lock().group_of(partition).led_epoch()?;
         let view = self.groups.view(partition);
         let is_serving =
@@ -101,14 +101,14 @@ impl LeaderWrites {
     /// home region.
     ///
     /// # Errors
-    /// After [`RegionError::NotLeader`] or [`RegionError::NotHome`], nothing was changed. Other
+    /// After [`RequestError::NotLeader`] or [`RequestError::NotHome`], nothing was changed. Other
     /// errors come from the partition.
     async fn write_as_home(
         &self,
         partition: PartitionId,
         transaction: Transaction,
         admission: Admission,
-    ) -> Result<WriteResult, RegionError> {
+    ) -> Result<WriteResult, RequestError> {
         let first = transaction.writes.first().expect("a transaction has a write");
         let namespace = first.namespace.clone();
         // Read the epoch first. An epoch that starts after a handover drained this partition also
@@ -122,7 +122,7 @@ impl LeaderWrites {
         let check = self.confirm_home(&namespace, PartitionScope::Partition(partition));
         match timeout(HOME_CHECK_TIMEOUT, check).await {
             Ok(result) => result?,
-            Err(_) => return Err(RegionError::NotLeader { leader: None }),
+            Err(_) => return Err(RequestError::NotLeader { leader: None }),
         }
         self.handles[usize::from(partition.0)]
             .write(Some(epoch), transaction, admission)
@@ -131,7 +131,7 @@ impl LeaderWrites {
 
     /// Checks that this region is the namespace's home region. The check reflects every
     /// configuration change committed before the call.
-    async fn confirm_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), RegionError> {
+    async fn confirm_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), RequestError> {
         if !mutation::is_on(Mutation::CheckHomeLocally) {
             let configuration = self.homes.setting_partition(namespace);
             self.reads.catch_up_with_leader(configuration).await?;
@@ -139,12 +139,12 @@ impl LeaderWrites {
         self.homes
             .check(namespace, scope)
             .and_then(|()| self.homes.check_verified(scope))
-            .map_err(|error| RegionError::NotHome(error.to_string()))
+            .map_err(|error| RequestError::NotHome(error.to_string()))
     }
 
-    fn not_leader(&self, partition: PartitionId) -> RegionError {
+    fn not_leader(&self, partition: PartitionId) -> RequestError {
         let leader = self.groups.leader(partition);
-        RegionError::NotLeader {
+        RequestError::NotLeader {
             leader: leader.filter(|leader| *leader != self.consensus.local_id.node),
         }
     }
@@ -159,7 +159,7 @@ impl LeaderWrites {
     pub async fn drained_vectors(
         &self,
         partitions: Vec<PartitionId>,
-    ) -> Result<Vec<(PartitionId, VersionVector)>, RegionError> {
+    ) -> Result<Vec<(PartitionId, VersionVector)>, RequestError> {
         let mut vectors = Vec::new();
         for batch in partitions.chunks(limits::DRAINING_PARTITIONS_MAX) {
             let calls = batch.iter().map(|partition| self.drained_vector(*partition));
@@ -170,7 +170,7 @@ impl LeaderWrites {
         Ok(vectors)
     }
 
-    async fn drained_vector(&self, partition: PartitionId) -> Result<VersionVector, RegionError> {
+    async fn drained_vector(&self, partition: PartitionId) -> Result<VersionVector, RequestError> {
         let started = self.consensus.now();
         loop {
             let leader = self.router.leader_of(partition).await?;
@@ -180,7 +180,7 @@ impl LeaderWrites {
             };
             if self.consensus.now().duration_since(started) > DRAIN_RETRY_TIMEOUT {
                 let reason = format!("partition {partition}, led by {leader}: {cause}");
-                return Err(RegionError::unavailable(reason));
+                return Err(RequestError::unavailable(reason));
             }
             sleep(LEADER_RETRY_DELAY).await;
         }
@@ -213,14 +213,14 @@ impl LeaderWrites {
     ) -> Result<GroupResponse, HandlerError> {
         match self.drain_home(partition).await {
             Ok(vector) => Ok(GroupResponse::HomeDrained(vector)),
-            Err(RegionError::NotLeader { leader }) => Ok(GroupResponse::NotLeader(leader)),
+            Err(RequestError::NotLeader { leader }) => Ok(GroupResponse::NotLeader(leader)),
             Err(error) => Err(HandlerError(error.to_string())),
         }
     }
 
     /// Waits for a partition's in-flight home region writes to finish, across all namespaces, and
     /// then returns the partition's version vector. This node must lead the partition.
-    async fn drain_home(&self, partition: PartitionId) -> Result<VersionVector, RegionError> {
+    async fn drain_home(&self, partition: PartitionId) -> Result<VersionVector, RequestError> {
         let epoch = self.serving_epoch(partition);
         let epoch = epoch.ok_or_else(|| self.not_leader(partition))?;
         let vector = || self.table.read(partition, |view| view.vector.clone());
@@ -234,7 +234,7 @@ impl LeaderWrites {
         // Confirm leadership, so that any later leader starts after the home role was given up.
         // Then apply everything that other members may have exposed to clients.
         let read_index = self.reads.read_index(partition).await;
-        let read_index = read_index.map_err(|error| RegionError::unavailable(error.to_string()))?;
+        let read_index = read_index.map_err(|error| RequestError::unavailable(error.to_string()))?;
         self.reads.wait_applied(partition, read_index).await;
         // If this node still serves in the same epoch, it has applied all its earlier writes,
         // including those from before a node or partition restart.

@@ -6,7 +6,7 @@ use crate::health::engine_state::EngineState;
 use crate::partition::PartitionHandle;
 use crate::peers::serve_rows::RowServer;
 use crate::replication::shipper::{ShipperShared, Shippers};
-use crate::replication::{CommitReceiver, HeartbeatReceiver, Links, QueryServer};
+use crate::replication::{CommitReceiver, HeartbeatReceiver, LinkService, QueryServer};
 
 impl ShipperShared {
     pub(crate) fn new(node: &EngineState, handles: &Arc<[PartitionHandle]>) -> Arc<Self> {
@@ -26,7 +26,7 @@ impl ShipperShared {
     }
 }
 
-impl Links {
+impl LinkService {
     pub(crate) fn new(node: &EngineState, handles: &Arc<[PartitionHandle]>, shippers: Arc<Shippers>) -> Self {
         Self {
             region: node.identity.region,

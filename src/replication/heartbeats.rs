@@ -11,7 +11,7 @@ use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::raft::Term;
 use crate::model::replication::leadership::{LeadershipClaim, LossDetector};
-use crate::model::replication::stall::{StallDetector, Totals};
+use crate::model::replication::stall::{StallDetector, PeerChangeTotals};
 use crate::model::replication::vector_stream::VectorStream;
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
@@ -29,7 +29,7 @@ use crate::topology::local_replica::LocalReplica;
 use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::peer_regions::PeerRegions;
-use crate::topology::routing::NodeReport;
+use crate::topology::routing::HeartbeatReport;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Heartbeat, Message, Ping};
 
@@ -50,7 +50,7 @@ struct ReportedState {
     connected_at: Tick,
     losses: LossDetector,
     /// The last heartbeat, if this node is a hub and the peer is a neighbor.
-    relayed: Option<Arc<NodeReport>>,
+    relayed: Option<Arc<HeartbeatReport>>,
 }
 
 /// Processes the control streams of inbound connections.
@@ -122,7 +122,7 @@ impl HeartbeatReceiver {
         if !self.peers.routing.layout.is_hub(self.identity.region) || !self.is_neighbor(peer) {
             return;
         }
-        reported.relayed = Some(Arc::new(NodeReport {
+        reported.relayed = Some(Arc::new(HeartbeatReport {
             heartbeat: Heartbeat {
                 leads: reported.leads.as_deref().cloned(),
                 ..heartbeat.clone()
@@ -307,7 +307,7 @@ impl HeartbeatReceiver {
                     }))
         };
         let is_quarantined = holder.is_quarantined(now);
-        let (mut totals, mut led) = (Totals::default(), Vec::new());
+        let (mut totals, mut led) = (PeerChangeTotals::default(), Vec::new());
         for (partition, vector) in &reported.vectors {
             let Some(term) = leading::term(&self.groups, *partition) else {
                 reported.stalls.clear(*partition);

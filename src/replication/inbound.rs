@@ -16,7 +16,7 @@ use crate::model::limits;
 use crate::model::replication::vector_stream::VectorStream;
 use crate::model::vector::Dot;
 use crate::partition::apply_window::ApplyWindow;
-use crate::partition::{Origin, PartitionHandle, PartitionMessage, Receipts};
+use crate::partition::{CommitOrigin, PartitionHandle, PartitionMessage, Receipts};
 use crate::peers::error::ConnectionError;
 use crate::peers::streams::unexpected;
 use crate::ports::clock::ClusterClock;
@@ -31,7 +31,7 @@ use crate::topology::partition_table::PartitionTable;
 use crate::topology::peer_regions::PeerRegions;
 use crate::wire::batch;
 use crate::wire::codec::DecodeError;
-use crate::wire::messages::{Batch, Message, RewindReason};
+use crate::wire::messages::{ReplicationBatch, Message, RewindReason};
 
 /// Maximum delay of one bulk batch, which may contain dependencies of the express lane's commits.
 const BULK_DELAY_MAX: Duration = Duration::from_millis(250);
@@ -118,7 +118,7 @@ impl CommitReceiver {
         &self,
         peer: PeerNode,
         lane_number: u8,
-        packed: Batch,
+        packed: ReplicationBatch,
         receipts: &Arc<LaneReceipts>,
         queue: &Arc<Semaphore>,
         window: &mut ApplyWindow<'_>,
@@ -161,7 +161,7 @@ impl CommitReceiver {
             let permits = u32::try_from(permits).expect("clamped to a small limit");
             let permit = Arc::clone(queue).acquire_many_owned(permits).await.ok();
             let lane: Arc<dyn Receipts> = Arc::<LaneReceipts>::clone(receipts);
-            let origin = Origin {
+            let origin = CommitOrigin {
                 region: peer.region,
                 receipts: Some(lane),
             };

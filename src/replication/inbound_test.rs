@@ -25,7 +25,7 @@ async fn offer(node: &TestNode) -> Vec<(PartitionId, RewindReason, String)> {
     let encoded = EncodedCommit::from(commit(dot("eu", 1))).bytes;
     let parts = [P, Q].map(|partition| (partition, vec![encoded.clone()]));
     let parts = parts.to_vec();
-    let batch = Message::Batch(Batch::Plain(Commits { parts }));
+    let batch = Message::Batch(ReplicationBatch::Plain(Commits { parts }));
     lane.sender.send(batch.encode()).await.unwrap();
     let mut rewinds = Vec::new();
     while let Some(message) = next_message(&mut lane).await {
@@ -148,7 +148,7 @@ async fn bulk_lane_waits_until_express_commits_are_applied_or_stall() {
         for (lane, partition, offers) in [(EXPRESS_LANE, P, [1, 0]), (BULK_LANE, Q, [0, 0])] {
             let mut stream = open(&node, Message::OpenLane { lane });
             let parts = vec![(partition, vec![EncodedCommit::from(commit(dot("eu", 1))).bytes])];
-            let batch = Message::Batch(Batch::Plain(Commits { parts }));
+            let batch = Message::Batch(ReplicationBatch::Plain(Commits { parts }));
             stream.sender.send(batch.encode()).await.unwrap();
             assert_eq!(offer_counts(&node).await, offers);
             streams.push(stream);

@@ -31,7 +31,7 @@ use crate::ports::entropy::SeededEntropy;
 use crate::ports::link::{DialTarget, Stream};
 use crate::ports::store::{Committer, Completion, Durability, WriteSet};
 use crate::replication::heartbeats::Peer;
-use crate::replication::links::Links;
+use crate::replication::links::LinkService;
 use crate::replication::shipper::{ShipperHandle, ShipperMessage, Shippers};
 use crate::storage::partition::{EntryBuilder, StoredRows, load};
 use crate::storage::{Database, MemoryChunks, MemoryShards, MemoryStore};
@@ -158,7 +158,7 @@ impl Committer for NoopCommitter {
 pub(crate) struct TestNode {
     pub(crate) handles: Arc<EngineState>,
     pub(crate) clock: Arc<ManualClock>,
-    pub(crate) links: Arc<Links>,
+    pub(crate) links: Arc<LinkService>,
     pub(crate) supervisor: Supervisor,
     /// Handles of the node's partitions, which are never started.
     pub(crate) partitions: Arc<[PartitionHandle]>,
@@ -267,7 +267,7 @@ impl TestNode {
             shipping.insert(link.peer().node, recorded);
         }
         Self {
-            links: Arc::new(Links::new(&handles, &queues, shippers.into())),
+            links: Arc::new(LinkService::new(&handles, &queues, shippers.into())),
             handles,
             clock,
             supervisor,

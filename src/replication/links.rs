@@ -21,7 +21,7 @@ use crate::topology::peer_regions::PeerRegions;
 use crate::wire::messages::{Introduction, Message};
 
 /// Peer service for nodes in other regions.
-pub(crate) struct Links {
+pub(crate) struct LinkService {
     pub(crate) region: RegionId,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) shippers: Arc<Shippers>,
@@ -36,7 +36,7 @@ pub(crate) struct Links {
 
 /// Unregisters an inbound connection when its session ends.
 struct InboundGuard<'a> {
-    links: &'a Links,
+    links: &'a LinkService,
     peer: &'a Peer,
     number: u64,
 }
@@ -49,7 +49,7 @@ impl Drop for InboundGuard<'_> {
     }
 }
 
-impl Links {
+impl LinkService {
     /// Fails if a membership change has removed the peer since the handshake.
     fn peer(&self, remote: &Introduction) -> Result<Peer, ConnectionError> {
         let region = self.peers.region(&remote.region);
@@ -71,7 +71,7 @@ impl Links {
 }
 
 #[async_trait]
-impl PeerService for Links {
+impl PeerService for LinkService {
     fn is_paused(&self, node: &PeerNode) -> bool {
         let region = self.peers.region(&node.region);
         region.is_some_and(|region| region.is_paused())

@@ -24,7 +24,7 @@ use crate::storage::partition::{ReadError, commits_from};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::partition_table::PartitionTable;
-use crate::wire::batch::Packer;
+use crate::wire::batch::BatchEncoder;
 use crate::wire::codec::DecodeError;
 use crate::wire::messages::{Commits, Message};
 
@@ -108,13 +108,13 @@ impl QueryServer {
         if span.partition.0 >= self.identity.partitions.get() {
             return Err(DecodeError::new("a fetch", "it refers to a partition that does not exist").into());
         }
-        let mut packer = Packer::new(self.compression_level);
+        let mut packer = BatchEncoder::new(self.compression_level);
         let mut window = self.rows.open_window();
         let mut next = span.first_seq;
         while next <= span.last_seq {
             let (store, span) = (Arc::clone(&self.database.store), *span);
             // Offload the work, since reading may block and compressing a large batch is slow.
-            let read = move || -> Result<Option<(Packer, Bytes, Seq)>, ReadError> {
+            let read = move || -> Result<Option<(BatchEncoder, Bytes, Seq)>, ReadError> {
                 let commits = read_batch(store.as_ref(), span, next)?;
                 let Some(last) = commits.last().map(|(_, last)| *last) else {
                     return Ok(None);

@@ -33,14 +33,14 @@ struct SurveyResponse {
 }
 
 /// Reports collected from all other regions.
-pub(super) struct RegionSurvey {
+pub(super) struct PeerSurvey {
     /// Responses in arrival order, which puts the lowest latency first.
     responses: Vec<SurveyResponse>,
     /// All other regions.
     regions: Vec<RegionId>,
 }
 
-impl RegionSurvey {
+impl PeerSurvey {
     fn responses_from(&self, region: RegionId) -> impl Iterator<Item = &SurveyResponse> {
         self.responses
             .iter()
@@ -87,17 +87,17 @@ impl RegionSurvey {
     }
 }
 
-/// Collects a [`RegionSurvey`].
-pub(crate) struct Surveyor {
+/// Collects a [`PeerSurvey`].
+pub(crate) struct PeerSurveyor {
     pub(crate) clock: Arc<ClusterClock>,
     pub(crate) peers: Arc<PeerRegions>,
     pub(crate) violations: Arc<Violations>,
 }
 
-impl Surveyor {
+impl PeerSurveyor {
     /// Queries every connected node in the other regions for the partitions it leads and their
     /// version vectors.
-    pub(super) async fn collect(&self) -> RegionSurvey {
+    pub(super) async fn collect(&self) -> PeerSurvey {
         let links = self.peers.links();
         let mut requests: FuturesUnordered<_> = links
             .filter_map(|link| {
@@ -124,7 +124,7 @@ impl Surveyor {
             responses.extend(response.map(|response| self.without_future_incarnations(response)));
         }
         let regions = self.peers.iter().map(|peer| peer.region());
-        RegionSurvey {
+        PeerSurvey {
             responses,
             regions: regions.collect(),
         }

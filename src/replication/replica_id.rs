@@ -11,7 +11,7 @@ use crate::partition::{PartitionHandle, PartitionMessage};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::error_chain;
 use crate::ports::store::Store;
-use crate::replication::region_survey::RegionSurvey;
+use crate::replication::region_survey::PeerSurvey;
 use crate::storage::{Database, bump_incarnation};
 use crate::supervision::{Failure, external};
 use crate::topology::feature_levels::FeatureLevels;
@@ -37,7 +37,7 @@ impl ReplicaIdCheck {
 
     /// Enables writes once the replica ID is settled. Keeps the stored ID if that is safe, and
     /// otherwise starts a new incarnation. The timeout for peer reports counts from `started`.
-    pub(super) async fn confirm(&self, survey: &RegionSurvey, started: Tick) -> Result<(), Failure> {
+    pub(super) async fn confirm(&self, survey: &PeerSurvey, started: Tick) -> Result<(), Failure> {
         let local = self.local_replica.replica();
         let changes = |partition| LocalProgress {
             applied: self.partitions.read(partition, |view| view.vector.get(&local)),

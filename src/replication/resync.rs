@@ -27,7 +27,7 @@ use crate::model::vector::{Dot, VersionVector};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::error_chain;
 use crate::ports::link::Connection;
-use crate::replication::region_survey::{RegionSurvey, Surveyor};
+use crate::replication::region_survey::{PeerSurvey, PeerSurveyor};
 use crate::replication::replica_id::ReplicaIdCheck;
 use crate::replication::row_import::RowImporter;
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
@@ -99,7 +99,7 @@ pub(crate) struct Resyncer {
     pub(crate) partitions: Arc<PartitionTable>,
     pub(crate) salvage: Arc<SalvageRequests>,
     pub(crate) resync_progress: Arc<Mutex<ResyncProgress>>,
-    pub(crate) surveyor: Surveyor,
+    pub(crate) surveyor: PeerSurveyor,
     pub(crate) replica_id: ReplicaIdCheck,
     pub(crate) importer: RowImporter,
     /// Whether an operator has declared that no region has any data.
@@ -239,7 +239,7 @@ impl Resyncer {
         &self,
         state: &mut ResyncState,
         due: Vec<(PartitionId, Option<VersionVector>)>,
-        survey: &RegionSurvey,
+        survey: &PeerSurvey,
     ) -> ResyncPlan {
         let (mut plan, mut waits_for) = (ResyncPlan::default(), Vec::new());
         let (mut empty_count, mut lagging_count) = (0, 0);
@@ -321,7 +321,7 @@ impl Resyncer {
         &self,
         state: &mut ResyncState,
         due: Vec<(PartitionId, Option<VersionVector>)>,
-        survey: &RegionSurvey,
+        survey: &PeerSurvey,
         activity: &Activity,
     ) -> bool {
         let ResyncPlan { sources, empty } = self.plan(state, due, survey);

@@ -13,7 +13,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::PartitionId;
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
-use crate::sinks::message::Message;
+use crate::sinks::message::SinkMessage;
 
 /// Number of queued messages at which a tenant's events stay in the log.
 const QUEUED_MESSAGES_MAX: usize = 1024;
@@ -33,7 +33,7 @@ pub(super) struct PageStart {
 }
 
 struct Queued {
-    message: Arc<Message>,
+    message: Arc<SinkMessage>,
     page: Arc<PageStart>,
 }
 
@@ -73,7 +73,7 @@ impl Backlog {
         count == 0 || (is_within_limits && shared_bytes < SHARED_BYTES_MAX)
     }
 
-    pub(super) fn extend(&mut self, page: &Arc<PageStart>, messages: Vec<Message>) {
+    pub(super) fn extend(&mut self, page: &Arc<PageStart>, messages: Vec<SinkMessage>) {
         for message in messages {
             self.idle_until = Tick::default();
             self.queued_bytes += message.body.len();
@@ -95,7 +95,7 @@ impl Backlog {
     }
 
     /// Returns the next message to send, given the number of deliveries in flight for all tenants.
-    pub(super) fn take_due(&mut self, now: Tick, in_flight: usize) -> Option<(u64, Arc<Message>)> {
+    pub(super) fn take_due(&mut self, now: Tick, in_flight: usize) -> Option<(u64, Arc<SinkMessage>)> {
         if now < self.idle_until || (in_flight >= SHARED_IN_FLIGHT_MAX && self.queue.in_flight() > 0) {
             return None;
         }
@@ -112,7 +112,7 @@ impl Backlog {
     }
 
     /// Schedules a retry. Returns the message if it should become a dead letter.
-    pub(super) fn on_failure(&mut self, number: u64, kind: FailureKind, now: Tick) -> Option<Arc<Message>> {
+    pub(super) fn on_failure(&mut self, number: u64, kind: FailureKind, now: Tick) -> Option<Arc<SinkMessage>> {
         self.idle_until = Tick::default();
         let queued = self.queue.on_failure(number, kind, now)?;
         Some(Arc::clone(&queued.message))

@@ -12,15 +12,15 @@ use tokio::time::Instant;
 
 use crate::catalog::iam_values;
 use crate::model::delivery::FailureKind;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feed::{Event, Selector};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, PartitionId, RegionId, SinkName, Tenant};
 use crate::model::partitioning::partition_of;
 use crate::ports::store::Store;
 use crate::sinks::destination::{Destination, SendError};
-use crate::sinks::message::Message;
-use crate::sinks::service::Sinks;
+use crate::sinks::message::SinkMessage;
+use crate::sinks::service::SinkService;
 use crate::storage::partition::ReadError;
 use crate::wire::keys::row::RowKey;
 use crate::wire::log_requests::LogRequest;
@@ -38,7 +38,7 @@ const REPLAY_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// An event that its destination kept rejecting, or a notice that events were lost.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct DeadLetter {
+pub(crate) struct DeadLetterRecord {
     /// Sorts by the timestamp of the event.
     pub(crate) id: String,
     pub(crate) region: RegionId,
@@ -51,8 +51,8 @@ pub(crate) struct DeadLetter {
     pub(crate) notification: Option<Bytes>,
 }
 
-impl DeadLetter {
-    pub(super) fn new(message: &Message, region: RegionId, reason: String, failed_at: WallTime) -> Self {
+impl DeadLetterRecord {
+    pub(super) fn new(message: &SinkMessage, region: RegionId, reason: String, failed_at: WallTime) -> Self {
         let timestamp = message.event.change.map(|change| change.hlc).unwrap_or_default();
         let suffix = blake3::hash(format!("{region}:{}", message.id).as_bytes()).to_hex();
         Self {
@@ -111,7 +111,7 @@ impl LetterCounts {
     }
 
     /// Corrects the counts if they may be outdated. Returns the number of stored dead letters.
-    pub(super) async fn refresh(&mut self, sinks: &Sinks, sink: SinkName) -> Result<usize, RegionError> {
+    pub(super) async fn refresh(&mut self, sinks: &SinkService, sink: SinkName) -> Result<usize, RequestError> {
         let total = sinks.count_dead_letters(sink).await?;
         // A tenant at its limit may have been dropped.
         let is_current = total == self.total && self.by_tenant.values().all(|count| *count < LETTERS_MAX);
@@ -141,18 +141,18 @@ impl LetterCounts {
     }
 }
 
-impl Sinks {
+impl SinkService {
     pub(super) async fn store_dead_letter(
         &self,
         sink: SinkName,
-        letter: DeadLetter,
-    ) -> Result<(), RegionError> {
+        letter: DeadLetterRecord,
+    ) -> Result<(), RequestError> {
         let write = iam_values::put(&key(sink, &letter.id), &letter)
             .expiring_at(Some(letter.failed_at.plus(RETENTION)));
         self.iam.write_all(vec![write]).await
     }
 
-    pub(crate) async fn count_dead_letters(&self, sink: SinkName) -> Result<usize, RegionError> {
+    pub(crate) async fn count_dead_letters(&self, sink: SinkName) -> Result<usize, RequestError> {
         self.read(move |store| iam_values::count(store, &key(sink, "")))
             .await
     }
@@ -163,7 +163,7 @@ impl Sinks {
         sink: SinkName,
         (only, after): (Option<&str>, Option<&str>),
         limit: usize,
-    ) -> Result<Vec<DeadLetter>, RegionError> {
+    ) -> Result<Vec<DeadLetterRecord>, RequestError> {
         self.config(sink)?;
         let after = after.map(|after| key(sink, after));
         let Some(id) = only else {
@@ -176,11 +176,11 @@ impl Sinks {
         let key = key(sink, id);
         let found = self.read(move |store| iam_values::get(store, &key)).await?;
         Ok(vec![found.ok_or_else(|| {
-            RegionError::NotFound(format!("sink {sink} has no dead letter {id:?}"))
+            RequestError::NotFound(format!("sink {sink} has no dead letter {id:?}"))
         })?])
     }
 
-    pub(crate) async fn discard(&self, sink: SinkName, letters: &[DeadLetter]) -> Result<(), RegionError> {
+    pub(crate) async fn discard(&self, sink: SinkName, letters: &[DeadLetterRecord]) -> Result<(), RequestError> {
         if letters.is_empty() {
             return Ok(());
         }
@@ -200,8 +200,8 @@ impl Sinks {
     pub(crate) async fn replay(
         &self,
         sink: SinkName,
-        letters: &[DeadLetter],
-    ) -> Result<Vec<Result<(), String>>, RegionError> {
+        letters: &[DeadLetterRecord],
+    ) -> Result<Vec<Result<(), String>>, RequestError> {
         let (config, started) = (self.config(sink)?, Instant::now());
         let (mut destinations, mut results) = (BTreeMap::new(), Vec::new());
         let mut unavailable: BTreeMap<(RegionId, Option<Tenant>), String> = BTreeMap::new();
@@ -241,12 +241,12 @@ impl Sinks {
         Ok(results)
     }
 
-    async fn message_of(&self, letter: &DeadLetter) -> Result<Option<Message>, RegionError> {
+    async fn message_of(&self, letter: &DeadLetterRecord) -> Result<Option<SinkMessage>, RequestError> {
         let Some(mut event) = letter.event.clone() else {
             return Ok(None);
         };
         if let Some(body) = letter.notification.clone() {
-            return Ok(Some(Message {
+            return Ok(Some(SinkMessage {
                 id: letter.message_id.clone(),
                 body,
                 event,
@@ -272,13 +272,13 @@ impl Sinks {
             .into_iter()
             .find(|current| current.row == event.row)
             .and_then(|current| current.value);
-        Ok(Message::for_change(event, self.placement))
+        Ok(SinkMessage::for_change(event, self.placement))
     }
 
     pub(super) async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn Store) -> Result<T, ReadError> + Send + 'static,
-    ) -> Result<T, RegionError> {
+    ) -> Result<T, RequestError> {
         self.log
             .replicas
             .catch_up_with_configuration(&Namespace::iam())

@@ -22,7 +22,7 @@ use crate::config::{SaslMechanism, SinkConfig, SinkProtocol};
 use crate::model::delivery::FailureKind;
 use crate::model::ids::RegionId;
 use crate::ports::error_chain;
-use crate::sinks::message::Message;
+use crate::sinks::message::SinkMessage;
 use crate::transport::https::{ClientTls, HttpClient, http_client};
 
 /// Time allowed for one delivery, including a new connection.
@@ -92,7 +92,7 @@ impl Destination {
     }
 
     /// Returns once the destination has acknowledged the message.
-    pub(super) async fn send(&self, message: &Message) -> Result<(), SendError> {
+    pub(super) async fn send(&self, message: &SinkMessage) -> Result<(), SendError> {
         let client = Arc::clone(&self.client.lock());
         let sending = async {
             match client.get_or_try_init(|| self.connect()).await? {
@@ -194,7 +194,7 @@ impl Destination {
         &self,
         context: &jetstream::Context,
         subject: &str,
-        message: &Message,
+        message: &SinkMessage,
     ) -> Result<(), SendError> {
         let mut headers = async_nats::HeaderMap::new();
         // JetStream discards messages with the same ID, even if they have different subjects.
@@ -258,7 +258,7 @@ impl Destination {
         Ok(futures_util::future::try_join_all(connecting).await?)
     }
 
-    async fn produce(&self, partitions: &[PartitionClient], message: &Message) -> Result<(), SendError> {
+    async fn produce(&self, partitions: &[PartitionClient], message: &SinkMessage) -> Result<(), SendError> {
         let key = message.key().into_bytes();
         // The default partitioner of librdkafka.
         let hash = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32IsoHdlc, &key) as usize;
@@ -308,7 +308,7 @@ fn signing_key(secret: &str) -> Result<hmac::Key, SendError> {
 }
 
 impl Webhook {
-    async fn post(&self, Message { id, body, .. }: &Message) -> Result<(), SendError> {
+    async fn post(&self, SinkMessage { id, body, .. }: &SinkMessage) -> Result<(), SendError> {
         let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
         let mut request = hyper::Request::post(self.url.as_str())
             .header("content-type", "application/json")

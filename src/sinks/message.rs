@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::feeds::json::Change;
+use crate::feeds::json::ChangeJson;
 use crate::model::feed::{ChangeId, Event, Value};
 use crate::model::notification::Notification;
 use crate::model::object::NULL_VERSION;
@@ -12,7 +12,7 @@ use crate::ports::clock::format_wall_time;
 
 /// One event, rendered for delivery.
 #[derive(Debug)]
-pub(super) struct Message {
+pub(super) struct SinkMessage {
     /// The same in every attempt and every region, so that receivers can discard duplicates.
     pub(super) id: String,
     pub(super) body: Bytes,
@@ -21,9 +21,9 @@ pub(super) struct Message {
     pub(super) is_notification: bool,
 }
 
-impl Message {
+impl SinkMessage {
     pub(super) fn for_change(event: Event, placement: Option<PlacementId>) -> Option<Self> {
-        let body = serde_json::to_vec(&Change::new(
+        let body = serde_json::to_vec(&ChangeJson::new(
             &event,
             event.row.record.namespace.plain_name(),
             placement,

@@ -18,5 +18,5 @@ mod service;
 #[cfg(test)]
 mod sinks_test;
 
-pub(crate) use dead_letters::DeadLetter;
-pub(crate) use service::Sinks;
+pub(crate) use dead_letters::DeadLetterRecord;
+pub(crate) use service::SinkService;

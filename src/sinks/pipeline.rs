@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::catalog::iam_values;
 use crate::config::{Delivery, SinkConfig};
 use crate::model::bucket::ObjectQuery;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::feed::{Cursor, Position, Value};
 use crate::model::ids::{PartitionId, RegionId, Tenant};
@@ -25,14 +25,14 @@ use crate::model::session::Consistency;
 use crate::model::vector::VersionVector;
 use crate::ports::clock::Clock as _;
 use crate::sinks::backlog::{Backlog, PageStart, RETRY_POLL_INTERVAL};
-use crate::sinks::dead_letters::{DeadLetter, LetterCounts};
+use crate::sinks::dead_letters::{DeadLetterRecord, LetterCounts};
 use crate::sinks::destination::{Destination, SendError};
-use crate::sinks::message::Message;
-use crate::sinks::service::Sinks;
+use crate::sinks::message::SinkMessage;
+use crate::sinks::service::SinkService;
 use crate::supervision::{Activity, external};
 use crate::telemetry::counts::SinkCounts;
 use crate::topology::log_watchers::Watch;
-use crate::wire::consumer::{Consumer, ConsumerId, SINK_PROGRESS_PREFIX, SinkProgress};
+use crate::wire::consumer::{ConsumerRecord, ConsumerId, SINK_PROGRESS_PREFIX, SinkProgress};
 use crate::wire::log_requests::{LogFilter, LogPage, LogRequest};
 
 /// Maximum number of tenants whose own position is stored. A position takes a few kilobytes.
@@ -47,7 +47,7 @@ const LAGGING_AGE_MS: u64 = 10_000;
 const READ_PAUSE: Duration = Duration::from_millis(10);
 
 pub(super) struct Pipeline<'a> {
-    sinks: &'a Sinks,
+    sinks: &'a SinkService,
     config: &'a SinkConfig,
     region: RegionId,
     activity: &'a Activity,
@@ -65,11 +65,11 @@ pub(super) struct Pipeline<'a> {
 
 impl<'a> Pipeline<'a> {
     pub(super) async fn open(
-        sinks: &'a Sinks,
+        sinks: &'a SinkService,
         config: &'a SinkConfig,
         region: RegionId,
         activity: &'a Activity,
-    ) -> Result<Self, RegionError> {
+    ) -> Result<Self, RequestError> {
         let partitions = &sinks.log.partitions;
         let stored = sinks
             .consumers
@@ -111,7 +111,7 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Advances each tenant from the consumer's position to its own.
-    async fn resume(&mut self) -> Result<(), RegionError> {
+    async fn resume(&mut self) -> Result<(), RequestError> {
         let key = self.progress_key();
         let reading = self
             .sinks
@@ -141,7 +141,7 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Delivers events. Returns only once all events of a removed region have been delivered.
-    pub(super) async fn run(mut self) -> Result<(), RegionError> {
+    pub(super) async fn run(mut self) -> Result<(), RequestError> {
         let sinks = self.sinks;
         let destination = &Destination::new(self.config.clone(), self.region);
         let mut in_flight = FuturesUnordered::new();
@@ -214,7 +214,7 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Reads new events of all tenants. Events for which a tenant has no room stay in the log.
-    async fn read_page(&mut self) -> Result<(), RegionError> {
+    async fn read_page(&mut self) -> Result<(), RequestError> {
         let Some(partition) = self.watch.take_after(self.last_read) else {
             return Ok(());
         };
@@ -256,7 +256,7 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Queues events that [`Self::read_page`] left in the log.
-    async fn reread_page(&mut self) -> Result<(), RegionError> {
+    async fn reread_page(&mut self) -> Result<(), RequestError> {
         let Some(&tenant) = self.next_reread() else {
             return Ok(());
         };
@@ -289,7 +289,7 @@ impl<'a> Pipeline<'a> {
         &self,
         start: &PageStart,
         is_wanted: impl Fn(Option<Tenant>) -> bool,
-    ) -> Result<LogPage, RegionError> {
+    ) -> Result<LogPage, RequestError> {
         let mut namespaces = self.config.namespaces.clone();
         namespaces.retain(|namespace| is_wanted(namespace.tenant()));
         let name = self.config.name;
@@ -309,23 +309,23 @@ impl<'a> Pipeline<'a> {
         }
         if page.has_gap {
             tracing::error!(sink = %name, %partition, "events may have been lost, because the log no longer has the changes that follow the sink's position");
-            let notice = DeadLetter::for_gap(self.region, partition, self.sinks.log.clock.latest_time());
+            let notice = DeadLetterRecord::for_gap(self.region, partition, self.sinks.log.clock.latest_time());
             self.sinks.store_dead_letter(name, notice).await?;
         }
         Ok(page)
     }
 
-    fn render(&self, page: LogPage) -> BTreeMap<Option<Tenant>, Vec<Message>> {
+    fn render(&self, page: LogPage) -> BTreeMap<Option<Tenant>, Vec<SinkMessage>> {
         let placement = self.sinks.placement;
         let notifications = page
             .notifications
             .into_iter()
             .filter(|(_, _, event)| self.config.accepts(&event.row.record.namespace))
-            .filter_map(|found| Message::for_notification(found, placement));
+            .filter_map(|found| SinkMessage::for_notification(found, placement));
         let changes = page
             .events
             .into_iter()
-            .filter_map(|event| Message::for_change(event, placement));
+            .filter_map(|event| SinkMessage::for_change(event, placement));
         let mut messages = BTreeMap::<_, Vec<_>>::new();
         for message in notifications.chain(changes) {
             let tenant = message.event.row.record.namespace.tenant();
@@ -340,7 +340,7 @@ impl<'a> Pipeline<'a> {
         tenant: Option<Tenant>,
         number: u64,
         result: Result<(), SendError>,
-    ) -> Option<DeadLetter> {
+    ) -> Option<DeadLetterRecord> {
         let Err(SendError { kind, reason }) = result else {
             self.backlog(tenant).on_success(number);
             self.has_advanced = true;
@@ -360,7 +360,7 @@ impl<'a> Pipeline<'a> {
             return None;
         }
         self.backlog(tenant).hold(number);
-        Some(DeadLetter::new(
+        Some(DeadLetterRecord::new(
             &message,
             self.region,
             reason,
@@ -373,8 +373,8 @@ impl<'a> Pipeline<'a> {
         &mut self,
         tenant: Option<Tenant>,
         number: u64,
-        result: Result<(), RegionError>,
-    ) -> Result<(), RegionError> {
+        result: Result<(), RequestError>,
+    ) -> Result<(), RequestError> {
         result?;
         self.backlog(tenant).remove(number);
         self.has_advanced = true;
@@ -382,7 +382,7 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Updates the metrics, and stores the positions if they have advanced.
-    async fn checkpoint(&mut self) -> Result<(), RegionError> {
+    async fn checkpoint(&mut self) -> Result<(), RequestError> {
         self.backlogs.retain(|_, backlog| !backlog.is_empty());
         if self.backlogs.is_empty() {
             self.activity.record_success();
@@ -408,12 +408,12 @@ impl<'a> Pipeline<'a> {
             .store(lagging as u64, Ordering::Relaxed);
     }
 
-    async fn store(&self) -> Result<(), RegionError> {
+    async fn store(&self) -> Result<(), RequestError> {
         let read = Cursor {
             position: self.read.clone(),
             ..Cursor::default()
         };
-        let mut consumer = Consumer {
+        let mut consumer = ConsumerRecord {
             id: ConsumerId::Sink(self.config.name, self.region),
             cursor: read.clone(),
             updated_at: self.sinks.log.clock.latest_time(),
@@ -438,9 +438,9 @@ impl<'a> Pipeline<'a> {
     }
 }
 
-impl Sinks {
+impl SinkService {
     /// Sends a message, unless it announces an object whose data cannot be read in this region yet.
-    async fn send(&self, destination: &Destination, message: &Message) -> Result<(), SendError> {
+    async fn send(&self, destination: &Destination, message: &SinkMessage) -> Result<(), SendError> {
         if let Some(Value::Object(object)) = &message.event.value {
             let (record, admission) = (&message.event.row.record, self.admitter.admit_unlimited()?);
             let (bucket, key) = (record.namespace.without_generation(), record.key.clone());

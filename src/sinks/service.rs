@@ -15,7 +15,7 @@ use crate::config::{Delivery, SinkConfig};
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::region_log::RegionLog;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{RegionId, SinkName};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::placement::PlacementId;
@@ -30,7 +30,7 @@ use crate::wire::consumer::ConsumerId;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The configured sinks.
-pub(crate) struct Sinks {
+pub(crate) struct SinkService {
     pub(crate) placement: Option<PlacementId>,
     pub(crate) configs: Vec<SinkConfig>,
     pub(crate) consumers: Arc<ConsumerCatalog>,
@@ -42,7 +42,7 @@ pub(crate) struct Sinks {
     pub(crate) objects: Objects,
 }
 
-impl Sinks {
+impl SinkService {
     pub(crate) fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         for config in &self.configs {
             let (spec, argument) = (
@@ -58,10 +58,10 @@ impl Sinks {
         }
     }
 
-    pub(crate) fn config(&self, name: SinkName) -> Result<&SinkConfig, RegionError> {
+    pub(crate) fn config(&self, name: SinkName) -> Result<&SinkConfig, RequestError> {
         let found = self.configs.iter().find(|config| config.name == name);
         found.ok_or_else(|| {
-            RegionError::NotFound(format!(
+            RequestError::NotFound(format!(
                 "the regions.toml of this node has no sink {name}: see `atoll sink list`"
             ))
         })
@@ -104,7 +104,7 @@ impl Sinks {
 
     /// Returns the regions for which this node delivers. The first voter inherits the undelivered
     /// events of removed regions.
-    fn regions(&self, config: &SinkConfig) -> Result<BTreeSet<RegionId>, RegionError> {
+    fn regions(&self, config: &SinkConfig) -> Result<BTreeSet<RegionId>, RequestError> {
         let (list, local) = (self.log.peers.list(), self.log.identity.region);
         if !self.log.groups.leads(SYSTEM_PARTITION) || !list.is_voter(&local) {
             return Ok(BTreeSet::new());

@@ -14,7 +14,7 @@ use crate::model::workspace::RowSource as _;
 use crate::ports::store::{Family, Store, WriteSet};
 use crate::storage::chunk_references::{all_needed_by, reference_key};
 use crate::storage::pack_catalog::{PackCatalog, continue_if};
-use crate::storage::partition::{ObjectReader, ReadError, StoredRows, read_value, scan};
+use crate::storage::partition::{ObjectRowReader, ReadError, StoredRows, read_value, scan};
 use crate::wire::keys::chunks as keys;
 use crate::wire::keys::exposure::Unconfirmed;
 use crate::wire::keys::references::Referrer;
@@ -64,7 +64,7 @@ impl DemandReader<'_> {
             summary.and_then(|(row, id)| ObjectSummary::from_row(id, row)),
         ) {
             (_, Some(summary)) => {
-                let storage = ObjectReader::new(&rows, &key.row.record).storage(&summary)?;
+                let storage = ObjectRowReader::new(&rows, &key.row.record).storage(&summary)?;
                 demand.add_version(storage, summary.version.hlc.wall(), self.now);
             }
             (Some(Row::Upload(_)), None) => demand.is_part = true,

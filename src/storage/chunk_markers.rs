@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use crate::model::hlc::WallTime;
 use crate::model::object::ChunkId;
-use crate::model::quarantine::{HeldChunk, Release, Uptime};
+use crate::model::quarantine::{HeldChunk, ChunkRelease, Uptime};
 use crate::ports::store::{Store, StoreError};
 use crate::storage::chunk_references::{PART_MARKER, ReferenceStatus, reference_key};
 use crate::wire::keys::references::Referrer;
 use crate::wire::values::encode_held_chunk;
 
 /// An index key and its new value. `None` deletes the key.
-pub(super) type Change = (Vec<u8>, Option<Vec<u8>>);
+pub(super) type MarkerUpdate = (Vec<u8>, Option<Vec<u8>>);
 
-pub(super) fn marker(chunk: ChunkId, value: Option<Vec<u8>>) -> Change {
+pub(super) fn marker(chunk: ChunkId, value: Option<Vec<u8>>) -> MarkerUpdate {
     (reference_key(chunk, Referrer::Unreferenced), value)
 }
 
@@ -37,7 +37,7 @@ pub struct Garbage {
 #[derive(Default)]
 pub(super) struct GarbageScan {
     /// Updates to apply to the index.
-    pub(super) changes: Vec<Change>,
+    pub(super) changes: Vec<MarkerUpdate>,
     pub(super) garbage: Vec<Garbage>,
 }
 
@@ -87,7 +87,7 @@ pub(super) fn read_releases(
     store: &dyn Store,
     ids: Vec<ChunkId>,
     now: WallTime,
-) -> Result<(Vec<Change>, Vec<Option<Release>>), StoreError> {
+) -> Result<(Vec<MarkerUpdate>, Vec<Option<ChunkRelease>>), StoreError> {
     let mut changes = Vec::new();
     let mut releases = Vec::new();
     for id in ids {
@@ -102,7 +102,7 @@ pub(super) fn read_releases(
             changes.push(marker(id, None));
         }
         let age_ms = now.millis_since(since.unwrap_or(now).max(status.listed_until));
-        releases.push(is_released.then_some(Release {
+        releases.push(is_released.then_some(ChunkRelease {
             age_ms,
             is_deleted: status.is_deleted,
         }));
@@ -117,7 +117,7 @@ pub(super) fn release_unknown(
     ids: Vec<ChunkId>,
     age: Duration,
     uptime: Uptime,
-) -> Result<Vec<Change>, StoreError> {
+) -> Result<Vec<MarkerUpdate>, StoreError> {
     let mut changes = Vec::new();
     for id in ids {
         let status = ReferenceStatus::read(store, &id)?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// Distinguishes a data directory from its copies, as far as the operating system allows.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Fingerprint {
+pub struct DirectoryFingerprint {
     /// Survives reboots and the move of a volume to another machine. A block-level copy has the
     /// same value only if its disk reports no serial number, or the same one.
     pub directory: u64,
@@ -18,7 +18,7 @@ pub struct Fingerprint {
     pub is_copy: bool,
 }
 
-impl Fingerprint {
+impl DirectoryFingerprint {
     /// Reads the fingerprint of a data directory.
     pub(crate) fn read(path: &Path) -> std::io::Result<Self> {
         let metadata = fs::metadata(path)?;

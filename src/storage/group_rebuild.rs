@@ -122,7 +122,7 @@ fn restart_at(set: &mut WriteSet, group: GroupId, id: StoredLogId, members: Stor
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::consensus::{Epoch, NodeRole};
+    use crate::model::consensus::{LeaderEpoch, NodeRole};
     use crate::model::ids::PartitionId;
     use crate::model::samples_test::member;
     use crate::ports::store::Durability;
@@ -174,7 +174,7 @@ mod tests {
         ] {
             let store = store_with(entries, applied);
             let rebuild = Rebuild {
-                epoch: Epoch {
+                epoch: LeaderEpoch {
                     term: 9,
                     leader: member("a"),
                 },

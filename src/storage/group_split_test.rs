@@ -3,12 +3,12 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::model::consensus::{Epoch, REGION_GROUP};
+use crate::model::consensus::{LeaderEpoch, REGION_GROUP};
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::raft::Term;
 use crate::model::samples_test::member;
 use crate::storage::MemoryStore;
-use crate::wire::group::Proposal;
+use crate::wire::group::PartitionProposal;
 use crate::wire::raft::StoredApplied;
 
 fn layout(level: u8) -> Layout {
@@ -47,9 +47,9 @@ impl Log {
             .partitions()
             .filter(|partition| u64::from(partition.0) % 2 == index % 2);
         let entry = Some(Bytes::from(vec![7; self.proposal_bytes]));
-        let proposal = Proposal { number: index, entry };
+        let proposal = PartitionProposal { number: index, entry };
         let batch = ProposalBatch {
-            epoch: Epoch {
+            epoch: LeaderEpoch {
                 term: 3,
                 leader: member("a"),
             },

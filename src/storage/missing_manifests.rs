@@ -11,7 +11,7 @@ use crate::model::chunk::{ChunkId, ChunkOwner};
 use crate::model::partition_set::PartitionSet;
 use crate::model::quarantine::Uptime;
 use crate::storage::chunk_demand::Unexpanded;
-use crate::storage::quarantine::Quarantine;
+use crate::storage::quarantine::QuarantineStore;
 
 /// Time after which a missing manifest counts as lost. Allows for several attempts to fetch it.
 const TRANSIT_MAX: Duration = Duration::from_secs(20);
@@ -34,7 +34,7 @@ pub struct MissingManifests {
 pub(super) struct ManifestAges(BTreeMap<ChunkId, Uptime>);
 
 impl ManifestAges {
-    pub(super) fn observe(&mut self, unexpanded: Unexpanded, quarantine: &Quarantine) -> MissingManifests {
+    pub(super) fn observe(&mut self, unexpanded: Unexpanded, quarantine: &QuarantineStore) -> MissingManifests {
         let now = quarantine.now();
         let previous = std::mem::take(&mut self.0);
         let mut missing = MissingManifests::default();

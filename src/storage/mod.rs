@@ -64,7 +64,7 @@ pub use database::Database;
 pub use disks::{
     DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner, Disks, PLACEMENTS_DIRECTORY, permit_adoption,
 };
-pub use fingerprint::Fingerprint;
+pub use fingerprint::DirectoryFingerprint;
 pub use identity::{
     ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation, check_format,
     check_or_create, read,
@@ -74,7 +74,7 @@ pub(crate) use identity::{decode as decode_identity, encode as encode_identity};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::{FailedWrite, MemoryStore};
 pub use node_chunks::NodeChunks;
-pub use quarantine::Quarantine;
+pub use quarantine::QuarantineStore;
 pub use rocks::{EngineStats, RocksStore};
 pub use rocks_encryption::is_encrypted;
 pub use rocks_open::OpenReport;

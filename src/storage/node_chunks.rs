@@ -24,12 +24,12 @@ use crate::model::ids::PartitionId;
 use crate::model::limits;
 use crate::model::missing_chunks::MissingChunks;
 use crate::model::object::ChunkId;
-use crate::model::quarantine::{Evidence, Release};
+use crate::model::quarantine::{Evidence, ChunkRelease};
 use crate::ports::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
 use crate::ports::clock::Clock;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet, commit};
 use crate::storage::chunk_demand::{DemandReader, is_expanded, partitions_that_had, unexpanded_manifests};
-use crate::storage::chunk_markers::{Change, Garbage, GarbageScan, marker, read_releases, release_unknown};
+use crate::storage::chunk_markers::{MarkerUpdate, Garbage, GarbageScan, marker, read_releases, release_unknown};
 use crate::storage::chunk_references::{
     PART_MARKER, ReferenceStatus, Referrers, manifest_references, needed_by, reference_key, referenced_after,
 };
@@ -39,7 +39,7 @@ use crate::storage::missing_manifests::{ManifestAges, MissingManifests};
 use crate::storage::new_references::ReferenceQueue;
 use crate::storage::pack_catalog::PackCatalog;
 use crate::storage::partition::ReadError;
-use crate::storage::quarantine::Quarantine;
+use crate::storage::quarantine::QuarantineStore;
 use crate::wire::keys::references::Referrer;
 use crate::wire::manifest;
 
@@ -58,7 +58,7 @@ pub struct NodeChunks {
     pub new_references: ReferenceQueue,
     /// State of the sweeps that remove unreferenced chunks before their grace period ends.
     pub sweeps: ChunkSweeps,
-    pub quarantine: Quarantine,
+    pub quarantine: QuarantineStore,
     manifest_ages: Mutex<ManifestAges>,
     backlog: Mutex<MissingChunks>,
     exposure: Mutex<ExposureState>,
@@ -75,7 +75,7 @@ impl NodeChunks {
         quarantine: Duration,
     ) -> Self {
         Self {
-            quarantine: Quarantine::new(database.clone(), Arc::clone(&clock), quarantine),
+            quarantine: QuarantineStore::new(database.clone(), Arc::clone(&clock), quarantine),
             chunks,
             database,
             clock,
@@ -297,7 +297,7 @@ impl NodeChunks {
         &self,
         ids: Vec<ChunkId>,
         now: WallTime,
-    ) -> Result<Vec<Option<Release>>, ChunkError> {
+    ) -> Result<Vec<Option<ChunkRelease>>, ChunkError> {
         let read = move |store: &dyn Store| read_releases(store, ids, now);
         let (changes, releases) = self.read_index(read).await?;
         self.apply_changes(changes).await?;
@@ -662,7 +662,7 @@ impl NodeChunks {
         result.unwrap_or(Err(StoreError::Closed))
     }
 
-    async fn apply_changes(&self, changes: Vec<Change>) -> Result<(), StoreError> {
+    async fn apply_changes(&self, changes: Vec<MarkerUpdate>) -> Result<(), StoreError> {
         for batch in changes.chunks(CHANGES_PER_WRITE) {
             let mut set = WriteSet::new();
             for (key, value) in batch {

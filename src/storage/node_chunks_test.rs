@@ -259,7 +259,7 @@ async fn quarantine_continues_after_a_restart_and_excludes_the_downtime() {
     fixture.clock.advance(GRACE / 2);
     fixture.chunks.quarantine.save_uptime().await;
     fixture.clock.advance(10 * GRACE);
-    let restarted = Quarantine::new(
+    let restarted = QuarantineStore::new(
         fixture.chunks.database.clone(),
         Arc::<ManualClock>::clone(&fixture.clock),
         GRACE,

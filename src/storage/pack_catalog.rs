@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use crate::model::chunk::ChunkId;
 use crate::model::limits;
-use crate::model::pack::{CatalogTotals, Contents, Extent, Pack, PackChange, PackId};
+use crate::model::pack::{CatalogTotals, PackContents, Extent, Pack, PackChange, PackId};
 use crate::ports::store::{Family, Store, WriteSet};
 use crate::storage::partition::{ReadError, read_value, scan};
 use crate::wire::keys::row::KeyRange;
@@ -91,12 +91,12 @@ impl PackCatalog<'_> {
     }
 
     /// Returns all chunks in a pack, including those that a later pack has taken over.
-    pub fn contents(self, id: PackId) -> Result<Contents, ReadError> {
+    pub fn contents(self, id: PackId) -> Result<PackContents, ReadError> {
         Ok(self.get(&keys::contents(id))?.unwrap_or_default())
     }
 
     /// Returns the chunks in `contents` whose index entries point to the pack.
-    pub fn indexed(self, id: PackId, contents: &Contents) -> Result<Contents, ReadError> {
+    pub fn indexed(self, id: PackId, contents: &PackContents) -> Result<PackContents, ReadError> {
         let mut indexed = Vec::new();
         for entry in contents {
             if self.get::<IndexEntry>(&keys::chunk(&entry.0))? == Some((id, entry.1)) {
@@ -115,7 +115,7 @@ impl PackCatalog<'_> {
     }
 
     /// Returns the chunks in `contents` that the index assigns to no listed pack.
-    pub fn unlocated(self, contents: &Contents) -> Result<Contents, ReadError> {
+    pub fn unlocated(self, contents: &PackContents) -> Result<PackContents, ReadError> {
         let mut unlocated = Vec::new();
         for entry in contents {
             if self.locate(&entry.0)?.is_none() {
@@ -204,7 +204,7 @@ impl PackCatalog<'_> {
         Ok(affected.into_iter().map(|(chunk, _)| chunk).collect())
     }
 
-    fn put(self, pack: &Pack, contents: &Contents, set: &mut WriteSet) -> Result<Contents, ReadError> {
+    fn put(self, pack: &Pack, contents: &PackContents, set: &mut WriteSet) -> Result<PackContents, ReadError> {
         set.put(Family::Packs, &keys::pack(pack.id), &encode(pack));
         if !pack.is_active() {
             return self.indexed(pack.id, &self.contents(pack.id)?);
@@ -226,7 +226,7 @@ impl PackCatalog<'_> {
         id: PackId,
         released: &[ChunkId],
         set: &mut WriteSet,
-    ) -> Result<Option<Contents>, ReadError> {
+    ) -> Result<Option<PackContents>, ReadError> {
         let indexed = self.indexed(id, &self.contents(id)?)?;
         let released: BTreeSet<_> = released.iter().collect();
         if !indexed.iter().all(|(chunk, _)| released.contains(chunk)) {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::pack::PackId;
 use crate::model::quarantine::{Amount, HeldPack, UnknownKind, Uptime};
 use crate::model::tick::Tick;
@@ -23,7 +23,7 @@ use crate::wire::keys::row::KeyRange;
 use crate::wire::packs::{decode, encode};
 
 /// The quarantine of one engine on this node.
-pub struct Quarantine {
+pub struct QuarantineStore {
     database: Database,
     clock: Arc<dyn Clock>,
     period: Duration,
@@ -33,7 +33,7 @@ pub struct Quarantine {
     amounts: Mutex<BTreeMap<UnknownKind, Amount>>,
 }
 
-impl Quarantine {
+impl QuarantineStore {
     pub(super) fn new(database: Database, clock: Arc<dyn Clock>, period: Duration) -> Self {
         let stored = read_value(
             database.store.as_ref(),
@@ -92,7 +92,7 @@ impl Quarantine {
         }
     }
 
-    pub(crate) async fn get(&self, kind: UnknownKind, id: PackId) -> Result<Option<HeldPack>, RegionError> {
+    pub(crate) async fn get(&self, kind: UnknownKind, id: PackId) -> Result<Option<HeldPack>, RequestError> {
         let read = move |store: &dyn Store| {
             read_value(store, Family::Chunks, &keys::held(kind, id), decode::<HeldPack>)
         };
@@ -105,7 +105,7 @@ impl Quarantine {
     }
 
     /// Starts the quarantine of a pack, unless it has started. Returns whether it is over.
-    pub(crate) async fn hold(&self, kind: UnknownKind, id: PackId) -> Result<bool, RegionError> {
+    pub(crate) async fn hold(&self, kind: UnknownKind, id: PackId) -> Result<bool, RequestError> {
         if let Some(held) = self.get(kind, id).await? {
             return Ok(self.has_expired(held.since));
         }
@@ -121,23 +121,23 @@ impl Quarantine {
         self.write(&keys::held(kind, id), None).await;
     }
 
-    pub(crate) async fn held(&self, kind: UnknownKind) -> Result<BTreeSet<PackId>, RegionError> {
+    pub(crate) async fn held(&self, kind: UnknownKind) -> Result<BTreeSet<PackId>, RequestError> {
         self.ids_in(keys::all_held(kind)).await
     }
 
     /// Returns the IDs of the pack catalogs that this node has had.
-    pub(crate) async fn catalogs(&self) -> Result<BTreeSet<PackId>, RegionError> {
+    pub(crate) async fn catalogs(&self) -> Result<BTreeSet<PackId>, RequestError> {
         self.ids_in(keys::catalogs()).await
     }
 
-    pub(crate) async fn add_catalog(&self, id: PackId) -> Result<(), RegionError> {
+    pub(crate) async fn add_catalog(&self, id: PackId) -> Result<(), RequestError> {
         if !self.catalogs().await?.contains(&id) {
             self.write(&keys::catalog(id), Some(&[])).await;
         }
         Ok(())
     }
 
-    async fn ids_in(&self, range: KeyRange) -> Result<BTreeSet<PackId>, RegionError> {
+    async fn ids_in(&self, range: KeyRange) -> Result<BTreeSet<PackId>, RequestError> {
         let read = move |store: &dyn Store| -> Result<_, ReadError> {
             let mut ids = BTreeSet::new();
             scan(store, Family::Chunks, &range, |key, _| {

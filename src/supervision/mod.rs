@@ -40,7 +40,7 @@ pub use policy::{Backoff, Failure, Spec, external, panic_text};
 pub use record::{FAILING_THRESHOLD, STABILIZATION_PERIOD};
 pub use registry::Registry;
 pub use restarter::StartFailure;
-pub use status::{ActivityState, ActivityStatus, Kind, LastError, Progress, Totals};
+pub use status::{ActivityState, ActivityStatus, Kind, LastError, Progress, ActivityTotals};
 pub use supervisor::Supervisor;
 pub use thread::{ThreadExit, spawn_thread};
 pub use worker::{Next, Schedule, Throttle, Worker};

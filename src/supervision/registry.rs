@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::supervision::activity::{Leaf, Scope};
 use crate::supervision::record::Record;
-use crate::supervision::status::{ActivityStatus, Totals};
+use crate::supervision::status::{ActivityStatus, ActivityTotals};
 
 /// A supervisor, or the restarter of a leaf.
 #[derive(Debug)]
@@ -36,8 +36,8 @@ impl Registry {
 
     /// Returns counters by activity name. The number of names does not depend on the number of
     /// partitions or peers.
-    pub fn totals(&self) -> BTreeMap<String, Totals> {
-        let mut by_name = BTreeMap::<_, Totals>::new();
+    pub fn totals(&self) -> BTreeMap<String, ActivityTotals> {
+        let mut by_name = BTreeMap::<_, ActivityTotals>::new();
         for status in self.snapshot() {
             let totals = by_name.entry(status.name).or_default();
             totals.failing += u64::from(status.failing);

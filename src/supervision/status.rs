@@ -77,7 +77,7 @@ pub struct ActivityStatus {
 
 /// Sums over the activities that share a name, for metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Totals {
+pub struct ActivityTotals {
     pub failing: u64,
     pub runs: u64,
     pub restarts: u64,

@@ -243,7 +243,7 @@ async fn totals_combine_activities_that_share_a_name() {
         raft.spawn_task(Spec::new("group").key(key), Events::new(), crash);
     }
     advance(301).await;
-    let totals = Totals {
+    let totals = ActivityTotals {
         failing: 4,
         runs: 0,
         restarts: 8,

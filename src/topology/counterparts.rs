@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::model::ids::RegionId;
-use crate::model::placement::{Placement, PlacementName};
+use crate::model::placement::{PlacementRecord, PlacementName};
 use crate::ports::back_reference::BackReference;
 use crate::topology::peer_regions::PeerRegions;
 
@@ -40,7 +40,7 @@ impl<T: Send + Sync + 'static> Counterparts<T> {
         &self,
         peers: &'a PeerRegions,
         local: RegionId,
-    ) -> Vec<(&'a Placement, Option<Arc<T>>)> {
+    ) -> Vec<(&'a PlacementRecord, Option<Arc<T>>)> {
         let component = |name| self.0.lock().get(&name).and_then(BackReference::upgrade);
         let placements = peers.list().placements().iter();
         let hosted = placements.filter(|placement| placement.is_linked(&local));

@@ -13,7 +13,7 @@ use crate::model::hubs::routes::PeerNode;
 use crate::model::mutation::{self, Mutation};
 use crate::ports::store::{Durability, Store, StoreError};
 use crate::storage::{self, Database, Identity, IdentityError};
-use crate::topology::signal::{Signal, Subscription};
+use crate::topology::signal::{ChangeNotifier, Subscription};
 
 /// The binary that a node runs.
 #[derive(Debug, Clone)]
@@ -46,7 +46,7 @@ pub struct FeatureLevels {
     is_new_cluster: AtomicBool,
     expects_activation: AtomicBool,
     identity_lock: Arc<tokio::sync::Mutex<()>>,
-    changed: Signal,
+    changed: ChangeNotifier,
 }
 
 impl FeatureLevels {
@@ -58,7 +58,7 @@ impl FeatureLevels {
             is_new_cluster: AtomicBool::new(false),
             expects_activation: AtomicBool::new(false),
             identity_lock: Arc::default(),
-            changed: Signal::default(),
+            changed: ChangeNotifier::default(),
         }
     }
 

@@ -11,7 +11,7 @@ use crate::model::limits;
 use crate::ports::store::{Durability, Family, StoreError, WriteSet};
 use crate::storage::Database;
 use crate::storage::partition::{ReadError, read_value};
-use crate::topology::signal::{Signal, Subscription};
+use crate::topology::signal::{ChangeNotifier, Subscription};
 use crate::wire::fenced::{FencedMembers, decode_fenced, encode_fenced};
 use crate::wire::keys::meta;
 
@@ -25,7 +25,7 @@ pub struct FencedNodes {
     local: MemberId,
     database: Database,
     members: Mutex<FencedMembers>,
-    added: Signal,
+    added: ChangeNotifier,
 }
 
 impl FencedNodes {
@@ -45,7 +45,7 @@ impl FencedNodes {
             local,
             database,
             members: Mutex::new(stored.unwrap_or_default()),
-            added: Signal::default(),
+            added: ChangeNotifier::default(),
         })
     }
 

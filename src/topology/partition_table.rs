@@ -136,7 +136,7 @@ pub struct PurgeBacklog {
 }
 
 /// Callback invoked after a partition appends to its log. It must do no more than send a message.
-pub type Subscriber = Box<dyn Fn(PartitionId) + Send + Sync>;
+pub type AppendCallback = Box<dyn Fn(PartitionId) + Send + Sync>;
 
 /// All entries of a log.
 pub const WHOLE_LOG: Range<LogIndex> = LogIndex(0)..LogIndex(u64::MAX);
@@ -151,7 +151,7 @@ pub struct PartitionTable {
     max_local_timestamp: AtomicU64,
     /// Notified when `max_local_timestamp` advances.
     local_timestamp_advanced: Notify,
-    subscribers: RwLock<Vec<Subscriber>>,
+    subscribers: RwLock<Vec<AppendCallback>>,
     /// The entries of each log that may have been redacted since [`Self::take_rewritten`].
     rewritten: Mutex<BTreeMap<PartitionId, Range<LogIndex>>>,
     pub watchers: Arc<LogWatchers>,
@@ -302,7 +302,7 @@ impl PartitionTable {
     }
 
     /// Registers a subscriber permanently.
-    pub fn subscribe(&self, subscriber: Subscriber) {
+    pub fn subscribe(&self, subscriber: AppendCallback) {
         self.subscribers.write().push(subscriber);
     }
 

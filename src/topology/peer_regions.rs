@@ -10,7 +10,7 @@ use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
 use crate::model::region_list::{Epoch, MemberState, RegionList, Secondary};
-use crate::model::stability::AppliedReport;
+use crate::model::stability::MemberVector;
 use crate::model::vector::VersionVector;
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::Connection;
@@ -18,8 +18,8 @@ use crate::topology::feature_levels::FeatureLevels;
 use crate::topology::link::Link;
 use crate::topology::peer_region::PeerRegion;
 use crate::topology::routing::Routing;
-use crate::topology::signal::{Signal, Subscription};
-use crate::topology::takeover::Takeover;
+use crate::topology::signal::{ChangeNotifier, Subscription};
+use crate::topology::takeover::AutoTakeoverState;
 
 /// Number of missed heartbeats after which a peer is considered unreachable.
 const MISSED_HEARTBEATS_MAX: u32 = 5;
@@ -99,13 +99,13 @@ pub struct PeerRegions {
     /// Head of an append-only chain of the epochs since startup. Membership changes are rare, and
     /// keeping old epochs lets requests borrow the current epoch without locking.
     first: PeerEpoch,
-    advanced: Signal,
+    advanced: ChangeNotifier,
     timeout_ms: u64,
     clock: Arc<ClusterClock>,
     /// Notified when a peer sends an acknowledgment, and when the epoch changes.
     pub acknowledged: Notify,
     pub routing: Routing,
-    pub takeover: Takeover,
+    pub takeover: AutoTakeoverState,
     pub levels: Arc<FeatureLevels>,
     /// In a placement engine, the global engine's regions, which determine the roles.
     global: OnceLock<Arc<PeerRegions>>,
@@ -120,13 +120,13 @@ impl PeerRegions {
     ) -> Self {
         let timeout = heartbeat_interval * MISSED_HEARTBEATS_MAX;
         Self {
-            advanced: Signal::default(),
+            advanced: ChangeNotifier::default(),
             first,
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             clock,
             acknowledged: Notify::new(),
             routing: Routing::default(),
-            takeover: Takeover::default(),
+            takeover: AutoTakeoverState::default(),
             levels,
             global: OnceLock::new(),
         }
@@ -267,7 +267,7 @@ impl PeerRegions {
 
     /// Returns the changes that each region has applied in a partition, as input for
     /// [`Stability`](crate::model::stability::Stability).
-    pub fn applied_reports(&self, partition: PartitionId) -> Vec<AppliedReport> {
+    pub fn applied_reports(&self, partition: PartitionId) -> Vec<MemberVector> {
         let (now, current) = (self.clock.tick(), self.current());
         let linked = current.regions().iter().map(|peer| {
             let watermark = peer.current_watermark(partition, now, self.timeout_ms);

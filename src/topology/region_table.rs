@@ -13,7 +13,7 @@ use crate::model::hubs::HubLayout;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{PartitionCount, RegionId};
 use crate::model::mutation::{self, Mutation};
-use crate::model::region_list::{Comparison, NodeAddress, RegionEntry, RegionList};
+use crate::model::region_list::{RegionListComparison, NodeAddress, RegionEntry, RegionList};
 use crate::ports::clock::{Clock as _, ClusterClock};
 use crate::ports::link::DialTarget;
 use crate::ports::store::{Durability, Family, StoreError, WriteSet};
@@ -133,7 +133,7 @@ impl RegionTable {
         let is_former = list.has_readmitted(local, &previous.list) && self.parts.has_data();
         let former = is_former.then(|| Arc::new(list.before_readmission(local, &previous.list)));
         let list = former.as_ref().unwrap_or(list);
-        if (is_former && !list.is_valid()) || previous.list.compare(list) != Comparison::Newer {
+        if (is_former && !list.is_valid()) || previous.list.compare(list) != RegionListComparison::Newer {
             return;
         }
         drop(self.write(list));

@@ -11,14 +11,14 @@ use crate::model::ids::{PartitionId, RegionId};
 use crate::model::tick::Tick;
 use crate::model::vector::VersionVector;
 use crate::topology::peer_region::PeerRegion;
-use crate::topology::signal::{Signal, Subscription};
+use crate::topology::signal::{ChangeNotifier, Subscription};
 use crate::wire::messages::Heartbeat;
 
 /// A value that is replaced as a whole, with change notifications.
 #[derive(Default)]
 pub struct Latest<T> {
     value: Mutex<T>,
-    changed: Signal,
+    changed: ChangeNotifier,
 }
 
 impl<T: Clone> Latest<T> {
@@ -38,7 +38,7 @@ impl<T: Clone> Latest<T> {
 
 /// The complete state of a node as of one heartbeat.
 #[derive(Clone)]
-pub struct NodeReport {
+pub struct HeartbeatReport {
     /// The heartbeat, with `leads` set and without version vectors.
     pub heartbeat: Heartbeat,
     pub received_at: Tick,
@@ -52,7 +52,7 @@ pub struct NodeReport {
 pub struct NeighborState {
     pub announcement: Latest<Option<Arc<Announcement>>>,
     /// Recorded only by hubs, which copy the report into the node's tunnels.
-    pub report: Latest<Option<Arc<NodeReport>>>,
+    pub report: Latest<Option<Arc<HeartbeatReport>>>,
 }
 
 /// The configured hubs and the routes that this node has selected.

@@ -14,9 +14,9 @@ struct Shared {
 
 /// Notifies subscribers that some state has changed.
 #[derive(Debug, Default)]
-pub(super) struct Signal(Arc<Shared>);
+pub(super) struct ChangeNotifier(Arc<Shared>);
 
-impl Signal {
+impl ChangeNotifier {
     pub(super) fn notify(&self) {
         self.0.count.fetch_add(1, Ordering::SeqCst);
         self.0.notify.notify_waiters();

@@ -28,9 +28,9 @@ enum State {
 
 /// The state of this node's automatic takeover.
 #[derive(Default)]
-pub struct Takeover(Mutex<State>);
+pub struct AutoTakeoverState(Mutex<State>);
 
-impl Takeover {
+impl AutoTakeoverState {
     /// Returns whether this node executes writes although its region is a secondary.
     pub fn is_active(&self) -> bool {
         matches!(*self.0.lock(), State::TakenOver | State::HandingBack(_))

@@ -25,7 +25,7 @@ use super::trust::Trust;
 
 /// State shared by all incoming handshakes on an endpoint.
 #[derive(Clone)]
-pub(super) struct Acceptor {
+pub(super) struct HandshakeAcceptor {
     /// The cluster that a peer's certificate must name.
     pub(super) cluster: ClusterName,
     /// Handshake timeout.
@@ -41,7 +41,7 @@ pub(super) struct Acceptor {
     pub(super) caps: Arc<Caps>,
 }
 
-impl Acceptor {
+impl HandshakeAcceptor {
     /// Accepts connections until the endpoint is closed.
     pub(super) async fn run((acceptor, endpoint): (Self, Endpoint), _: Activity) -> Result<(), Failure> {
         while let Some(incoming) = endpoint.accept().await {

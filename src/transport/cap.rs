@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use crate::model::ids::RegionId;
 use crate::ports::link::{BandwidthCaps, Priority};
 
-use super::link::Link;
+use super::link::QuicLink;
 
 /// Stream data that fits into one packet.
 const SLICE_BYTES_MIN: u64 = 1_400;
@@ -62,7 +62,7 @@ pub struct Cap {
     bytes_per_second: AtomicU64,
     sent_bytes: AtomicU64,
     /// The connections to the region, each with the bytes that `sent_bytes` already includes.
-    links: Mutex<Vec<(Weak<Link>, u64)>>,
+    links: Mutex<Vec<(Weak<QuicLink>, u64)>>,
     reserved_until: Mutex<Option<Instant>>,
     /// One queue per delayed priority. Only the first stream in a queue holds a reservation, so
     /// the number of bulk streams does not affect the delay of other data.
@@ -91,7 +91,7 @@ impl Cap {
     }
 
     /// Includes the packets of a connection in [`Self::sent_bytes`].
-    pub(super) fn track(&self, link: &Arc<Link>) {
+    pub(super) fn track(&self, link: &Arc<QuicLink>) {
         let mut links = self.links.lock();
         links.retain(|(link, _)| link.strong_count() > 0);
         links.push((Arc::downgrade(link), 0));

@@ -10,13 +10,13 @@ use crate::ports::link::{CloseCode, Connection, LinkError, PeerIdentity, Stream,
 
 use super::cap::{Cap, Caps};
 use super::certificates::identity_of;
-use super::link::Link;
+use super::link::QuicLink;
 use super::stream::{QuicReceiver, QuicSender};
 use super::trust::Trust;
 
 /// Implements [`Connection`] over QUIC.
 pub(super) struct QuicConnection {
-    link: Arc<Link>,
+    link: Arc<QuicLink>,
     peer: PeerIdentity,
     cap: Arc<Cap>,
 }
@@ -30,7 +30,7 @@ impl QuicConnection {
     /// no longer trusted.
     pub(super) fn new(connection: quinn::Connection, trust: &Trust, caps: &Caps) -> Result<Self, LinkError> {
         let chain = peer_certificates(&connection);
-        let link = Arc::new(Link::new(connection));
+        let link = Arc::new(QuicLink::new(connection));
         let verified = peer_identity(&chain).and_then(|peer| {
             trust.track(&link, chain)?;
             Ok(peer)

@@ -15,14 +15,14 @@ const IPV6_HEADER_BYTES: u64 = 48;
 
 /// A QUIC connection and, if this node closed it, the reason. Streams share this handle so that
 /// they can close the connection on a protocol violation.
-pub(super) struct Link {
+pub(super) struct QuicLink {
     pub(super) connection: quinn::Connection,
     pub(super) send_buffer: SendBuffer,
     /// The reason this node closed the connection. Set by the first call to `close`.
     close_reason: OnceLock<String>,
 }
 
-impl Link {
+impl QuicLink {
     pub(super) fn new(connection: quinn::Connection) -> Self {
         Self {
             send_buffer: SendBuffer::new(connection.clone()),

@@ -18,7 +18,7 @@ use crate::ports::link::{
 };
 use crate::supervision::{Spec, Supervisor};
 
-use super::accept::Acceptor;
+use super::accept::HandshakeAcceptor;
 use super::cap::Caps;
 #[cfg(test)]
 use super::certificates::NodeCertificates;
@@ -76,7 +76,7 @@ impl QuicNetwork {
         let rejections = Arc::new(HandshakeRejections::default());
         let permits = Arc::new(HandshakePermits::default());
         let caps = Arc::new(Caps::default());
-        let acceptor = Acceptor {
+        let acceptor = HandshakeAcceptor {
             cluster,
             timeout: config.dial_timeout,
             trust: Arc::clone(&trust),
@@ -88,7 +88,7 @@ impl QuicNetwork {
         supervisor.spawn_task(
             Spec::new("acceptor").critical(),
             (acceptor, endpoint.clone()),
-            Acceptor::run,
+            HandshakeAcceptor::run,
         );
         Arc::clone(&trust).watch_files(endpoint.clone(), &supervisor);
         Ok(Self {

@@ -15,7 +15,7 @@ use crate::model::limits;
 use crate::ports::link::{CloseCode, FrameReceiver, FrameSender, LinkError, Priority};
 
 use super::cap::Cap;
-use super::link::Link;
+use super::link::QuicLink;
 use super::reorder::Reorder;
 
 /// Size of the length prefix.
@@ -32,7 +32,7 @@ const GROWTH_FACTOR: usize = 16;
 pub(super) struct QuicSender {
     /// Present until the sender is dropped.
     stream: Option<SendStream>,
-    link: Arc<Link>,
+    link: Arc<QuicLink>,
     cap: Arc<Cap>,
     priority: Priority,
     /// Header and payload of the frame being sent; empty between frames.
@@ -42,7 +42,7 @@ pub(super) struct QuicSender {
 }
 
 impl QuicSender {
-    pub(super) fn new(stream: SendStream, link: Arc<Link>, cap: Arc<Cap>) -> Self {
+    pub(super) fn new(stream: SendStream, link: Arc<QuicLink>, cap: Arc<Cap>) -> Self {
         Self {
             stream: Some(stream),
             link,
@@ -133,7 +133,7 @@ impl Drop for QuicSender {
 /// Receives frames from a stream. Dropping it signals the peer to stop sending.
 pub(super) struct QuicReceiver {
     stream: RecvStream,
-    link: Arc<Link>,
+    link: Arc<QuicLink>,
     reorder: Reorder,
     /// Bytes read from the stream but not yet added to a frame.
     buffered: Bytes,
@@ -142,7 +142,7 @@ pub(super) struct QuicReceiver {
 }
 
 impl QuicReceiver {
-    pub(super) fn new(stream: RecvStream, link: Arc<Link>) -> Self {
+    pub(super) fn new(stream: RecvStream, link: Arc<QuicLink>) -> Self {
         Self {
             stream,
             link,

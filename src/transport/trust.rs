@@ -13,14 +13,14 @@ use quinn::{ClientConfig, Endpoint, ServerConfig};
 use rustls::pki_types::CertificateDer;
 
 use crate::ports::error_chain;
-use crate::ports::link::{CloseCode, Credentials, PeerIdentity, TrustedCa};
+use crate::ports::link::{CloseCode, TlsCredentialStatus, PeerIdentity, TrustedCa};
 use crate::supervision::Supervisor;
 
 use super::certificates::{
     NodeCertificates, NodeName, ReloadErrors, RevocationList, anchor, ca_summary, reload_periodically,
 };
 use super::config::limit_incoming;
-use super::link::Link;
+use super::link::QuicLink;
 use super::tls::tls_configs;
 use super::{BindError, QuicConfig};
 
@@ -52,7 +52,7 @@ struct State {
 
 /// A connection, with the certificate chain and CA that authenticated it.
 struct TrackedConnection {
-    link: Weak<Link>,
+    link: Weak<QuicLink>,
     chain: Vec<CertificateDer<'static>>,
     established_at: SystemTime,
     ca: CertificateDer<'static>,
@@ -93,7 +93,7 @@ impl Trust {
     }
 
     /// Summarizes the certificates in use, for status output.
-    pub(super) fn credentials(&self) -> Credentials {
+    pub(super) fn credentials(&self) -> TlsCredentialStatus {
         let state = self.state.lock();
         let issuer = anchor(
             &state.certificates.cas,
@@ -110,7 +110,7 @@ impl Trust {
                 connections: state.connections.iter().filter(uses_ca).count(),
             }
         });
-        Credentials {
+        TlsCredentialStatus {
             expires: state.certificates.identity.certificate_expires,
             authorities: authorities.collect(),
             error: state.reload_errors.error.clone(),
@@ -119,7 +119,7 @@ impl Trust {
     }
 
     /// Starts tracking a new connection. Fails if `chain` is revoked or no longer trusted.
-    pub(super) fn track(&self, link: &Arc<Link>, chain: Vec<CertificateDer<'static>>) -> Result<(), String> {
+    pub(super) fn track(&self, link: &Arc<QuicLink>, chain: Vec<CertificateDer<'static>>) -> Result<(), String> {
         let established_at = self.config.now();
         let mut state = self.state.lock();
         if state.revoked.covers(&chain) {
@@ -185,7 +185,7 @@ impl Trust {
             connections, revoked, ..
         } = &mut *state;
         let closed = connections.extract_if(.., |connection| revoked.covers(&connection.chain));
-        let closed: Vec<Arc<Link>> = closed
+        let closed: Vec<Arc<QuicLink>> = closed
             .filter_map(|connection| connection.link.upgrade())
             .collect();
         state.revoked_connections += closed.len() as u64;

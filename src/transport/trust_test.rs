@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 
-use crate::ports::link::{Connection, Credentials, LinkError, Network as _};
+use crate::ports::link::{Connection, TlsCredentialStatus, LinkError, Network as _};
 use crate::ports::link_conformance::within;
 
 use super::QuicNetwork;
@@ -42,8 +42,8 @@ fn bind_at(time: &Arc<DaysAhead>, cluster: &TestNetwork, region: &str, node: &st
 /// Waits until a node's credentials satisfy the predicate, and returns them.
 async fn wait_for_credentials(
     network: &QuicNetwork,
-    predicate: impl Fn(&Credentials) -> bool,
-) -> Credentials {
+    predicate: impl Fn(&TlsCredentialStatus) -> bool,
+) -> TlsCredentialStatus {
     let read_credentials = network.credentials();
     within(async {
         loop {
@@ -136,7 +136,7 @@ async fn expired_ca_keeps_connections_until_retired() {
     add_ca(&cluster, 7300);
     cluster.issue("us-east", "us-east-1", 7300);
     cluster.issue("eu-west", "eu-west-1", 7300);
-    let is_ready = |credentials: &Credentials| {
+    let is_ready = |credentials: &TlsCredentialStatus| {
         credentials
             .authorities
             .get(1)
@@ -172,7 +172,7 @@ async fn invalid_files_are_reported_and_not_loaded() {
         ("-----BEGIN ENCRYPTED PRIVATE KEY-----", "encrypted"),
     ] {
         std::fs::write(&files.key, bad).unwrap();
-        let has_error = |credentials: &Credentials| {
+        let has_error = |credentials: &TlsCredentialStatus| {
             credentials
                 .error
                 .as_ref()
@@ -186,7 +186,7 @@ async fn invalid_files_are_reported_and_not_loaded() {
     std::fs::copy(&peer_files.key, &files.key).unwrap();
     let original = std::fs::read(&files.certificate).unwrap();
     std::fs::copy(&peer_files.certificate, &files.certificate).unwrap();
-    let has_error = |credentials: &Credentials| {
+    let has_error = |credentials: &TlsCredentialStatus| {
         credentials
             .error
             .as_ref()

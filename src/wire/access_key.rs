@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::access::{AccessKey, AccessKeyId, RevocationScope};
+use crate::model::access::{AccessKeyRecord, AccessKeyId, RevocationScope};
 use crate::model::ids::{Key, Namespace};
 use crate::model::record::{RecordId, RecordType};
 use crate::wire::codec::{self, DecodeError};
@@ -83,7 +83,7 @@ pub fn is_key(record: &RecordId) -> bool {
 
 /// Serializes an access key, prefixed with the format version.
 #[must_use]
-pub fn encode(key: &AccessKey) -> Vec<u8> {
+pub fn encode(key: &AccessKeyRecord) -> Vec<u8> {
     codec::encode_versioned(FORMAT, key)
 }
 
@@ -92,7 +92,7 @@ pub fn encode(key: &AccessKey) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`] if the bytes are malformed or use a newer format. The caller must then reject
 /// the key.
-pub fn decode(bytes: &[u8]) -> Result<AccessKey, DecodeError> {
+pub fn decode(bytes: &[u8]) -> Result<AccessKeyRecord, DecodeError> {
     codec::decode_versioned("an access key", FORMAT, bytes)
 }
 
@@ -111,7 +111,7 @@ mod tests {
         let id = AccessKeyId::new(7 << 48);
         assert_eq!(id_of(&record_of(id)), Some(id));
         let policy = r#"{"Statement": {"Effect": "Deny", "Action": "*", "Resource": "*"}}"#;
-        let key = AccessKey {
+        let key = AccessKeyRecord {
             name: "web".to_owned(),
             grant: Grant {
                 role: Role::Writer,

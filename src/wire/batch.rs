@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::model::limits;
 use crate::wire::codec::{self, DecodeError};
-use crate::wire::messages::{Batch, Commits};
+use crate::wire::messages::{ReplicationBatch, Commits};
 
 /// Batches smaller than this are not worth compressing.
 const COMPRESS_BYTES_MIN: usize = 128;
@@ -14,15 +14,15 @@ const SAVING_DIVISOR: usize = 256;
 
 /// Packs commits into batches. Reuses one zstd context, because creating a context takes longer
 /// than compressing a small batch.
-pub struct Packer(zstd::bulk::Compressor<'static>);
+pub struct BatchEncoder(zstd::bulk::Compressor<'static>);
 
-impl std::fmt::Debug for Packer {
+impl std::fmt::Debug for BatchEncoder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Packer")
     }
 }
 
-impl Packer {
+impl BatchEncoder {
     /// Creates a packer with a zstd level from 1 to 19.
     ///
     /// # Panics
@@ -35,18 +35,18 @@ impl Packer {
 
     /// Packs commits into a batch, compressing them if that is worthwhile.
     #[must_use]
-    pub fn pack(&mut self, commits: Commits) -> Batch {
+    pub fn pack(&mut self, commits: Commits) -> ReplicationBatch {
         let plain = codec::encode(&commits);
         if plain.len() < COMPRESS_BYTES_MIN {
-            return Batch::Plain(commits);
+            return ReplicationBatch::Plain(commits);
         }
         match self.0.compress(&plain) {
             // Send incompressible batches uncompressed, to save the receiver the work.
-            Ok(compressed) if compressed.len() < plain.len() - plain.len() / SAVING_DIVISOR => Batch::Zstd {
+            Ok(compressed) if compressed.len() < plain.len() - plain.len() / SAVING_DIVISOR => ReplicationBatch::Zstd {
                 plain_bytes: u32::try_from(plain.len()).expect("batches are bounded far below 4 GiB"),
                 bytes: compressed.into(),
             },
-            Ok(_) | Err(_) => Batch::Plain(commits),
+            Ok(_) | Err(_) => ReplicationBatch::Plain(commits),
         }
     }
 }
@@ -55,10 +55,10 @@ impl Packer {
 ///
 /// # Errors
 /// [`DecodeError`] if the batch is corrupt or would exceed the frame size limit.
-pub fn unpack(batch: Batch) -> Result<Commits, DecodeError> {
+pub fn unpack(batch: ReplicationBatch) -> Result<Commits, DecodeError> {
     match batch {
-        Batch::Plain(commits) => Ok(commits),
-        Batch::Zstd { plain_bytes, bytes } => {
+        ReplicationBatch::Plain(commits) => Ok(commits),
+        ReplicationBatch::Zstd { plain_bytes, bytes } => {
             let plain_bytes = usize::try_from(plain_bytes).unwrap_or(usize::MAX);
             if plain_bytes > limits::FRAME_BYTES_MAX {
                 return Err(DecodeError::new(
@@ -79,8 +79,8 @@ mod tests {
     use super::*;
     use crate::model::ids::PartitionId;
 
-    fn pack(commits: Commits) -> Batch {
-        Packer::new(1).pack(commits)
+    fn pack(commits: Commits) -> ReplicationBatch {
+        BatchEncoder::new(1).pack(commits)
     }
 
     fn commits(bytes: usize) -> Commits {
@@ -94,21 +94,21 @@ mod tests {
         for bytes in [0, 10, 100_000] {
             assert_eq!(unpack(pack(commits(bytes))), Ok(commits(bytes)));
         }
-        assert!(matches!(pack(commits(100_000)), Batch::Zstd { .. }));
+        assert!(matches!(pack(commits(100_000)), ReplicationBatch::Zstd { .. }));
     }
 
     #[test]
     fn decompression_bomb_is_rejected() {
-        let Batch::Zstd { bytes, .. } = pack(commits(1_000_000)) else {
+        let ReplicationBatch::Zstd { bytes, .. } = pack(commits(1_000_000)) else {
             panic!("expected a compressed batch")
         };
-        let too_small = Batch::Zstd {
+        let too_small = ReplicationBatch::Zstd {
             plain_bytes: 1000,
             bytes: bytes.clone(),
         };
         assert!(unpack(too_small).is_err());
         assert!(
-            unpack(Batch::Zstd {
+            unpack(ReplicationBatch::Zstd {
                 plain_bytes: u32::MAX,
                 bytes
             })

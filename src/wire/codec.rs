@@ -4,7 +4,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 
 /// Limit on the decoded size of inputs in the largest size class. In theory, a maximum-size frame
 /// of one-byte integers could exceed this limit (see [`CLAIMED_BYTES_PER_BYTE_MAX`]), but real
@@ -44,7 +44,7 @@ pub struct DecodeError {
     pub detail: String,
 }
 
-impl From<DecodeError> for RegionError {
+impl From<DecodeError> for RequestError {
     fn from(error: DecodeError) -> Self {
         Self::Unreadable(format!("{UNREADABLE_DATA}: {error}"))
     }

@@ -16,7 +16,7 @@ use crate::model::record::RecordId;
 use crate::model::vector::{Dot, VersionVector};
 use crate::wire::codec;
 
-/// Key prefix of [`Consumer`] records.
+/// Key prefix of [`ConsumerRecord`] records.
 pub const PREFIX: &str = "consumer:";
 /// Key prefix of [`SinkProgress`] records.
 pub const SINK_PROGRESS_PREFIX: &str = "sink-progress:";
@@ -56,7 +56,7 @@ impl ConsumerId {
 
 /// A durable consumer. Every region retains the log entries after its cursor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Consumer {
+pub struct ConsumerRecord {
     pub id: ConsumerId,
     pub cursor: Cursor,
     pub updated_at: WallTime,
@@ -77,7 +77,7 @@ impl FeedUser {
     }
 }
 
-/// The deliveries that a sink has completed beyond the position of its [`Consumer`] (decision 0122).
+/// The deliveries that a sink has completed beyond the position of its [`ConsumerRecord`] (decision 0122).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SinkProgress {
     /// The position of every tenant that is not in `behind`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::chunk::ChunkId;
-use crate::model::durability::Findings;
+use crate::model::durability::DurabilityFindings;
 use crate::model::health::Condition;
 use crate::model::ids::NodeId;
 use crate::model::pack::ShardId;
@@ -17,7 +17,7 @@ use crate::model::record::RowId;
 /// A request to another node of the same region.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DurabilityRequest {
-    /// Returns a [`NodeReport`].
+    /// Returns a [`NodeDurabilityReport`].
     Report,
     /// Returns the node's [`HeldPartitions`].
     Partitions,
@@ -44,7 +44,7 @@ pub struct HeldPartitions {
 /// The result of a survey of one engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SurveyResult {
-    pub findings: Findings,
+    pub findings: DurabilityFindings,
     /// The members whose copies were counted.
     pub nodes: BTreeSet<NodeId>,
     /// The members that were not being removed.
@@ -57,7 +57,7 @@ pub struct SurveyResult {
 
 /// The state that a node shares with the other nodes of its region.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeReport {
+pub struct NodeDurabilityReport {
     /// Time since the node started or reloaded its configuration.
     pub uptime: Duration,
     pub conditions: Vec<Condition>,

@@ -10,7 +10,7 @@
 //! | `erasing:ID:region:REGION` | a region's progress |
 //! | `erased:ID` | the receipt, which replaces all other parts |
 
-use crate::model::erasure::{ErasureId, Part};
+use crate::model::erasure::{ErasureId, ErasurePart};
 use crate::model::ids::Key;
 
 /// Key prefix of the parts of pending erasures.
@@ -19,19 +19,19 @@ pub const PENDING_PREFIX: &str = "erasing:";
 pub const RECEIPT_PREFIX: &str = "erased:";
 
 /// The value of a register.
-pub type StoredPart = (ErasureId, Part);
+pub type StoredPart = (ErasureId, ErasurePart);
 
 /// Returns the key of the register that stores `part`.
 #[must_use]
-pub fn key_of(id: ErasureId, part: &Part) -> Key {
+pub fn key_of(id: ErasureId, part: &ErasurePart) -> Key {
     let text = match part {
-        Part::Job(_) => format!("{PENDING_PREFIX}{id}"),
-        Part::Cutoff(region, _) => format!("{PENDING_PREFIX}{id}:cutoff:{region}"),
-        Part::Deletions(node, _) => format!("{PENDING_PREFIX}{id}:deletions:{node}"),
-        Part::Node(node, _) => format!("{PENDING_PREFIX}{id}:node:{node}"),
-        Part::Region(region, _) => format!("{PENDING_PREFIX}{id}:region:{region}"),
-        Part::Placement(placement, _) => format!("{PENDING_PREFIX}{id}:placement:{placement}"),
-        Part::Receipt(_) => format!("{RECEIPT_PREFIX}{id}"),
+        ErasurePart::Job(_) => format!("{PENDING_PREFIX}{id}"),
+        ErasurePart::Cutoff(region, _) => format!("{PENDING_PREFIX}{id}:cutoff:{region}"),
+        ErasurePart::Deletions(node, _) => format!("{PENDING_PREFIX}{id}:deletions:{node}"),
+        ErasurePart::Node(node, _) => format!("{PENDING_PREFIX}{id}:node:{node}"),
+        ErasurePart::Region(region, _) => format!("{PENDING_PREFIX}{id}:region:{region}"),
+        ErasurePart::Placement(placement, _) => format!("{PENDING_PREFIX}{id}:placement:{placement}"),
+        ErasurePart::Receipt(_) => format!("{RECEIPT_PREFIX}{id}"),
     };
     Key::new(&text).expect("IDs and names are short enough for a key")
 }

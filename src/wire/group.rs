@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::consensus::lost_quorum::Rebuild;
 use crate::model::consensus::recovery::ReplicaReport;
-use crate::model::consensus::{ChangeNodeError, Epoch, GroupId, MemberId, Members, NodeChange};
+use crate::model::consensus::{ChangeNodeError, LeaderEpoch, GroupId, MemberId, Members, NodeChange};
 use crate::model::entry::Entry;
 use crate::model::health::NodeHealth;
 use crate::model::hlc::Hlc;
@@ -59,7 +59,7 @@ pub enum GroupRequest {
     Yield {
         group: GroupId,
         /// The epoch that is ending.
-        epoch: Epoch,
+        epoch: LeaderEpoch,
         /// The node that should start an election.
         next: NodeId,
     },
@@ -184,7 +184,7 @@ pub struct PartitionPosition {
 
 /// A node's response to [`GroupRequest::Survey`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeReport {
+pub struct NodeRaftReport {
     /// The responding node.
     pub member: MemberId,
     /// One report for each requested group that is running on the node.
@@ -305,7 +305,7 @@ pub enum GroupResponse {
     /// request can receive this response.
     Starting,
     /// Response to `Survey`.
-    Surveyed(NodeReport),
+    Surveyed(NodeRaftReport),
     /// Response to `Salvage`.
     Salvage(SalvageProgress),
     /// Response to `BeginSnapshot`: the partitions that the leader must send.
@@ -323,20 +323,20 @@ pub enum GroupResponse {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProposalBatch {
     /// The epoch in which the proposals were created. They have no effect in any other epoch.
-    pub epoch: Epoch,
+    pub epoch: LeaderEpoch,
     /// Boot ID of the proposing process.
     pub boot_id: u64,
     /// At most one proposal per partition.
-    pub proposals: Vec<(PartitionId, Proposal)>,
+    pub proposals: Vec<(PartitionId, PartitionProposal)>,
 }
 
 /// The epoch and boot ID of a batch, and the partition, number and entry length of each proposal.
 /// The entries follow the header, so that they can be decoded without copying.
-pub(crate) type BatchHeader = (Epoch, u64, Vec<(PartitionId, u64, Option<usize>)>);
+pub(crate) type BatchHeader = (LeaderEpoch, u64, Vec<(PartitionId, u64, Option<usize>)>);
 
 /// One partition's part of a [`ProposalBatch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Proposal {
+pub struct PartitionProposal {
     /// Sequence number of the proposal, per process and partition.
     pub number: u64,
     /// The entry, encoded by [`encode_entry`]. `None` for a new leader's initial proposal.
@@ -426,7 +426,7 @@ impl ProposalBatch {
         let listed = self
             .proposals
             .iter()
-            .map(|(partition, Proposal { number, entry })| {
+            .map(|(partition, PartitionProposal { number, entry })| {
                 (*partition, *number, entry.as_ref().map(Bytes::len))
             });
         let header: BatchHeader = (self.epoch, self.boot_id, listed.collect());
@@ -461,7 +461,7 @@ impl ProposalBatch {
                 return Err(malformed("an entry is truncated"));
             }
             let entry = len.map(|len| rest.split_to(len));
-            proposals.push((partition, Proposal { number, entry }));
+            proposals.push((partition, PartitionProposal { number, entry }));
         }
         match rest.is_empty() {
             true => Ok(Self {

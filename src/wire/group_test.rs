@@ -78,7 +78,7 @@ fn requests_round_trip() {
         GroupRequest::Execute(Bytes::from_static(b"write")),
         GroupRequest::Yield {
             group: GROUP,
-            epoch: Epoch {
+            epoch: LeaderEpoch {
                 term: 9,
                 leader: member(),
             },
@@ -203,9 +203,9 @@ fn responses_round_trip() {
 #[test]
 fn proposal_batch_round_trips_without_copying_and_rejects_malformed_input() {
     let entries = [None, Some(Bytes::new()), Some(Bytes::from_static(b"entry"))];
-    let proposals = entries.map(|entry| Proposal { number: 12, entry });
+    let proposals = entries.map(|entry| PartitionProposal { number: 12, entry });
     let mut batch = ProposalBatch {
-        epoch: Epoch {
+        epoch: LeaderEpoch {
             term: 9,
             leader: member(),
         },

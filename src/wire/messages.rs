@@ -167,7 +167,7 @@ pub struct Commits {
 
 /// Optionally compressed [`Commits`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Batch {
+pub enum ReplicationBatch {
     /// Uncompressed.
     Plain(Commits),
     /// Encoded, then compressed by Zstandard.
@@ -179,7 +179,7 @@ pub enum Batch {
     },
 }
 
-impl Batch {
+impl ReplicationBatch {
     /// Returns the size before compression, or `None` for an uncompressed batch.
     #[must_use]
     pub fn plain_bytes(&self) -> Option<u32> {
@@ -291,7 +291,7 @@ pub enum Message {
         lane: u8,
     },
     /// Commits from the sender's region, sent on a lane.
-    Batch(Batch),
+    Batch(ReplicationBatch),
     /// Acknowledges commits on a replication lane by reporting the version vectors that the
     /// receiver has durably applied. Also sent as the first reply on the control stream, where it
     /// covers every partition with applied changes. The vectors on a lane are
@@ -311,7 +311,7 @@ pub enum Message {
     },
     /// Response to `Fetch`: the requested commits that are still in the log, followed by
     /// [`Message::FetchEnd`].
-    Fetched(Batch),
+    Fetched(ReplicationBatch),
     /// No more commits follow.
     FetchEnd {
         /// Whether the log had all requested commits.

@@ -11,7 +11,7 @@ use crate::model::chunk::{ChunkId, ChunkOwner};
 use crate::model::limits;
 use crate::model::pack::{PackChange, PackDescription, Shard, ShardId};
 use crate::model::partition_set::PartitionSet;
-use crate::model::quarantine::{QuarantineAction, Release};
+use crate::model::quarantine::{QuarantineAction, ChunkRelease};
 use crate::model::storage_class::{Demand, Tier};
 use crate::wire::codec::{self, DecodeError};
 
@@ -44,7 +44,7 @@ pub enum PackRequest {
     ProbeShards(Vec<ShardId>),
     /// Deletes a shard that the sender has removed from the catalog.
     DeleteShard(ShardId),
-    /// Returns a [`Survey`] of the chunks.
+    /// Returns a [`ReferenceSurvey`] of the chunks.
     Survey {
         chunks: Vec<ChunkId>,
         /// Whether the node must first apply everything that the region has committed.
@@ -61,7 +61,7 @@ pub enum PackRequest {
     Evidence(Vec<ChunkId>),
     /// Returns a [`QuarantineReport`](crate::model::quarantine::QuarantineReport).
     Quarantine(QuarantineAction),
-    /// Like `Survey`, but returns a [`ReleaseSurvey`].
+    /// Like `ReferenceSurvey`, but returns a [`ReleaseSurvey`].
     SurveyReleases {
         chunks: Vec<ChunkId>,
         is_linearizable: bool,
@@ -103,17 +103,17 @@ impl PackRequest {
 
 /// One node's references to a list of chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Survey {
+pub struct ReferenceSurvey {
     /// The partitions for which the node's reference index is complete.
     pub complete: PartitionSet,
     /// One entry per requested chunk.
     pub demands: Vec<Demand>,
 }
 
-/// A [`Survey`] that also explains the unreferenced chunks.
+/// A [`ReferenceSurvey`] that also explains the unreferenced chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReleaseSurvey {
-    pub survey: Survey,
+    pub survey: ReferenceSurvey,
     /// The partitions that are complete except for lost manifests.
     pub settled: PartitionSet,
     /// The owners of the lost manifests.
@@ -121,5 +121,5 @@ pub struct ReleaseSurvey {
     /// The subset of `lost_owners` whose deleted chunks are still kept.
     pub quarantined_owners: BTreeSet<ChunkOwner>,
     /// One entry per requested chunk. The age is zero while a backup may need the chunk.
-    pub releases: Vec<Option<Release>>,
+    pub releases: Vec<Option<ChunkRelease>>,
 }

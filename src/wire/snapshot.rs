@@ -2,7 +2,7 @@
 //! that are linked by a hash chain. Chunks have their own format number.
 //!
 //! A chunk boundary may fall inside a record, because a row with siblings can exceed the frame
-//! size. [`RecordReader`] reassembles the records.
+//! size. [`SnapshotRecordReader`] reassembles the records.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -86,7 +86,7 @@ impl Section {
 
 /// A key-value pair of a partition, in its stored encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Record {
+pub struct SnapshotRecord {
     pub section: Section,
     /// The full storage key.
     pub key: Bytes,
@@ -109,11 +109,11 @@ pub fn push_record(stream: &mut BytesMut, section: Section, key: &[u8], value: &
 
 /// Reassembles records from a stream that is split at arbitrary points.
 #[derive(Debug, Default)]
-pub struct RecordReader {
+pub struct SnapshotRecordReader {
     rest: BytesMut,
 }
 
-impl RecordReader {
+impl SnapshotRecordReader {
     /// Buffers the next piece of the stream.
     pub fn feed(&mut self, piece: &[u8]) {
         self.rest.extend_from_slice(piece);
@@ -123,7 +123,7 @@ impl RecordReader {
     ///
     /// # Errors
     /// [`DecodeError`] if the record header is invalid. The rest of the stream is then unreadable.
-    pub fn next_record(&mut self) -> Result<Option<Record>, DecodeError> {
+    pub fn next_record(&mut self) -> Result<Option<SnapshotRecord>, DecodeError> {
         let Some((header, _)) = self.rest.split_first_chunk::<RECORD_HEADER_BYTES>() else {
             return Ok(None);
         };
@@ -142,7 +142,7 @@ impl RecordReader {
             return Ok(None);
         }
         self.rest.advance(RECORD_HEADER_BYTES);
-        Ok(Some(Record {
+        Ok(Some(SnapshotRecord {
             section,
             key: self.rest.split_to(key_len).freeze(),
             value: self.rest.split_to(value_len).freeze(),
@@ -240,7 +240,7 @@ impl Chain {
 
 /// A piece of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Chunk {
+pub struct SnapshotChunk {
     pub snapshot: SnapshotId,
     pub partition: PartitionId,
     /// Zero-based position in the snapshot.
@@ -251,7 +251,7 @@ pub struct Chunk {
 }
 
 #[must_use]
-pub fn encode_chunk(chunk: &Chunk) -> Vec<u8> {
+pub fn encode_chunk(chunk: &SnapshotChunk) -> Vec<u8> {
     codec::encode_versioned(CHUNK_FORMAT, chunk)
 }
 
@@ -259,9 +259,9 @@ pub fn encode_chunk(chunk: &Chunk) -> Vec<u8> {
 ///
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
-pub fn decode_chunk(bytes: &[u8]) -> Result<Chunk, DecodeError> {
+pub fn decode_chunk(bytes: &[u8]) -> Result<SnapshotChunk, DecodeError> {
     const SUBJECT: &str = "a snapshot chunk";
-    let chunk: Chunk = codec::decode_versioned(SUBJECT, CHUNK_FORMAT, bytes)?;
+    let chunk: SnapshotChunk = codec::decode_versioned(SUBJECT, CHUNK_FORMAT, bytes)?;
     if chunk.number == u32::MAX {
         // Receivers increment the number, which must not overflow.
         return Err(DecodeError::new(SUBJECT, "its number is out of range"));
@@ -301,7 +301,7 @@ pub fn decode_progress(bytes: &[u8]) -> Result<StoredProgress, DecodeError> {
 /// The parameters of an in-progress join, which merges another region's rows into a partition. They
 /// are persisted so that the join can be restarted after a crash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredJoin {
+pub struct PendingRowMerge {
     /// The wall-clock time of the join, recorded in any conflict log entries that the join creates.
     pub at: WallTime,
     /// In a multi-node region, the encoded Raft applied state to store when the join completes.
@@ -311,7 +311,7 @@ pub struct StoredJoin {
 }
 
 #[must_use]
-pub fn encode_join(join: &StoredJoin) -> Vec<u8> {
+pub fn encode_join(join: &PendingRowMerge) -> Vec<u8> {
     codec::encode_versioned(JOIN_FORMAT, join)
 }
 
@@ -319,7 +319,7 @@ pub fn encode_join(join: &StoredJoin) -> Vec<u8> {
 ///
 /// # Errors
 /// [`DecodeError`] if the input is malformed.
-pub fn decode_join(bytes: &[u8]) -> Result<StoredJoin, DecodeError> {
+pub fn decode_join(bytes: &[u8]) -> Result<PendingRowMerge, DecodeError> {
     codec::decode_versioned("a row join marker", JOIN_FORMAT, bytes)
 }
 

@@ -8,9 +8,9 @@ use super::*;
 const PARTITION: PartitionId = PartitionId(258);
 const SNAPSHOT: SnapshotId = SnapshotId(772);
 
-fn chunk(number: u32, content: ChunkContent, before: &Chain) -> Chunk {
+fn chunk(number: u32, content: ChunkContent, before: &Chain) -> SnapshotChunk {
     let chain = before.after(number, &content);
-    Chunk {
+    SnapshotChunk {
         snapshot: SNAPSHOT,
         partition: PARTITION,
         number,
@@ -31,7 +31,7 @@ fn golden_bytes() {
     };
     assert_eq!(HEXLOWER.encode(&encode_progress(&progress)), "01fb040301");
     assert_eq!(decode_progress(&encode_progress(&progress)), Ok(progress));
-    let join = StoredJoin {
+    let join = PendingRowMerge {
         at: WallTime::from_micros(300),
         applied: Some(Bytes::from_static(b"applied")),
         region: "eu".parse().unwrap(),
@@ -91,7 +91,7 @@ fn full_chunk_fits_in_peer_request() {
 #[test]
 fn invalid_record_header_is_rejected_before_body_arrives() {
     let read_header = |tag: u8, key: usize, value: usize| {
-        let mut reader = RecordReader::default();
+        let mut reader = SnapshotRecordReader::default();
         reader.feed(&[tag]);
         for length in [key, value] {
             reader.feed(&u32::try_from(length).unwrap().to_be_bytes());

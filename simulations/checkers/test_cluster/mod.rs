@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll::model::change::Commit;
-use atoll::model::digest::{Digest, DigestUpdate, RowHasher, combined_root};
+use atoll::model::digest::{DigestTree, DigestUpdate, RowHasher, combined_root};
 use atoll::model::hlc::Hlc;
 use atoll::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, ReplicaId};
 use atoll::model::lineage::Lineage;
-use atoll::model::partition::{Delivery, delivery};
+use atoll::model::partition::{CommitOrder, delivery};
 use atoll::model::partitioning::partition_of;
 use atoll::model::record::RecordId;
 use atoll::model::request::WriteRequest;
@@ -202,7 +202,7 @@ impl Cluster {
                 .unwrap_or_default();
             for commit in log {
                 let vector = self.regions[to].vectors.entry(partition).or_default();
-                if count > 0 && delivery(vector, &commit) == Delivery::Next {
+                if count > 0 && delivery(vector, &commit) == CommitOrder::Next {
                     count -= 1;
                     let at = self.tick();
                     let region = &mut self.regions[to];
@@ -331,7 +331,7 @@ impl Cluster {
             ..FinalRegion::default()
         };
         let hasher = RowHasher::default();
-        let mut digests = vec![Digest::default(); PARTITIONS as usize];
+        let mut digests = vec![DigestTree::default(); PARTITIONS as usize];
         for (id, row) in &region.tables.rows {
             let partition = record_partition(&id.record);
             let (key, value) = (RowKey::encode(partition, id), encode_row(row));
@@ -348,7 +348,7 @@ impl Cluster {
                 .names
                 .insert(NameKey::encode(id).into(), encode_summary(summary).into());
         }
-        let roots: Vec<_> = digests.iter().map(Digest::root).collect();
+        let roots: Vec<_> = digests.iter().map(DigestTree::root).collect();
         final_region.digests = roots.iter().map(ToString::to_string).collect();
         final_region.scanned_digests = final_region.digests.clone();
         final_region.digest_root = HEXLOWER.encode(&combined_root(&roots));

@@ -11,7 +11,7 @@ use axum::http::{HeaderValue, StatusCode};
 
 use crate::api::endpoints::Handler::Probe;
 use crate::api::endpoints::Verb::Get;
-use crate::api::endpoints::{Content, Endpoint, Parameter, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Parameter, json};
 use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::reveals::Reveals;
@@ -104,7 +104,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Accept",
         "Prefer `application/openmetrics-text` over `text/plain` to get the OpenMetrics format",
     )])
-    .responses(200, "The metrics", Content::Other("text/plain")),
+    .responses(200, "The metrics", BodyContentType::Other("text/plain")),
     Endpoint::new(
         Get,
         "/openapi.json",
@@ -112,7 +112,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Probe(|api, _| Box::pin(document(api))),
         Reveals::Nothing,
     )
-    .responses(200, "The OpenAPI document", Content::Other("application/json")),
+    .responses(200, "The OpenAPI document", BodyContentType::Other("application/json")),
 ];
 
 async fn document(api: &HealthApi) -> HttpResult {

@@ -17,9 +17,9 @@ use crate::api::relay::{encode_headers, inbound};
 use crate::api::server::OpenEndedResponse;
 use crate::api::{ApiService, NativeApi, s3};
 use crate::auth::relay::{RelayCipher, StreamCipher};
-use crate::coordinator::proxied::member::{BucketAccess, Readiness};
+use crate::coordinator::proxied::member::{BucketAccess, DependencyReadiness};
 use crate::coordinator::proxied::record::DependencyUpdate;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hubs::routes::PeerNode;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Stream;
@@ -39,9 +39,9 @@ pub(in crate::api) async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8]
     let executor = Arc::clone(&engine.0.native.data.executor);
     let readiness = match &access {
         Some(access) => access.prepare(&executor).await,
-        None => Readiness::Ready,
+        None => DependencyReadiness::Ready,
     };
-    if readiness == Readiness::Behind {
+    if readiness == DependencyReadiness::Behind {
         let rejection = encode_response(&RelayOutcome::NotServing);
         return drop(stream.sender.send(rejection).await);
     }
@@ -124,7 +124,7 @@ fn accept(
     let usage = api.security.access.usage(proxied.principal);
     let admission = match engine.0.native.data.admitter.admit(0, usage.as_ref()) {
         Ok(admission) => admission,
-        Err(RegionError::Overloaded(_)) => return Err(RelayOutcome::Overloaded),
+        Err(RequestError::Overloaded(_)) => return Err(RelayOutcome::Overloaded),
         Err(_) => return Err(RelayOutcome::NotServing),
     };
     let permit = admission.try_acquire(Queue::ProxiedRequests);

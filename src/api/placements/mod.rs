@@ -31,10 +31,10 @@ use crate::catalog::authorizer::Authorizer;
 use crate::coordinator::proxied::member::BucketAccess;
 use crate::coordinator::proxied::record::Recorder;
 use crate::model::binding::{Binding, Location};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::placement::{Placement, PlacementName, Transit};
+use crate::model::placement::{PlacementRecord, PlacementName, Transit};
 use crate::ports::back_reference::BackReference;
 use crate::telemetry::counts::NodeCounters;
 
@@ -57,7 +57,7 @@ pub(super) enum Routed {
 }
 
 /// The destination of a request that the current engine does not execute.
-pub(super) enum Route {
+pub(super) enum EngineRoute {
     Local(ApiService),
     Remote(Remote),
 }
@@ -118,7 +118,7 @@ impl EngineRouter {
             && !scope.global_namespaces.bindings.is_bound_in_any_tenant(name)
     }
 
-    fn definition(&self, name: PlacementName) -> Option<&Placement> {
+    fn definition(&self, name: PlacementName) -> Option<&PlacementRecord> {
         self.residency.scope.global_peers.list().placement(&name)
     }
 
@@ -160,7 +160,7 @@ impl EngineRouter {
         let binding = settled
             .or_else(|| lookup().filter(|_| is_settings))
             .ok_or_else(|| {
-                RegionError::unavailable(format!(
+                RequestError::unavailable(format!(
                     "the placement of {} is being changed, or this node has not synced it yet: \
                      nothing was changed; try again",
                     resolve().unqualified_name()
@@ -176,25 +176,25 @@ impl EngineRouter {
         &self,
         (engine, source): (Location, Location),
         is_routed: bool,
-    ) -> Result<Option<Route>, Problem> {
+    ) -> Result<Option<EngineRoute>, Problem> {
         let remote = self.remote(engine, source)?;
         if remote.is_none() && engine == self.residency.scope.name() {
             return Ok(None);
         }
         let unavailable = |cause| {
             let region = self.residency.region;
-            RegionError::unavailable(format!("{cause} in {region}: nothing was changed; try again"))
+            RequestError::unavailable(format!("{cause} in {region}: nothing was changed; try again"))
         };
         if is_routed {
             return Err(unavailable("the namespace has another placement").into());
         }
         if let Some(remote) = remote {
-            return Ok(Some(Route::Remote(remote)));
+            return Ok(Some(EngineRoute::Remote(remote)));
         }
         let running = settle(|| self.running(engine)).await;
         let running = running.ok_or_else(|| unavailable("the placement is not running on this node"))?;
         self.last_members.switch_to_local(engine, &running).await;
-        Ok(Some(Route::Local(running)))
+        Ok(Some(EngineRoute::Local(running)))
     }
 
     /// Returns whether this region serves the data of `engine`.
@@ -218,7 +218,7 @@ impl EngineRouter {
         {
             let name = empty.id.name;
             let reason = format!("placement {name} has no regions: run `atoll placement add-region`");
-            return Err(RegionError::unavailable(reason).into());
+            return Err(RequestError::unavailable(reason).into());
         }
         let serves_all = |region: &RegionId| needed.clone().all(|placement| placement.is_serving(region));
         let regions: Vec<_> = strictest.serving_regions().filter(serves_all).collect();

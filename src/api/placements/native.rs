@@ -8,11 +8,11 @@ use crate::api::endpoints::{Handler, RouteMatch};
 use crate::api::headers::{self, ATOLL_PLACEMENT};
 use crate::api::http_request::HttpRequest;
 use crate::api::placements::selection::PinKey;
-use crate::api::placements::{Remote, Route, Routed, proxy};
+use crate::api::placements::{Remote, EngineRoute, Routed, proxy};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::cluster::placed::placement_of;
 use crate::api::{NativeApi, credentials, path};
-use crate::coordinator::relay::Target;
+use crate::coordinator::relay::RelayTarget;
 use crate::model::access::Grant;
 use crate::model::binding::Location;
 use crate::model::ids::Namespace;
@@ -59,7 +59,7 @@ pub(in crate::api) async fn route(
     api: &NativeApi,
     route: &RouteMatch<'_>,
     parts: &Parts,
-) -> Result<Option<Route>, Problem> {
+) -> Result<Option<EngineRoute>, Problem> {
     let (routed, section) = (parts.extensions.get::<Routed>(), section(route));
     let is_global = match route.endpoint.is_in_namespace() {
         true => api.engines.is_global_for_all_tenants(route.params[0]),
@@ -70,11 +70,11 @@ pub(in crate::api) async fn route(
     }
     let engine = select_engine(api, route, parts).await?;
     let is_monitoring = section.is_some_and(|section| MONITORING_SECTIONS.contains(&section));
-    if let Some(target) = parts.extensions.get::<Target>() {
+    if let Some(target) = parts.extensions.get::<RelayTarget>() {
         return check_relay(api, engine.filter(|_| !is_monitoring), *target);
     }
     let mut route = api.engines.route((engine, None), routed.is_some()).await?;
-    if let Some(Route::Remote(remote)) = route.as_mut().filter(|_| is_monitoring) {
+    if let Some(EngineRoute::Remote(remote)) = route.as_mut().filter(|_| is_monitoring) {
         remote.transit = Transit::Proxy;
     }
     Ok(route)
@@ -126,13 +126,13 @@ fn requested_placement(route: &RouteMatch<'_>, parts: &Parts) -> Result<Location
 
 /// Prevents `Atoll-Target` from carrying data out of a placement that forbids transit. The target
 /// routes all other requests.
-fn check_relay(api: &NativeApi, engine: Location, target: Target) -> Result<Option<Route>, Problem> {
+fn check_relay(api: &NativeApi, engine: Location, target: RelayTarget) -> Result<Option<EngineRoute>, Problem> {
     let placement = engine.and_then(|name| api.engines.definition(name));
     let Some(placement) = placement.filter(|placement| placement.transit == Transit::Redirect) else {
         return Ok(None);
     };
     if let Some(remote) = api.engines.remote(engine, None)? {
-        return Ok(Some(Route::Remote(remote)));
+        return Ok(Some(EngineRoute::Remote(remote)));
     }
     let peer = api.data.relay.router.peers.region(&target.region);
     let hubs = peer.map(|peer| peer.via()).unwrap_or_default();
@@ -172,7 +172,7 @@ pub(in crate::api) async fn forward(
     let in_process = |region| {
         api.data
             .relay
-            .dev_node(Target { region, node: None })?
+            .dev_node(RelayTarget { region, node: None })?
             .engines
             .running(remote.engine)
     };

@@ -26,7 +26,7 @@ use crate::api::server::{CountedResponse, Encrypted, OpenEndedResponse};
 use crate::auth::relay::{RelayCipher, StreamCipher};
 use crate::coordinator::proxied::member::{BucketAccess, FAILOVER_ADVICE};
 use crate::coordinator::proxied::record::{Dependencies, DependencyUpdate, record_id};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::RegionId;
@@ -68,7 +68,7 @@ pub(in crate::api) async fn proxy(
     parts: &Parts,
     body: &mut RequestBody,
 ) -> HttpResult {
-    let stopping = || RegionError::unavailable("this node is stopping: nothing was changed; try again");
+    let stopping = || RequestError::unavailable("this node is stopping: nothing was changed; try again");
     let global = engines.running(None).ok_or_else(stopping)?;
     let mut exchange = Exchange::prepare(&global.0.native, remote, caller, parts, body).await?;
     let result = Box::pin(exchange.run(remote, pin, body)).await;
@@ -149,7 +149,7 @@ impl<'a> Exchange<'a> {
     }
 
     /// Adds the bucket's dependencies to an S3 request, and returns the members in order of preference.
-    async fn select_members(&mut self, remote: &Remote) -> Result<Vec<RegionId>, RegionError> {
+    async fn select_members(&mut self, remote: &Remote) -> Result<Vec<RegionId>, RequestError> {
         let api = self.api;
         let mut members = api.engines.rank(remote);
         let has_barriers = api.data.relay.router.peers.levels.active() >= FeatureLevel::V3;
@@ -160,7 +160,7 @@ impl<'a> Exchange<'a> {
         let id = record_id(placement, &access.bucket, api.data.identity.region);
         let loaded = Dependencies::load(&api.cluster.iam, &id).await;
         let dependencies = loaded.map_err(|error| {
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "this region cannot select a member of the placement ({error}): nothing was \
                  changed; try again, or use a member region"
             ))
@@ -217,7 +217,7 @@ impl<'a> Exchange<'a> {
             .record(&self.api.cluster.iam, id, &update)
             .await;
         recorded.map_err(|error| {
-            Failure::Final(Problem::from(RegionError::Unavailable {
+            Failure::Final(Problem::from(RequestError::Unavailable {
                 reason: format!(
                     "{member} executed the request, but this region could not record that ({}): \
                      read the data to check, or use {member}",
@@ -277,7 +277,7 @@ impl<'a> Exchange<'a> {
             .first()
             .and_then(|_| self.report_blocked_failover(placement));
         let regions: Vec<_> = remote.regions.iter().map(RegionId::as_str).collect();
-        Err(Problem::from(RegionError::unavailable(format!(
+        Err(Problem::from(RequestError::unavailable(format!(
             "placement {placement} cannot be reached from {} because {cause}: nothing was changed; \
              try again, or send the request to {}{}",
             api.data.identity.region,
@@ -385,7 +385,7 @@ async fn upload(outgoing: &Outgoing, body: &mut RequestBody) -> Result<(), Probl
 }
 
 fn unknown_outcome(subject: &str, region: RegionId) -> Problem {
-    Problem::from(RegionError::Unavailable {
+    Problem::from(RequestError::Unavailable {
         reason: format!(
             "{subject} may have been applied in {region}, which is unavailable: read the data to \
              check, or retry here with the same idempotency key when that region returns"

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use crate::admission::Admission;
 use crate::api::placements::{EngineRouter, Remote};
 use crate::api::state::DataApi;
-use crate::coordinator::relay::Target;
-use crate::model::errors::RegionError;
+use crate::coordinator::relay::RelayTarget;
+use crate::model::errors::RequestError;
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use crate::model::ids::{Key, Namespace, RegionId};
 use crate::model::placement::PlacementName;
@@ -77,7 +77,7 @@ impl EngineRouter {
         let mut connections = router.peers.connections(&region);
         connections.retain(|connection| {
             let node = Some(connection.peer().node);
-            router.connection(Target { region, node }).is_ok()
+            router.connection(RelayTarget { region, node }).is_ok()
         });
         connections
     }
@@ -144,7 +144,7 @@ impl PinKey {
         api: &DataApi,
         region: RegionId,
         admission: &Admission,
-    ) -> Result<Option<RegionId>, RegionError> {
+    ) -> Result<Option<RegionId>, RequestError> {
         let namespace = self.0.namespace.clone();
         let key = Key::new(self.0.key.as_str()).expect("a hash is a valid key");
         // The write only selects the partition, and is never executed.
@@ -172,8 +172,8 @@ impl PinKey {
         let stored = Box::pin(api.executor.execute(&request, admission)).await.result;
         match stored.map(|output| output.value) {
             Ok(QueryResult::Written(written)) => Ok(written.pinned_region().filter(|_| written.is_repeat)),
-            Ok(_) => Err(RegionError::unexpected()),
-            Err(error) => Err(RegionError::unavailable(format!(
+            Ok(_) => Err(RequestError::unexpected()),
+            Err(error) => Err(RequestError::unavailable(format!(
                 "{} cannot record the idempotency key ({error}): nothing was changed; try again, or use {region}",
                 api.identity.region
             ))),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::api::{ApiService, NativeApi};
-use crate::coordinator::relay::Target;
+use crate::coordinator::relay::RelayTarget;
 use crate::model::hubs::routes::PeerNode;
 use crate::ports::back_reference::BackReference;
 
@@ -25,7 +25,7 @@ impl DevCluster {
     }
 
     /// Returns a running node that matches `target`, preferably a current member of its region.
-    pub(super) fn find(&self, target: Target) -> Option<Arc<NativeApi>> {
+    pub(super) fn find(&self, target: RelayTarget) -> Option<Arc<NativeApi>> {
         let nodes = self.0.lock();
         let matching = nodes.iter().filter(|(node, _)| target.matches(**node));
         let running = matching.filter_map(|(_, api)| api.upgrade());

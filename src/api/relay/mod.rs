@@ -17,7 +17,7 @@ use bytes::Bytes;
 
 use crate::api::problem::Problem;
 use crate::api::{NativeApi, headers};
-use crate::coordinator::relay::{RelayRouter, Target};
+use crate::coordinator::relay::{RelayRouter, RelayTarget};
 use crate::model::hubs::routes::PeerNode;
 use crate::wire::relay::RelayedHeaders;
 
@@ -57,12 +57,12 @@ impl Relay {
     }
 
     /// Returns the API of a node that runs in this process under `atoll dev`.
-    pub(super) fn dev_node(&self, target: Target) -> Option<Arc<NativeApi>> {
+    pub(super) fn dev_node(&self, target: RelayTarget) -> Option<Arc<NativeApi>> {
         self.dev_cluster.get()?.find(target)
     }
 
     /// Returns whether requests can currently be executed on `target`.
-    pub(super) fn can_reach(&self, target: Target) -> bool {
+    pub(super) fn can_reach(&self, target: RelayTarget) -> bool {
         target.matches(self.local())
             || self.dev_node(target).is_some()
             || self.router.connection(target).is_ok()
@@ -72,12 +72,12 @@ impl Relay {
     ///
     /// # Errors
     /// 400 if the header is invalid, or if requests for `path` cannot be relayed.
-    pub(super) fn target(&self, path: &str, request: &HeaderMap) -> Result<Option<Target>, Problem> {
+    pub(super) fn target(&self, path: &str, request: &HeaderMap) -> Result<Option<RelayTarget>, Problem> {
         let Some(value) = headers::single(request, &ATOLL_TARGET)? else {
             return Ok(None);
         };
         let target = headers::text(&ATOLL_TARGET, value)?
-            .parse::<Target>()
+            .parse::<RelayTarget>()
             .map_err(|error| {
                 Problem::invalid(format!(
                     "the header Atoll-Target must be REGION or REGION/NODE: {error}"

@@ -19,8 +19,8 @@ use crate::api::server::Encrypted;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::{NativeApi, responses};
 use crate::auth::relay::RelayCipher;
-use crate::coordinator::relay::{self, Target};
-use crate::model::errors::RegionError;
+use crate::coordinator::relay::{self, RelayTarget};
+use crate::model::errors::RequestError;
 use crate::model::limits;
 use crate::wire::codec;
 use crate::wire::relay::{RelayOutcome, RelayedRequest, RelayedResponse};
@@ -33,7 +33,7 @@ const ROUND_TRIP_MARGIN: Duration = Duration::from_secs(2);
 /// request pipeline recursively.
 pub(in crate::api) fn forward<'a>(
     api: &'a NativeApi,
-    target: Target,
+    target: RelayTarget,
     http: &'a HttpRequest<'a>,
     extensions: &'a Extensions,
     body: &'a mut RequestBody,
@@ -70,7 +70,7 @@ pub(in crate::api) fn forward<'a>(
         };
         let response = response
             .and_then(into_http)
-            .ok_or_else(|| RegionError::Unavailable {
+            .ok_or_else(|| RequestError::Unavailable {
                 reason: format!("{target} returned an invalid response: send the request there directly"),
                 outcome_unknown: http.verb.writes(),
             })?;
@@ -92,7 +92,7 @@ fn is_administrative(http: &HttpRequest<'_>) -> bool {
 /// Sends a request over a peer connection. Returns `None` if the response is invalid.
 async fn exchange(
     api: &NativeApi,
-    target: Target,
+    target: RelayTarget,
     http: &HttpRequest<'_>,
     request: &RelayedRequest,
 ) -> Result<Option<RelayedResponse>, Problem> {

@@ -17,7 +17,7 @@ use s3s::access::{S3Access, S3AccessContext};
 use crate::admission::Admission;
 use crate::admission::scratch::Scratch;
 use crate::api::access::{self, Caller};
-use crate::api::credentials::{Identity, Verified};
+use crate::api::credentials::{CallerIdentity, Verified};
 use crate::api::parsing::{self, ParsedSize};
 use crate::api::problem::Code;
 use crate::api::relay::RelayedBy;
@@ -30,11 +30,11 @@ use crate::api::s3::headers::header_text;
 use crate::api::s3::permissions::{AccessAttempt, RequestedOperation, permission, set_upload_values};
 use crate::api::s3::{documents, guard, lock, table, tags, xml};
 use crate::api::server;
-use crate::auth::audit::Call as AuditedCall;
+use crate::auth::audit::AuditCall as AuditedCall;
 use crate::catalog::key_usage::KeyUsage;
 use crate::model::access::{Grant, Principal, Role};
 use crate::model::bucket::ObjectQuery;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
 use crate::model::object::{ObjectVersion, UPLOAD};
@@ -310,7 +310,7 @@ impl Call {
         };
         match self.read_for_policy(attempt, query, admission).await? {
             QueryResult::Object(found) => Ok(found.filter(|found| !found.version.is_delete_marker)),
-            _ => Err(RegionError::unexpected().into()),
+            _ => Err(RequestError::unexpected().into()),
         }
     }
 
@@ -383,7 +383,7 @@ impl Call {
     }
 
     /// Identifies the caller and its permissions. Sets `identity` even if the request is rejected.
-    pub(super) fn caller(&self, identity: &mut Identity) -> Result<Caller, S3Error> {
+    pub(super) fn caller(&self, identity: &mut CallerIdentity) -> Result<Caller, S3Error> {
         let signer = self.signer.lock().holder.take();
         let verified = signer.unwrap_or_else(|| self.anonymous());
         *identity = verified.caller.identity();
@@ -427,7 +427,7 @@ impl Call {
     async fn authorize_request(
         &self,
         requested: &RequestedOperation,
-        identity: &mut Identity,
+        identity: &mut CallerIdentity,
     ) -> Result<Authorized, S3Error> {
         let caller = self.caller(identity)?;
         let operation = requested.operation.as_str();
@@ -531,7 +531,7 @@ impl S3Access for Access {
             key: path.get_object_key().map(str::to_owned),
         };
         let call = &self.0;
-        let mut identity = Identity::ANONYMOUS;
+        let mut identity = CallerIdentity::ANONYMOUS;
         let decision = call.authorize_request(&requested, &mut identity).await;
         let mut audited = call.audited(&requested, &identity, false);
         call.trail.lock().identified = Some((requested.clone(), identity));

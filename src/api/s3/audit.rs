@@ -4,14 +4,14 @@
 use axum::http::{StatusCode, header};
 
 use crate::api::audit::AuditedRequest;
-use crate::api::credentials::Identity;
+use crate::api::credentials::CallerIdentity;
 use crate::api::endpoints::Verb;
 use crate::api::s3::call::Call;
 use crate::api::s3::headers::header_text;
 use crate::api::s3::lock::BYPASS_HEADER;
 use crate::api::s3::permissions::{RequestedOperation, permission};
 use crate::api::s3::{guard, sts};
-use crate::auth::audit::Call as AuditedCall;
+use crate::auth::audit::AuditCall as AuditedCall;
 use crate::model::access::Role;
 
 /// The audit state of one S3 request.
@@ -20,7 +20,7 @@ pub(super) struct Trail {
     /// The pending audit log entry, which is completed when the response is ready.
     pub(super) audited: Option<Box<AuditedRequest>>,
     /// The operation and its caller, known once the signature has been verified.
-    pub(super) identified: Option<(RequestedOperation, Identity)>,
+    pub(super) identified: Option<(RequestedOperation, CallerIdentity)>,
     /// The access key ID whose secret was looked up to verify the signature.
     pub(super) claimed_key: Option<String>,
     /// Whether any authorization check denied access.
@@ -39,7 +39,7 @@ impl Call {
     pub(super) fn audited(
         &self,
         requested: &RequestedOperation,
-        identity: &Identity,
+        identity: &CallerIdentity,
         is_denied: bool,
     ) -> Option<Box<AuditedRequest>> {
         let operation = requested.operation.as_str();
@@ -134,7 +134,7 @@ impl Call {
         };
         let (security, needed) = (&self.api.security, (Role::Reader, false));
         let mut audited =
-            AuditedRequest::new(security, &self.head, &Identity::ANONYMOUS, needed, true, describe)?;
+            AuditedRequest::new(security, &self.head, &CallerIdentity::ANONYMOUS, needed, true, describe)?;
         audited.confine(security, None);
         if let Some(id) = claimed_key {
             audited.set_claimed_key(security, &id);

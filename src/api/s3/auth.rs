@@ -17,7 +17,7 @@ use crate::api::s3::call::Call;
 use crate::api::s3::errors::{S3Error, S3Result};
 use crate::api::s3::headers::header_text;
 use crate::api::s3::{errors, guard};
-use crate::auth::temporary::{self, TemporaryKey, TokenError};
+use crate::auth::temporary::{self, TemporaryKey, CredentialTokenError};
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::model::access::AccessKeyId;
 use crate::ports::clock::Clock as _;
@@ -113,8 +113,8 @@ async fn temporary_secret(call: &Call, id: &str, token: &str) -> S3Result<Secret
     let auth_key = security.access.rules.auth_key.as_deref();
     let (key, secret) = TemporaryKey::read(auth_key, (id, token), security.clock.now()).map_err(|err| {
         let code = match err {
-            TokenError::Expired => S3ErrorCode::ExpiredToken,
-            TokenError::Unknown | TokenError::TooLong => S3ErrorCode::InvalidToken,
+            CredentialTokenError::Expired => S3ErrorCode::ExpiredToken,
+            CredentialTokenError::Unknown | CredentialTokenError::TooLong => S3ErrorCode::InvalidToken,
         };
         errors::error(code, err.to_string())
     })?;

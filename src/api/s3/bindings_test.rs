@@ -12,7 +12,7 @@ use crate::auth::{self, AuthKey};
 use crate::model::access::Principal;
 use crate::model::binding::{Assignment, Binding, BindingState};
 use crate::model::change::Content;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::partitioning::SYSTEM_PARTITION;
 use crate::model::record::{RecordId, RecordType};
@@ -506,10 +506,10 @@ async fn outside_region_cannot_send_record_or_system_requests_to_an_engine() {
         "shop",
         Action::Read(Query::Configuration(Namespace::iam())),
     ));
-    let response: Option<Result<QueryResult, RegionError>> =
+    let response: Option<Result<QueryResult, RequestError>> =
         cluster[1].request_from(&cluster[0], &system).await;
     assert!(
-        matches!(response, Some(Err(RegionError::Invalid(_)))),
+        matches!(response, Some(Err(RequestError::Invalid(_)))),
         "{response:?}"
     );
     cluster.stop().await;

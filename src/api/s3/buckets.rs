@@ -26,7 +26,7 @@ use crate::auth::ANONYMOUS_ID;
 use crate::model::access::Principal;
 use crate::model::binding::{BindingState, Location};
 use crate::model::bucket::{ACL, Bucket, BucketChange, LOCAL_MISSES, LOCATION, TAGS, Versioning};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
@@ -83,7 +83,7 @@ impl Call {
         selected: Option<(BindingState, Location)>,
         bucket: &Bucket,
         level: Option<Consistency>,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let (router, context) = (&self.api.placements, &self.authorized().context);
         let request = |home| self.bucket_request(name, home, level, BucketChange::Create(bucket.clone()));
         let location = selected.as_ref().and_then(|(_, location)| *location);
@@ -114,14 +114,14 @@ impl Call {
         &self,
         location: Location,
         name: &Namespace,
-    ) -> Result<NamespaceConfiguration, RegionError> {
+    ) -> Result<NamespaceConfiguration, RequestError> {
         if location == self.api.scope.name() {
             return Ok(self.api.namespaces.get(name));
         }
         let request = Request::new(name.clone(), Action::Read(Query::Configuration(name.clone())));
         match self.api.placements.execute(location, &request).await? {
             QueryResult::Configuration(configuration) => Ok(configuration),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 
@@ -134,7 +134,7 @@ impl Call {
         self.configuration_in(location, &name).await.ok()?.bucket
     }
 
-    async fn change_bucket(&self, bucket: &Namespace, change: BucketChange) -> Result<(), RegionError> {
+    async fn change_bucket(&self, bucket: &Namespace, change: BucketChange) -> Result<(), RequestError> {
         let request = self.bucket_request(bucket, None, None, change);
         let configured = self.execute(&self.authorized().context, request).await;
         configured.map(|_| ())
@@ -230,10 +230,10 @@ pub(super) async fn create(
     }
     match Box::pin(call.create_bucket(&name, selected, &bucket, consistency.level)).await {
         Ok(()) => {}
-        Err(RegionError::Conflict(_)) if call.resolve_bucket(name.clone(), &input.bucket) != name => {
+        Err(RequestError::Conflict(_)) if call.resolve_bucket(name.clone(), &input.bucket) != name => {
             return Err(name_taken());
         }
-        Err(conflict @ RegionError::Conflict(_)) => {
+        Err(conflict @ RequestError::Conflict(_)) => {
             let has_new_settings =
                 bucket.has_object_lock() || consistency.differ_from(&api.namespaces.get(&name));
             // The conflicting bucket may not have reached this region yet.
@@ -264,7 +264,7 @@ pub(super) async fn delete(call: &Call) -> S3Result<S3Response<DeleteBucketOutpu
     let deleting = async {
         let bucket = call.bucket().await?;
         match call.change_bucket(&bucket.name, BucketChange::Delete).await {
-            Err(RegionError::Conflict(detail)) => Err(error(S3ErrorCode::BucketNotEmpty, detail)),
+            Err(RequestError::Conflict(detail)) => Err(error(S3ErrorCode::BucketNotEmpty, detail)),
             deleted => deleted.map_err(S3Error::from),
         }
     };

@@ -33,7 +33,7 @@ use crate::auth::temporary::TemporaryKey;
 use crate::catalog::authorizer::PolicyBudget;
 use crate::coordinator::proxied::member::{BucketAccess, prepare_conditional_write};
 use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 use crate::model::lock::LockRejection;
@@ -47,7 +47,7 @@ use crate::model::request::{
 use crate::model::results::{ObjectView, QueryResult};
 use crate::model::session::{Consistency, SessionToken};
 use crate::model::trace::TraceContext;
-use crate::objects::{Destination, UploadKind};
+use crate::objects::{UploadDestination, UploadKind};
 use crate::ports::clock::Clock as _;
 
 /// Delay before retrying a write that used outdated bucket settings. Gives the new settings time to
@@ -90,7 +90,7 @@ pub(super) struct Call {
     /// Set once a bulk delete has caught up with the other regions.
     pub(super) caught_up: OnceCell<()>,
     /// The outcome of querying the other regions for a missing bucket.
-    pub(super) bucket_lookup: OnceCell<Result<(), RegionError>>,
+    pub(super) bucket_lookup: OnceCell<Result<(), RequestError>>,
     pub(super) trail: Mutex<Trail>,
     /// Limits the policy evaluation work for the request. Shared by all of its access checks,
     /// including the check for each key of a bulk delete.
@@ -241,9 +241,9 @@ impl Call {
     }
 
     /// Returns the destination for the bytes of a new object version.
-    pub(super) fn destination<'a>(&self, bucket: &'a OpenBucket, key: &'a Key) -> Destination<'a> {
+    pub(super) fn destination<'a>(&self, bucket: &'a OpenBucket, key: &'a Key) -> UploadDestination<'a> {
         let keeps_versions = bucket.settings.versioning == Versioning::Enabled;
-        Destination {
+        UploadDestination {
             bucket: &bucket.name,
             key,
             writer: self.authorized().caller.grant.tenant,
@@ -322,7 +322,7 @@ impl Call {
             let catching_up = api.replicas.catch_up_with_configuration(&name);
             let caught_up = timeout(self.api.settings.write_timeout, catching_up).await;
             let timed_out =
-                |_| RegionError::unavailable("timed out fetching the bucket's configuration: try again");
+                |_| RequestError::unavailable("timed out fetching the bucket's configuration: try again");
             caught_up.map_err(timed_out).flatten()?;
             settings = lookup();
         }
@@ -341,7 +341,7 @@ impl Call {
             None if api.scope.placement.is_some() && !api.groups.holds(SYSTEM_PARTITION) => {
                 let reason =
                     "this node is resyncing the bucket's placement: try again, or use another region";
-                Err(RegionError::unavailable(reason).into())
+                Err(RequestError::unavailable(reason).into())
             }
             None => {
                 api.objects.records.executor.confirm_restored().await?;
@@ -356,7 +356,7 @@ impl Call {
         &self,
         context: &RequestContext,
         request: Request,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         let request = self.on_behalf(context, request)?;
         if self.api.scope.placement.is_some()
             && matches!(&request.action, Action::Write(transaction) if transaction.is_conditional())
@@ -375,7 +375,7 @@ impl Call {
         &self,
         context: &RequestContext,
         request: Request,
-    ) -> Result<Request, RegionError> {
+    ) -> Result<Request, RequestError> {
         let authorized = self.authorized();
         let request = Request {
             consistency: self.level_for(&request)?,
@@ -390,7 +390,7 @@ impl Call {
         if let Some(session) = &caller.session
             && revocations.contains(caller.grant.tenant, session.parent.owner(), session.origin)
         {
-            return Err(RegionError::NotAllowed(
+            return Err(RequestError::NotAllowed(
                 "the session was revoked: sign in again".to_owned(),
             ));
         }
@@ -432,7 +432,7 @@ impl Call {
             id,
         };
         let QueryResult::Object(found) = self.query(bucket, query).await? else {
-            return Err(RegionError::unexpected().into());
+            return Err(RequestError::unexpected().into());
         };
         if let Some(found) = &found {
             self.authorize_version(&bucket.context, (&bucket.name, key), found)?;
@@ -516,14 +516,14 @@ impl Call {
                 bucket: Some(settings.revision()),
             }));
             match self.execute(&bucket.context, request).await {
-                Err(RegionError::BucketChanged) if Instant::now() < deadline => {
+                Err(RequestError::BucketChanged) if Instant::now() < deadline => {
                     sleep(SETTINGS_RETRY_DELAY).await;
                 }
                 result => break (result?, settings.versioning),
             }
         };
         let QueryResult::Written(written) = result else {
-            return Err(RegionError::unexpected().into());
+            return Err(RequestError::unexpected().into());
         };
         let applied = written.outcome.map_err(|rejected| {
             let condition = writes.get(rejected.position).map(|(condition, _)| condition);
@@ -533,7 +533,7 @@ impl Call {
                     Some(Precondition::Exists | Precondition::Matches(_) | Precondition::CurrentIs(_)),
                 ) => no_such_key(),
                 (WriteRejection::PreconditionFailed { .. }, Some(Precondition::CurrentIs(_))) => {
-                    S3Error::from(RegionError::unavailable(
+                    S3Error::from(RequestError::unavailable(
                         "the object changed while it was being copied: try again",
                     ))
                 }
@@ -545,7 +545,7 @@ impl Call {
                     self.trail.lock().has_denial = true;
                     error(S3ErrorCode::AccessDenied, locked.to_string())
                 }
-                (rejection, _) => S3Error::from(RegionError::Conflict(rejection.to_string())),
+                (rejection, _) => S3Error::from(RequestError::Conflict(rejection.to_string())),
             }
         })?;
         Ok((applied, versioning))

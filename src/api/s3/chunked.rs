@@ -23,7 +23,7 @@ const TRAILER_BYTES_MAX: usize = 4 * 1024;
 
 /// An error in `aws-chunked` framing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ChunkError {
+pub(super) enum AwsChunkedError {
     #[error(
         "the body is not valid aws-chunked encoding: each chunk must be preceded by a line with \
          its size in hexadecimal"
@@ -38,11 +38,11 @@ pub(super) enum ChunkError {
     Truncated,
 }
 
-impl From<ChunkError> for S3Error {
-    fn from(cause: ChunkError) -> Self {
+impl From<AwsChunkedError> for S3Error {
+    fn from(cause: AwsChunkedError) -> Self {
         let code = match cause {
-            ChunkError::Malformed | ChunkError::TooLarge => S3ErrorCode::InvalidRequest,
-            ChunkError::Truncated => S3ErrorCode::IncompleteBody,
+            AwsChunkedError::Malformed | AwsChunkedError::TooLarge => S3ErrorCode::InvalidRequest,
+            AwsChunkedError::Truncated => S3ErrorCode::IncompleteBody,
         };
         Self::with_message(code, cause.to_string())
     }
@@ -105,8 +105,8 @@ impl Reframer {
     /// Consumes `input` and appends the resulting pieces to `out`.
     ///
     /// # Errors
-    /// Returns [`ChunkError`] if the framing is malformed or a signed chunk is too large.
-    pub(super) fn feed(&mut self, mut input: Bytes, out: &mut Vec<Bytes>) -> Result<(), ChunkError> {
+    /// Returns [`AwsChunkedError`] if the framing is malformed or a signed chunk is too large.
+    pub(super) fn feed(&mut self, mut input: Bytes, out: &mut Vec<Bytes>) -> Result<(), AwsChunkedError> {
         while !input.is_empty() {
             match self.state {
                 ParseState::Line => self.feed_line(&mut input, out)?,
@@ -131,7 +131,7 @@ impl Reframer {
                 ParseState::End(remaining) => {
                     let end = input.split_to(remaining.min(input.len()));
                     if !b"\r\n"[2 - remaining..].starts_with(&end) {
-                        return Err(ChunkError::Malformed);
+                        return Err(AwsChunkedError::Malformed);
                     }
                     self.state = match remaining - end.len() {
                         0 => ParseState::Line,
@@ -148,22 +148,22 @@ impl Reframer {
     }
 
     /// Consumes all or part of a chunk header line.
-    fn feed_line(&mut self, input: &mut Bytes, out: &mut Vec<Bytes>) -> Result<(), ChunkError> {
+    fn feed_line(&mut self, input: &mut Bytes, out: &mut Vec<Bytes>) -> Result<(), AwsChunkedError> {
         let end = input.iter().position(|byte| *byte == b'\n');
         let part = input.split_to(end.map_or(input.len(), |end| end + 1));
         self.line.extend_from_slice(&part);
         // The limit is inclusive.
         if self.line.len() > LINE_BYTES_MAX {
-            return Err(ChunkError::Malformed);
+            return Err(AwsChunkedError::Malformed);
         }
         if end.is_none() {
             return Ok(());
         }
         self.chunk_bytes = 0;
         let line = std::mem::take(&mut self.line);
-        let size = chunk_size(&line).ok_or(ChunkError::Malformed)?;
+        let size = chunk_size(&line).ok_or(AwsChunkedError::Malformed)?;
         match self.framing {
-            Framing::Signed if size > limits::SIGNED_CHUNK_BYTES_MAX => return Err(ChunkError::TooLarge),
+            Framing::Signed if size > limits::SIGNED_CHUNK_BYTES_MAX => return Err(AwsChunkedError::TooLarge),
             Framing::Signed => out.push(line.into()),
             Framing::Unsigned if size == 0 => out.push(Bytes::from_static(b"0\r\n")),
             Framing::Unsigned | Framing::Removed => {}
@@ -175,7 +175,7 @@ impl Reframer {
         Ok(())
     }
 
-    fn feed_trailers(&mut self, piece: Bytes, out: &mut Vec<Bytes>) -> Result<(), ChunkError> {
+    fn feed_trailers(&mut self, piece: Bytes, out: &mut Vec<Bytes>) -> Result<(), AwsChunkedError> {
         if self.framing != Framing::Removed {
             out.push(piece);
             return Ok(());
@@ -183,7 +183,7 @@ impl Reframer {
         self.trailers.extend_from_slice(&piece);
         // The limit is inclusive.
         match self.trailers.len() > TRAILER_BYTES_MAX {
-            true => Err(ChunkError::Malformed),
+            true => Err(AwsChunkedError::Malformed),
             false => Ok(()),
         }
     }
@@ -191,15 +191,15 @@ impl Reframer {
     /// Ends the body. Returns the trailers if the framing was removed.
     ///
     /// # Errors
-    /// Returns [`ChunkError`] if the final chunk is missing or the trailers are malformed.
-    pub(super) fn finish(self) -> Result<Option<HeaderMap>, ChunkError> {
+    /// Returns [`AwsChunkedError`] if the final chunk is missing or the trailers are malformed.
+    pub(super) fn finish(self) -> Result<Option<HeaderMap>, AwsChunkedError> {
         if self.state != ParseState::Trailers {
-            return Err(ChunkError::Truncated);
+            return Err(AwsChunkedError::Truncated);
         }
         if self.framing != Framing::Removed {
             return Ok(None);
         }
-        let text = String::from_utf8(self.trailers).map_err(|_| ChunkError::Malformed)?;
+        let text = String::from_utf8(self.trailers).map_err(|_| AwsChunkedError::Malformed)?;
         let lines = text.lines().filter(|line| !line.is_empty());
         let trailers = lines.map(|line| {
             let (name, value) = line.split_once(':')?;
@@ -207,7 +207,7 @@ impl Reframer {
             Some((name.parse::<HeaderName>().ok()?, value))
         });
         let trailers = trailers.collect::<Option<HeaderMap>>();
-        trailers.map(Some).ok_or(ChunkError::Malformed)
+        trailers.map(Some).ok_or(AwsChunkedError::Malformed)
     }
 }
 
@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     /// Feeds `body` in pieces of `piece` bytes and returns the output.
-    fn reframed(framing: Framing, body: &str, piece: usize) -> Result<String, ChunkError> {
+    fn reframed(framing: Framing, body: &str, piece: usize) -> Result<String, AwsChunkedError> {
         let (mut reframer, mut out) = (Reframer::new(framing), Vec::new());
         for piece in body.as_bytes().chunks(piece) {
             reframer.feed(Bytes::copy_from_slice(piece), &mut out)?;
@@ -255,7 +255,7 @@ mod tests {
         }
         let large = format!("{:x};chunk-signature=ab\r\n", limits::SIGNED_CHUNK_BYTES_MAX + 1);
         let signed = reframed(Framing::Signed, &large, 1000);
-        assert_eq!(signed, Err(ChunkError::TooLarge));
+        assert_eq!(signed, Err(AwsChunkedError::TooLarge));
         assert!(reframed(Framing::Unsigned, &large, 1000).is_ok());
     }
 
@@ -288,7 +288,7 @@ mod tests {
             reframer.finish()
         };
         assert_eq!(finished(body).unwrap().unwrap()["x-amz-checksum-crc32"], "AA==");
-        assert_eq!(finished("5\r\nhello\r\n"), Err(ChunkError::Truncated));
+        assert_eq!(finished("5\r\nhello\r\n"), Err(AwsChunkedError::Truncated));
     }
 
     #[test]
@@ -302,12 +302,12 @@ mod tests {
             "5\r\nhello\r!",
         ] {
             let result = reframed(Framing::Unsigned, body, 3);
-            assert_eq!(result, Err(ChunkError::Malformed), "{body:?}");
+            assert_eq!(result, Err(AwsChunkedError::Malformed), "{body:?}");
         }
         let long = "5".repeat(LINE_BYTES_MAX + 1);
         assert_eq!(
             reframed(Framing::Unsigned, &long, 1000),
-            Err(ChunkError::Malformed)
+            Err(AwsChunkedError::Malformed)
         );
     }
 }

@@ -14,7 +14,7 @@ use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use crate::catalog::access::AccessRules;
 use crate::config::ClusterConfig;
 use crate::node::kit::{ports_on, start, surface};
-use crate::node::{Assembly, NodePorts};
+use crate::node::{Engine, NodePorts};
 use crate::ports::clock::format_time;
 
 /// A single-region cluster, so that conditional writes are decided locally.
@@ -31,7 +31,7 @@ pub(super) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 
 /// Sends a request to the S3 port. `target` is the method and the URI, separated by a space.
 pub(crate) async fn send(
-    node: &Assembly,
+    node: &Engine,
     target: &str,
     headers: Headers<'_>,
     body: impl Into<Body>,
@@ -103,7 +103,7 @@ pub(super) fn presigned((id, secret): (&str, &str), target: &str, from: SystemTi
 ///
 /// The query must be canonical: sorted, with `=` after every parameter name.
 pub(crate) async fn send_signed(
-    node: &Assembly,
+    node: &Engine,
     (id, secret): (&str, &str),
     target: &str,
     headers: Headers<'_>,
@@ -173,7 +173,7 @@ pub(super) async fn start_with_peer_region() -> TestServer {
 
 /// An anonymous client with full access to a node that requires no authentication. The node starts
 /// with the bucket `photos`.
-pub(super) struct Client(pub(super) Assembly);
+pub(super) struct Client(pub(super) Engine);
 
 impl Client {
     pub(super) async fn start() -> Self {

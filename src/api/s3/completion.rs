@@ -16,7 +16,7 @@ use s3s::{S3ErrorCode, S3Response};
 
 use crate::api::s3::call::{Call, OpenBucket, key};
 use crate::api::s3::checksums::{self, Algorithm, COMPOSITE, to_stored};
-use crate::api::s3::conditions::Conditions;
+use crate::api::s3::conditions::RequestPreconditions;
 use crate::api::s3::encryption::{Protection, Purpose, customer_key_required};
 use crate::api::s3::errors::{S3Error, S3Result, error, invalid_request, malformed_xml};
 use crate::api::s3::multipart::{
@@ -24,7 +24,7 @@ use crate::api::s3::multipart::{
 };
 use crate::api::s3::objects::{Written, write_version};
 use crate::api::s3::{acl, combined, lifecycle, lock};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::{NULL_VERSION, ObjectVersion, UPLOAD, pair_bytes};
@@ -162,7 +162,7 @@ fn build_version(
     let etags = selected.iter().map(|part| part.etag.as_str());
     Ok(ObjectVersion {
         size,
-        etag: combined::etag(etags).ok_or_else(RegionError::unexpected)?,
+        etag: combined::etag(etags).ok_or_else(RequestError::unexpected)?,
         checksums: sum,
         part_sizes: selected.iter().map(|part| part.size).collect(),
         ..upload.clone()
@@ -222,7 +222,7 @@ pub(super) async fn complete(
     acl::check_upload(&bucket.settings, &initiated.1)?;
     lock::check_upload(call, &bucket, initiated.1.lock())?;
     let (conditions, target) = (
-        Conditions::for_target(call, &call.head.headers),
+        RequestPreconditions::for_target(call, &call.head.headers),
         call.bucket().await?,
     );
     let condition = conditions.for_write(call, (&target, &key), None).await?;
@@ -387,7 +387,7 @@ impl<'a> UploadFinalizer<'a> {
 /// failure means that a concurrent request handed the upload over to the home region.
 fn map_concurrent_mark(err: S3Error) -> S3Error {
     match *err.code() == S3ErrorCode::PreconditionFailed {
-        true => S3Error::from(RegionError::unavailable(
+        true => S3Error::from(RequestError::unavailable(
             "another request is completing this upload: try again",
         )),
         false => err,

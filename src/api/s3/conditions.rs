@@ -16,7 +16,7 @@ use crate::model::results::ObjectView;
 
 /// The preconditions of a request. `If-Match` overrides `If-Unmodified-Since`, and `If-None-Match`
 /// overrides `If-Modified-Since`. Invalid HTTP dates are ignored.
-pub(super) struct Conditions {
+pub(super) struct RequestPreconditions {
     if_match: Precondition,
     if_none_match: Precondition,
     if_modified_since: Option<Timestamp>,
@@ -32,7 +32,7 @@ pub(super) enum Unmet {
     NotModified,
 }
 
-impl Conditions {
+impl RequestPreconditions {
     /// Parses the conditions on the target of a request.
     pub(super) fn for_target(call: &Call, headers: &HeaderMap) -> Self {
         Self::parse(call, headers, "")

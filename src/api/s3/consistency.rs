@@ -16,7 +16,7 @@ use crate::api::s3::xml::{from_xml, to_xml};
 use crate::coordinator::lookups::is_miss;
 use crate::model::access::Principal;
 use crate::model::bucket::{BucketChange, LOCAL_MISSES, ObjectQuery, TAGS};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
 use crate::model::policy::Permission;
@@ -160,7 +160,7 @@ impl Call {
     }
 
     /// Returns the level at which to execute `request`, or `None` for the bucket's default.
-    pub(super) fn level_for(&self, request: &Request) -> Result<Option<Consistency>, RegionError> {
+    pub(super) fn level_for(&self, request: &Request) -> Result<Option<Consistency>, RequestError> {
         let requested = self.level().filter(|_| request.accesses_records());
         // A conditional write runs at `strong`, and takes its durability from the bucket.
         if requested == Some(Consistency::GlobalQuorum)
@@ -168,7 +168,7 @@ impl Call {
             && self.api.namespaces.get(&request.namespace).default_consistency
                 != Consistency::GlobalQuorum.name()
         {
-            return Err(RegionError::Invalid(
+            return Err(RequestError::Invalid(
                 "a conditional write cannot select global_quorum: omit Atoll-Consistency, or make \
                  global_quorum the bucket's level"
                     .to_owned(),
@@ -185,7 +185,7 @@ impl Call {
         &self,
         read: &Request,
         admission: &Admission,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         let lookups = &self.api.lookups;
         let result = Box::pin(self.api.objects.execute(read.clone(), admission)).await?;
         if !is_miss(read, &result) || !lookups.applies(&read.namespace, read.consistency) {
@@ -199,7 +199,7 @@ impl Call {
         &self,
         bucket: &Namespace,
         admission: &Admission,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         if self.level() == Some(Consistency::Eventual) {
             return Ok(());
         }
@@ -223,7 +223,7 @@ impl Call {
         bucket: &OpenBucket,
         key: &Key,
         condition: &Precondition,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let lookups = &self.api.lookups;
         let config = self.api.namespaces.get(&bucket.name);
         if config.writes_at_home

@@ -19,7 +19,7 @@ use s3s::{S3Request, S3Response};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
 use crate::api::s3::checksums::{Algorithm, BodyHasher};
-use crate::api::s3::conditions::Conditions;
+use crate::api::s3::conditions::RequestPreconditions;
 use crate::api::s3::encryption::{Protection, Purpose};
 use crate::api::s3::errors::{S3Error, S3Result, invalid_argument, invalid_request, not_implemented};
 use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
@@ -33,7 +33,7 @@ use crate::model::object::ObjectVersion;
 use crate::model::request::Precondition;
 use crate::model::results::ObjectView;
 use crate::model::sse::Encryption;
-use crate::objects::{Destination, Sealer, StoreFailure, Stored};
+use crate::objects::{UploadDestination, Sealer, StoreFailure, Stored};
 
 /// The source object of a copy.
 pub(super) struct Source {
@@ -101,7 +101,7 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     let mut view = versions::require_present(&bucket, found, id.is_some())?;
     let protection = Protection::unlock(call, &bucket, &view.version, Purpose::CopySource).await?;
     protection.reveal(&mut view.version)?;
-    let checked = Conditions::for_copy_source(call).check(&view);
+    let checked = RequestPreconditions::for_copy_source(call).check(&view);
     // A copy never returns 304, so every failed condition is a 412.
     checked.map_err(|_| precondition_failed())?;
     storage_class::check_readable(call, &view.version)?;
@@ -125,7 +125,7 @@ const SOURCE_TOO_LARGE: &str =
 pub(super) async fn store_range(
     call: &Call,
     source: &Source,
-    to: &Destination<'_>,
+    to: &UploadDestination<'_>,
     range: Range<u64>,
     sealer: Option<Sealer>,
     on_data: impl FnMut(&[u8]) + Send,
@@ -305,13 +305,13 @@ async fn write_condition(
     bucket: &OpenBucket,
     key: &Key,
 ) -> Result<Precondition, S3Error> {
-    let conditions = Conditions::for_target(call, &call.head.headers);
+    let conditions = RequestPreconditions::for_target(call, &call.head.headers);
     let condition = conditions.for_write(call, (bucket, key), None).await?;
     if condition != Precondition::None || !source.is_at(bucket, key) || source.has_version_id {
         return Ok(condition);
     }
     // The copy must not bring back the source after a concurrent write or delete.
-    Ok(match Conditions::for_copy_source(call).is_empty() {
+    Ok(match RequestPreconditions::for_copy_source(call).is_empty() {
         true => Precondition::CurrentIs(source.view.written),
         false => Precondition::Matches(vec![source.view.version.etag.clone()]),
     })

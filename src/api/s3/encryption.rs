@@ -26,7 +26,7 @@ use crate::auth::random;
 use crate::coordinator::kms_keys::KmsError;
 use crate::model::access::Principal;
 use crate::model::bucket::{self, Bucket};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{KmsKeyName, Namespace};
 use crate::model::object::ObjectVersion;
 use crate::model::policy::ConditionKey;
@@ -192,7 +192,7 @@ fn kms_error(call: &Call, cause: KmsError) -> S3Error {
 }
 
 fn corrupt(subject: &str) -> S3Error {
-    RegionError::Unreadable(format!(
+    RequestError::Unreadable(format!(
         "the {subject} of an encrypted object failed authentication"
     ))
     .into()
@@ -266,12 +266,12 @@ impl Protection {
         api: &S3Api,
         (bucket, settings): (&Namespace, &Bucket),
         admission: &Admission,
-    ) -> Result<Self, RegionError> {
+    ) -> Result<Self, RequestError> {
         let Some(document) = settings.documents.get(bucket::ENCRYPTION) else {
             return Ok(Self::default());
         };
         let unusable = |reason: &str| {
-            RegionError::unavailable(format!(
+            RequestError::unavailable(format!(
                 "cannot apply the default encryption of {bucket}: {reason}"
             ))
         };

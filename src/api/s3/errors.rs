@@ -9,7 +9,7 @@ use s3s::S3ErrorCode;
 use crate::api::parsing;
 use crate::api::problem::{Code, Problem};
 use crate::api::redact::internal_details;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::NameError;
 
 /// Wrapper for [`s3s::S3Error`]. The orphan rule requires a local type for conversions from the
@@ -74,36 +74,36 @@ fn retry_later(code: S3ErrorCode, detail: String, seconds: u64) -> S3Error {
     error
 }
 
-impl From<RegionError> for S3Error {
-    fn from(cause: RegionError) -> Self {
+impl From<RequestError> for S3Error {
+    fn from(cause: RequestError) -> Self {
         match cause {
-            RegionError::Invalid(detail) => error(S3ErrorCode::InvalidRequest, detail),
+            RequestError::Invalid(detail) => error(S3ErrorCode::InvalidRequest, detail),
             // For S3 requests, the region returns `NotFound` only for buckets.
-            RegionError::NotFound(detail) => error(S3ErrorCode::NoSuchBucket, detail),
-            RegionError::Conflict(detail) | RegionError::CursorExpired(detail) => {
+            RequestError::NotFound(detail) => error(S3ErrorCode::NoSuchBucket, detail),
+            RequestError::Conflict(detail) | RequestError::CursorExpired(detail) => {
                 error(S3ErrorCode::OperationAborted, detail)
             }
-            RegionError::Overloaded(detail) => retry_later(S3ErrorCode::SlowDown, detail, 1),
-            RegionError::Shed(shedding) => retry_later(
+            RequestError::Overloaded(detail) => retry_later(S3ErrorCode::SlowDown, detail, 1),
+            RequestError::Shed(shedding) => retry_later(
                 S3ErrorCode::SlowDown,
                 cause.to_string(),
                 shedding.retry_after_seconds,
             ),
-            RegionError::Unavailable { .. }
-            | RegionError::NotLeader { .. }
-            | RegionError::NotHeld(_)
-            | RegionError::NotHome(_)
-            | RegionError::BucketChanged
-            | RegionError::TimedOut { .. } => retry_later(
+            RequestError::Unavailable { .. }
+            | RequestError::NotLeader { .. }
+            | RequestError::NotHeld(_)
+            | RequestError::NotHome(_)
+            | RequestError::BucketChanged
+            | RequestError::TimedOut { .. } => retry_later(
                 S3ErrorCode::ServiceUnavailable,
                 internal_details(&cause.to_string()),
                 1,
             ),
-            RegionError::NotAllowed(_) | RegionError::KeyRequired(_) => {
+            RequestError::NotAllowed(_) | RequestError::KeyRequired(_) => {
                 error(S3ErrorCode::AccessDenied, cause.to_string())
             }
-            RegionError::QuotaExceeded(detail) => quota_exceeded(detail),
-            RegionError::Internal(detail) | RegionError::Unreadable(detail) => {
+            RequestError::QuotaExceeded(detail) => quota_exceeded(detail),
+            RequestError::Internal(detail) | RequestError::Unreadable(detail) => {
                 tracing::error!(detail, "S3 request failed");
                 internal()
             }
@@ -216,20 +216,20 @@ mod tests {
             )
         };
         for (cause, code, status) in [
-            (RegionError::NotFound(String::new()), "NoSuchBucket", 404),
-            (RegionError::Overloaded(String::new()), "SlowDown", 503),
-            (RegionError::unavailable(""), "ServiceUnavailable", 503),
+            (RequestError::NotFound(String::new()), "NoSuchBucket", 404),
+            (RequestError::Overloaded(String::new()), "SlowDown", 503),
+            (RequestError::unavailable(""), "ServiceUnavailable", 503),
             (
-                RegionError::TimedOut {
+                RequestError::TimedOut {
                     reason: String::new(),
                     committed: Committed::Unknown,
                 },
                 "ServiceUnavailable",
                 503,
             ),
-            (RegionError::NotAllowed(String::new()), "AccessDenied", 403),
-            (RegionError::QuotaExceeded(String::new()), "QuotaExceeded", 403),
-            (RegionError::Internal("secret".to_owned()), "InternalError", 500),
+            (RequestError::NotAllowed(String::new()), "AccessDenied", 403),
+            (RequestError::QuotaExceeded(String::new()), "QuotaExceeded", 403),
+            (RequestError::Internal("secret".to_owned()), "InternalError", 500),
         ] {
             let error = S3Error::from(cause);
             assert!(!error.message().unwrap().contains("secret"));

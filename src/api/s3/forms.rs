@@ -25,7 +25,7 @@ use crate::api::s3::call::Call;
 use crate::api::s3::errors::{S3Error, S3Result, error, invalid_argument, invalid_request};
 use crate::api::s3::guard;
 use crate::api::s3::headers::{STORED_HEADERS, header_text};
-use crate::api::server::Connection;
+use crate::api::server::HttpConnection;
 use crate::model::access::Principal;
 use crate::model::limits;
 
@@ -81,7 +81,7 @@ pub(super) async fn read(call: &Call) -> S3Result<()> {
         );
         return Err(error(S3ErrorCode::EntityTooLarge, detail));
     }
-    let mut connection = call.head.extensions.get::<Arc<Connection>>();
+    let mut connection = call.head.extensions.get::<Arc<HttpConnection>>();
     let (mut start, mut parsed_bytes) = (BytesMut::new(), 0);
     loop {
         let piece = call.body.next().await?;

@@ -15,7 +15,7 @@ use crate::api::s3::tags;
 use crate::api::s3::xml::from_xml;
 use crate::model::bucket;
 use crate::model::hlc::WallTime;
-use crate::model::lifecycle::{Day, Expiration, NoncurrentExpiration, Rule, earliest_expiration};
+use crate::model::lifecycle::{Day, Expiration, NoncurrentExpiration, ExpirationRule, earliest_expiration};
 use crate::model::storage_class::StorageClass;
 
 /// Maximum length of a rule ID, as in S3.
@@ -27,7 +27,7 @@ const EXPIRATION_HEADER_RULES_BYTES_MAX: usize = 4096;
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 
 /// Parses the enabled rules of a lifecycle document, or returns `None` if it is invalid.
-pub(crate) fn rules(document: &str) -> Option<Vec<Rule>> {
+pub(crate) fn rules(document: &str) -> Option<Vec<ExpirationRule>> {
     let stored: BucketLifecycleConfiguration = from_xml(document).ok()?;
     let rules = stored.rules.into_iter();
     let enabled = rules.filter(|rule| rule.status.as_str() == ExpirationStatus::ENABLED);
@@ -105,7 +105,7 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
 ///
 /// # Errors
 /// 400 for a rule that S3 would reject.
-pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
+pub(super) fn parse_rule(rule: LifecycleRule) -> Result<ExpirationRule, S3Error> {
     check(&rule)?;
     let id = rule.id.unwrap_or_default();
     if id.chars().count() > ID_CHARACTERS_MAX {
@@ -143,7 +143,7 @@ pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
     if prefixes.next().is_some() {
         return Err(malformed_xml("a rule can have at most one prefix"));
     }
-    let rule = Rule {
+    let rule = ExpirationRule {
         id,
         prefix,
         tags: tags::validate(tags.collect(), tags::OBJECT_TAGS_MAX)?,
@@ -161,7 +161,7 @@ pub(super) fn parse_rule(rule: LifecycleRule) -> Result<Rule, S3Error> {
 }
 
 /// Rejects actions that contradict each other or the filter.
-fn check_actions(rule: &Rule) -> Result<(), S3Error> {
+fn check_actions(rule: &ExpirationRule) -> Result<(), S3Error> {
     let has_tag_or_size_filter =
         !rule.tags.is_empty() || rule.larger_than.is_some() || rule.smaller_than.is_some();
     if rule.upload_days.is_some() && has_tag_or_size_filter {

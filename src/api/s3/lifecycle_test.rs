@@ -45,10 +45,10 @@ impl Client {
 fn parses_valid_rules() {
     let expires = "<Expiration><Days>3</Days></Expiration>";
     let read = |rule: &str| rules(&document(&[rule])).unwrap().pop();
-    let simple = Rule {
+    let simple = ExpirationRule {
         id: "0".to_owned(),
         expiration: Some(Expiration::Days(3)),
-        ..Rule::default()
+        ..ExpirationRule::default()
     };
     for prefix in [
         "<Prefix>a</Prefix>",
@@ -56,7 +56,7 @@ fn parses_valid_rules() {
         "<Filter><And><Prefix>a</Prefix></And></Filter>",
         "<Filter><Prefix>a</Prefix></Filter><Prefix></Prefix>",
     ] {
-        let expected = Rule {
+        let expected = ExpirationRule {
             prefix: "a".to_owned(),
             ..simple.clone()
         };
@@ -64,7 +64,7 @@ fn parses_valid_rules() {
     }
     let filter = "<Filter><And><Tag><Key>a</Key><Value>1</Value></Tag><Tag><Key>b</Key><Value>2</Value></Tag>\
         <ObjectSizeGreaterThan>5</ObjectSizeGreaterThan><ObjectSizeLessThan>9</ObjectSizeLessThan></And></Filter>";
-    let expected = Rule {
+    let expected = ExpirationRule {
         tags: [("a", "1"), ("b", "2")]
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .into(),

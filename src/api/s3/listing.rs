@@ -21,7 +21,7 @@ use crate::api::s3::headers::NAME_ENCODE_SET;
 use crate::api::s3::storage_class;
 use crate::api::s3::xml::XmlBody;
 use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::limits;
 use crate::model::results::{ListedObject, ObjectPage, QueryResult};
 use crate::model::rows::ObjectSummary;
@@ -114,7 +114,7 @@ pub(super) async fn read(
     }
     match call.query(bucket, query).await? {
         QueryResult::Objects(page) => Ok(page),
-        _ => Err(RegionError::unexpected().into()),
+        _ => Err(RequestError::unexpected().into()),
     }
 }
 

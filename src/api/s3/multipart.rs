@@ -27,14 +27,14 @@ use crate::api::s3::objects::{Upload, check_version, store, stored_etag};
 use crate::api::s3::storage_class;
 use crate::api::s3::{acl, copy, lock, tags};
 use crate::model::bucket::ObjectQuery;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::object::{CANNED_ACL, ObjectVersion, UPLOAD, upload_id, upload_part};
 use crate::model::record::Version;
 use crate::model::request::{Operation, Precondition};
 use crate::model::results::{QueryResult, UploadPartView, UploadView};
-use crate::objects::{Destination, Sealer, Stored, UploadKind};
+use crate::objects::{UploadDestination, Sealer, Stored, UploadKind};
 use crate::ports::clock::Clock as _;
 
 /// Maximum number of multipart upload rows removed per write. Leaves room to store the completed
@@ -107,7 +107,7 @@ pub(super) async fn open(
         return Err(no_such_upload(UPLOAD_MISSING));
     }
     let QueryResult::Upload(view) = call.query(bucket, query).await? else {
-        return Err(RegionError::unexpected().into());
+        return Err(RequestError::unexpected().into());
     };
     let upload = view.initiated.clone();
     Ok((upload.ok_or_else(|| no_such_upload(UPLOAD_MISSING))?, view))
@@ -236,9 +236,9 @@ impl PartWriter {
         self.protection.sealer(self.number)
     }
 
-    fn destination(&self, call: &Call) -> Destination<'_> {
+    fn destination(&self, call: &Call) -> UploadDestination<'_> {
         let replaced_bytes = self.replaced_bytes;
-        Destination {
+        UploadDestination {
             kind: UploadKind::Part { replaced_bytes },
             ..call.destination(&self.bucket, &self.key)
         }

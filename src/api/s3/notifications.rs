@@ -16,7 +16,7 @@ use crate::api::s3::errors::{S3Error, S3Result, invalid_argument};
 use crate::model::bucket::{self, Bucket};
 use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
-use crate::model::notification::{Cause, EventType, Notification, Rule, RuleKind};
+use crate::model::notification::{Cause, EventType, Notification, NotificationRule, RuleKind};
 use crate::model::request::Operation;
 
 /// Maximum number of rules per bucket, as in AWS.
@@ -36,7 +36,7 @@ struct Element {
 
 pub(super) async fn get(call: &Call) -> S3Result<S3Response<GetBucketNotificationConfigurationOutput>> {
     let mut output = GetBucketNotificationConfigurationOutput::default();
-    for rule in Rule::all_of(&call.bucket().await?.settings) {
+    for rule in NotificationRule::all_of(&call.bucket().await?.settings) {
         let filters = [("Prefix", rule.prefix), ("Suffix", rule.suffix)]
             .into_iter()
             .filter(|(_, value)| value.is_some());
@@ -117,7 +117,7 @@ pub(super) async fn set<T: Default>(
                 rule.filter,
             )
         }));
-    let mut rules: Vec<Rule> = Vec::new();
+    let mut rules: Vec<NotificationRule> = Vec::new();
     for element in elements.take(RULES_MAX + 1) {
         let rule = call.parse_rule(&bucket.name, element)?;
         if rule.id.len() > ID_BYTES_MAX || rules.iter().any(|other| other.id == rule.id) {
@@ -152,7 +152,7 @@ impl Call {
             events,
             filter,
         }: Element,
-    ) -> Result<Rule, S3Error> {
+    ) -> Result<NotificationRule, S3Error> {
         // AWS has the name of the destination in the last field, and MinIO in the account field.
         let mut names = arn.rsplit(':').take(2).filter(|_| arn.starts_with("arn:"));
         let sinks = || self.api.settings.sinks.iter().filter(|sink| sink.accepts(bucket));
@@ -191,7 +191,7 @@ impl Call {
         let id = id
             .filter(|id| !id.is_empty())
             .unwrap_or_else(|| format!("{:016x}", self.api.entropy.next_u64()));
-        Ok(Rule {
+        Ok(NotificationRule {
             id,
             kind,
             arn,

@@ -11,7 +11,7 @@ use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, version_i
 use crate::api::s3::checksums::{
     Algorithm, BodyDigests, BodyHasher, ExpectedDigests, add_headers, check_length, declared_length,
 };
-use crate::api::s3::conditions::{Conditions, DeleteConditions};
+use crate::api::s3::conditions::{RequestPreconditions, DeleteConditions};
 use crate::api::s3::encryption::Protection;
 use crate::api::s3::errors::{
     S3Error, S3Result, body_signature_error, error, invalid_argument, invalid_request,
@@ -28,14 +28,14 @@ use crate::model::object::{self, NULL_VERSION, ObjectVersion};
 use crate::model::record::Version;
 use crate::model::request::{Applied, Operation, Precondition, WriteEffect};
 use crate::model::session::SessionToken;
-use crate::objects::{Destination, Sealer, StoreFailure, Stored};
+use crate::objects::{UploadDestination, Sealer, StoreFailure, Stored};
 
 /// Header that makes a delete conditional on the exact modification time.
 const MODIFIED_HEADER: &str = "x-amz-if-match-last-modified-time";
 
 /// Destination and parameters for storing a request body.
 pub(super) struct Upload<'a> {
-    pub(super) to: Destination<'a>,
+    pub(super) to: UploadDestination<'a>,
     /// Length of the decoded body, if known.
     pub(super) length: Option<i64>,
     /// Checksum algorithm to compute in addition to the client's.
@@ -217,7 +217,7 @@ pub(super) async fn put(
     let (input, target) = (&request.input, (&bucket, &key));
     tags::check_new(call, target, &tags)?;
     let acl_header = acl::for_new_object(call, &bucket, &key, &request.headers)?;
-    let conditions = Conditions::for_target(call, &request.headers);
+    let conditions = RequestPreconditions::for_target(call, &request.headers);
     let condition = conditions.for_write(call, target, None).await?;
     let mut headers = stored_headers(&request.headers);
     headers.extend(acl_header);
@@ -360,7 +360,7 @@ async fn delete_requested(call: &Call, input: &DeleteObjectInput) -> S3Result<De
         let invalid = || invalid_argument(format!("{MODIFIED_HEADER} is not an HTTP date"));
         parse_date(date, call.now()).ok_or_else(invalid)
     });
-    let conditions = Conditions::for_target(call, &call.head.headers);
+    let conditions = RequestPreconditions::for_target(call, &call.head.headers);
     let expected = DeleteConditions {
         modified: modified.transpose()?,
         size: input.if_match_size,

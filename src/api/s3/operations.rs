@@ -15,7 +15,7 @@ use crate::api::s3::errors::{S3Result, error};
 use crate::api::s3::notifications;
 use crate::api::s3::retries::recover;
 use crate::api::s3::storage_class;
-use crate::api::s3::table::Operation;
+use crate::api::s3::table::S3Operation;
 use crate::api::s3::{
     acl, attributes, buckets, bulk_delete, completion, copy, encryption, listing, lock, multipart,
     multipart_listing, objects, policy, reading, tags,
@@ -34,7 +34,7 @@ macro_rules! operations {
         $name:ident $template:literal requires $permission:ident reveals $reveals:ident
         $method:ident($input:ident) -> $output:ident |$call:pat_param, $request:pat_param| $body:expr;
     )*) => {
-        pub(super) const HANDLED: &[Operation] = &[$(Operation {
+        pub(super) const HANDLED: &[S3Operation] = &[$(S3Operation {
             name: stringify!($name),
             request: $template,
             permission: Some(Permission::$permission),

@@ -10,7 +10,7 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Response};
 
 use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
-use crate::api::s3::conditions::{Conditions, Unmet};
+use crate::api::s3::conditions::{RequestPreconditions, Unmet};
 use crate::api::s3::encryption::{Protection, Purpose, unlock_for_read};
 use crate::api::s3::errors::{S3Error, S3Result, custom_error, error, invalid_argument, invalid_request};
 use crate::api::s3::headers::{add_header, http_date, is_valid_header_name, parse_date};
@@ -67,7 +67,7 @@ fn metadata(version: &ObjectVersion) -> (Option<Metadata>, Option<i32>) {
 /// 412 if a precondition fails, or 304 if the object was not modified. A 304 includes the
 /// validators and caching headers from `headers` (RFC 9110, section 15.4.5).
 pub(super) fn check_conditions(call: &Call, view: &ObjectView, headers: &HeaderMap) -> Result<(), S3Error> {
-    let checked = Conditions::for_target(call, &call.head.headers).check(view);
+    let checked = RequestPreconditions::for_target(call, &call.head.headers).check(view);
     checked.map_err(|unmet| match unmet {
         Unmet::Failed => precondition_failed(),
         Unmet::NotModified => {

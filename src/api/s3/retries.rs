@@ -23,7 +23,7 @@ use crate::api::s3::objects::{Deleted, Written};
 use crate::api::s3::{completion, copy, guard, multipart};
 use crate::coordinator::retries::{Retry, unknown_outcome};
 use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
@@ -184,7 +184,7 @@ impl Call {
     }
 
     /// Runs [`Retry::prepare`] if this call is a retry.
-    pub(super) async fn prepare_retry(&self, request: &Request) -> Result<(), RegionError> {
+    pub(super) async fn prepare_retry(&self, request: &Request) -> Result<(), RequestError> {
         let Some(invocation) = self.invocation.as_ref().filter(|invocation| invocation.is_retry) else {
             return Ok(());
         };
@@ -221,7 +221,7 @@ impl Call {
         bucket: &Namespace,
         key: &Key,
         written: &Written,
-    ) -> Result<Option<ObjectView>, RegionError> {
+    ) -> Result<Option<ObjectView>, RequestError> {
         let id: Option<SubKey> = written.id.as_deref().and_then(parse_version_id);
         let query = ObjectQuery::Version {
             bucket: bucket.clone(),
@@ -233,7 +233,7 @@ impl Call {
         let objects = &self.api.objects;
         match Box::pin(objects.execute(request, &self.authorized().admission)).await? {
             QueryResult::Object(found) => Ok(found),
-            _ => Err(RegionError::unexpected()),
+            _ => Err(RequestError::unexpected()),
         }
     }
 }
@@ -371,7 +371,7 @@ pub(super) async fn recover_without_bucket(call: &Call) -> S3Result<Option<Respo
             return Ok(None);
         }
     }
-    Err(S3Error::from(RegionError::Unavailable {
+    Err(S3Error::from(RequestError::Unavailable {
         reason: "the bucket does not exist, but an earlier attempt of this write may have been applied \
                  before the bucket was removed"
             .to_owned(),

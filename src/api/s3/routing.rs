@@ -15,19 +15,19 @@ use s3s::route::S3Route;
 use s3s::{S3Request, S3Response};
 
 use crate::api::body::RequestBody;
-use crate::api::credentials::Identity;
-use crate::api::placements::{self, Remote, Route, Routed};
+use crate::api::credentials::CallerIdentity;
+use crate::api::placements::{self, Remote, EngineRoute, Routed};
 use crate::api::responses;
 use crate::api::s3::audit::Trail;
 use crate::api::s3::call::Call;
-use crate::api::s3::conditions::Conditions;
+use crate::api::s3::conditions::RequestPreconditions;
 use crate::api::s3::errors::S3Result;
 use crate::api::s3::headers::copy_source;
 use crate::api::s3::{errors, gateway, guard, service_builder};
 use crate::coordinator::proxied::member::BucketAccess;
 use crate::coordinator::proxied::record::Dependencies;
 use crate::model::binding::Location;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Key, Namespace};
 use crate::model::placement::Transit;
 
@@ -54,13 +54,13 @@ pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>
             call.signer.lock().holder.take_if(|_| is_signable);
             return Ok(None);
         }
-        Some(Route::Local(engine)) => {
+        Some(EngineRoute::Local(engine)) => {
             let request = Request::from_parts(call.head.clone(), call.body.detach());
             return Ok(Some(engine.execute(request, Routed::Locally).await));
         }
-        Some(Route::Remote(remote)) => remote,
+        Some(EngineRoute::Remote(remote)) => remote,
     };
-    let mut identity = Identity::ANONYMOUS;
+    let mut identity = CallerIdentity::ANONYMOUS;
     let caller = call.caller(&mut identity)?;
     if remote.transit == Transit::Redirect {
         return Ok(Some(redirect(call, &remote, bucket)));
@@ -87,7 +87,7 @@ pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>
 fn check_copy_conditions(call: &Call, destination: Location) -> S3Result<()> {
     let headers = &call.head.headers;
     let is_copy = copy_source(headers).is_some();
-    let is_conditional = !Conditions::for_target(call, headers).is_empty();
+    let is_conditional = !RequestPreconditions::for_target(call, headers).is_empty();
     if is_copy && is_conditional && call.api.engines.is_served_locally(destination) {
         return Err(errors::invalid_request(
             "this region does not store the source bucket, so it cannot copy conditionally: nothing \
@@ -139,9 +139,9 @@ pub(super) async fn source_call(call: &Call, bucket: &Namespace) -> S3Result<Opt
     let location = engines.locate(|| bucket.clone(), false).await?;
     match engines.route((location, None), false).await? {
         None => Ok(None),
-        Some(Route::Local(engine)) => Ok(Some(Box::new(call.in_engine(Arc::clone(&engine.0.s3))))),
-        Some(Route::Remote(_)) => {
-            Err(RegionError::unavailable("the placement of the source bucket has changed: try again").into())
+        Some(EngineRoute::Local(engine)) => Ok(Some(Box::new(call.in_engine(Arc::clone(&engine.0.s3))))),
+        Some(EngineRoute::Remote(_)) => {
+            Err(RequestError::unavailable("the placement of the source bucket has changed: try again").into())
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::coordinator::admitter::Admitter;
 use crate::coordinator::kms_keys::KmsKeys;
 use crate::coordinator::lookups::RemoteLookups;
 use crate::coordinator::placements::PlacementRouter;
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::ClusterRegions;
 use crate::coordinator::replicas::Replicas;
 use crate::coordinator::sessions::Sessions;
 use crate::objects::Objects;
@@ -36,7 +36,7 @@ pub(crate) struct S3Api {
     pub(crate) groups: Arc<GroupTable>,
     pub(crate) admitter: Arc<Admitter>,
     pub(crate) sessions: Arc<Sessions>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) kms_keys: Arc<KmsKeys>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) lookups: RemoteLookups,

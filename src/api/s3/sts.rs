@@ -19,15 +19,15 @@ use s3s::{Body, HttpRequest, S3ErrorCode, S3Request, S3Response};
 
 use crate::admission::Admissions;
 use crate::api::audit::AuditedRequest;
-use crate::api::credentials::{self, Identity};
+use crate::api::credentials::{self, CallerIdentity};
 use crate::api::parsing;
 use crate::api::responses;
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::{self, S3Error, S3Result, error};
 use crate::api::s3::{checksums, forms, guard, service_builder};
-use crate::auth::audit::Call as AuditedCall;
+use crate::auth::audit::AuditCall as AuditedCall;
 use crate::auth::oidc::OidcError;
-use crate::auth::session::{Origin, Parent};
+use crate::auth::session::{SessionOrigin, Parent};
 use crate::auth::temporary::TemporaryKey;
 use crate::model::access::{Principal, Role};
 use crate::model::limits;
@@ -65,7 +65,7 @@ pub(super) async fn handle(call: &Arc<Call>) -> S3Result<Response<axum::body::Bo
         .get("Action")
         .is_some_and(|action| action == WEB_IDENTITY)
     {
-        let mut identity = Identity::ANONYMOUS;
+        let mut identity = CallerIdentity::ANONYMOUS;
         let key = web_identity_key(call, parameters, &mut identity).await;
         audit(call, WEB_IDENTITY, &identity, key.as_ref().ok()).await?;
         let document = issue_credentials(call, WEB_IDENTITY, &key?);
@@ -107,7 +107,7 @@ pub(super) fn as_error(document: &str, status: StatusCode, id: &str) -> String {
 async fn web_identity_key(
     call: &Call,
     mut parameters: Parameters,
-    identity: &mut Identity,
+    identity: &mut CallerIdentity,
 ) -> S3Result<TemporaryKey> {
     let security = &call.api.security;
     let token = parameters.remove("WebIdentityToken").unwrap_or_default();
@@ -180,7 +180,7 @@ impl S3Route for AssumeRole {
 
     async fn call(&self, request: S3Request<Body>) -> s3s::S3Result<S3Response<Body>> {
         let Self(call, parameters) = self;
-        let mut identity = Identity::ANONYMOUS;
+        let mut identity = CallerIdentity::ANONYMOUS;
         let key = call.caller(&mut identity).and_then(|caller| {
             let signed = request.credentials.as_ref();
             let signed = signed.filter(|_| request.service.as_deref() == Some("sts"));
@@ -189,7 +189,7 @@ impl S3Route for AssumeRole {
                 Principal::Key(id) => Some(Parent::key(id, secret)),
                 _ => None,
             };
-            requested_key(call, parent, Origin::new(call.now()), parameters.clone())
+            requested_key(call, parent, SessionOrigin::new(call.now()), parameters.clone())
         });
         audit(call, ASSUME_ROLE, &identity, key.as_ref().ok()).await?;
         let mut response = S3Response::new(Body::from(issue_credentials(call, ASSUME_ROLE, &key?)));
@@ -204,7 +204,7 @@ impl S3Route for AssumeRole {
 fn requested_key(
     call: &Call,
     parent: Option<Parent>,
-    origin: Origin,
+    origin: SessionOrigin,
     mut parameters: Parameters,
 ) -> S3Result<TemporaryKey> {
     if call.temporary.get().is_some() {
@@ -295,7 +295,7 @@ fn policy(text: &str) -> S3Result<Policy> {
 
 /// Records an STS request in the audit log. Any key with the reader role can request
 /// credentials, so logging is rate-limited unless `audit.data` is on.
-async fn audit(call: &Call, action: &str, identity: &Identity, key: Option<&TemporaryKey>) -> S3Result<()> {
+async fn audit(call: &Call, action: &str, identity: &CallerIdentity, key: Option<&TemporaryKey>) -> S3Result<()> {
     let describe = || AuditedCall {
         resource: key.map(|key| key.session.clone()).unwrap_or_default(),
         ..call.audited_call(format!("sts.{action}"))

@@ -20,7 +20,7 @@ use crate::api::test_client::{Headers, TestResponse, TestServer};
 use crate::config::options::AuditOptions;
 use crate::model::access::Role;
 use crate::model::limits;
-use crate::node::Assembly;
+use crate::node::Engine;
 
 const ASSUME: &str = "Action=AssumeRole&Version=2011-06-15&RoleArn=any";
 const ANONYMOUS_KEY: &str = "anonymous.anonymous";
@@ -33,7 +33,7 @@ fn hash(text: &str) -> String {
 ///
 /// `headers` must be in order and must sort after `x-amz-date`.
 async fn send_sts(
-    node: &Assembly,
+    node: &Engine,
     key: &str,
     query: &str,
     headers: Headers<'_>,
@@ -61,7 +61,7 @@ async fn send_sts(
 }
 
 /// Calls `AssumeRole` with the additional form parameters in `parameters`.
-async fn assume(node: &Assembly, key: &str, parameters: &str) -> TestResponse {
+async fn assume(node: &Engine, key: &str, parameters: &str) -> TestResponse {
     let body = format!("{ASSUME}&{parameters}");
     send_sts(node, key, "", &[], [&body, &body]).await
 }
@@ -77,7 +77,7 @@ fn policy_allowing(action: &str, resource: &str) -> String {
     policy_parameter(&json!({"Statement": statement}).to_string())
 }
 
-async fn send_s3(node: &Assembly, key: &str, target: &str, body: &str) -> TestResponse {
+async fn send_s3(node: &Engine, key: &str, target: &str, body: &str) -> TestResponse {
     let key = key.split_once('.').unwrap();
     send_signed(node, key, target, &[], (UNSIGNED, body.to_owned())).await
 }
@@ -89,7 +89,7 @@ pub(super) struct TestCredentials {
 }
 
 impl TestCredentials {
-    pub(super) async fn new(node: &Assembly, key: &str, parameters: &str) -> Self {
+    pub(super) async fn new(node: &Engine, key: &str, parameters: &str) -> Self {
         Self::from_response(&assume(node, key, parameters).await.expect(200))
     }
 
@@ -102,13 +102,13 @@ impl TestCredentials {
         }
     }
 
-    async fn send(&self, node: &Assembly, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
+    async fn send(&self, node: &Engine, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
         let headers = [headers, &[(TOKEN_HEADER, self.token.as_str())]].concat();
         let key = self.key.split_once('.').unwrap();
         send_signed(node, key, target, &headers, (UNSIGNED, body.to_owned())).await
     }
 
-    pub(super) async fn call(&self, node: &Assembly, target: &str) -> TestResponse {
+    pub(super) async fn call(&self, node: &Engine, target: &str) -> TestResponse {
         self.send(node, target, &[], "").await
     }
 }

@@ -5,7 +5,7 @@ use crate::api::s3::operations::HANDLED;
 use crate::model::policy::Permission;
 
 /// An operation that is served on the S3 port.
-pub(crate) struct Operation {
+pub(crate) struct S3Operation {
     pub(crate) name: &'static str,
     /// The method and URI template. Only tests use it, because s3s routes the requests.
     #[cfg_attr(not(test), allow(dead_code, reason = "tests generate their requests from it"))]
@@ -16,20 +16,20 @@ pub(crate) struct Operation {
 }
 
 /// Operations that have no method in `operations`.
-const OTHERS: &[Operation] = &[
-    Operation {
+const OTHERS: &[S3Operation] = &[
+    S3Operation {
         name: "PostObject",
         request: "POST /{bucket}",
         permission: Some(Permission::PutObject),
         reveals: Reveals::Settings,
     },
-    Operation {
+    S3Operation {
         name: "AssumeRole",
         request: "POST /?Action=AssumeRole",
         permission: None,
         reveals: Reveals::Nothing,
     },
-    Operation {
+    S3Operation {
         name: "AssumeRoleWithWebIdentity",
         request: "POST /?Action=AssumeRoleWithWebIdentity",
         permission: None,
@@ -38,6 +38,6 @@ const OTHERS: &[Operation] = &[
 ];
 
 /// Iterates over all operations.
-pub(crate) fn all() -> impl Iterator<Item = &'static Operation> {
+pub(crate) fn all() -> impl Iterator<Item = &'static S3Operation> {
     HANDLED.iter().chain(OTHERS)
 }

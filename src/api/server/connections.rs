@@ -45,9 +45,9 @@ pub struct ConnectionLimits {
 /// Identifies the tenant or access key that owns a connection, for fair sharing of the connection
 /// limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Owner(pub(crate) usize);
+pub(crate) struct ConnectionOwner(pub(crate) usize);
 
-impl Owner {
+impl ConnectionOwner {
     /// Anonymous clients, and connections on which no request has been authenticated yet.
     pub(crate) const ANONYMOUS: Self = Self(0);
     /// Logins created from `auth.key`.
@@ -70,7 +70,7 @@ type Scope = Option<IpAddr>;
 #[derive(Debug, Default)]
 struct Counts {
     total: usize,
-    by_owner: BTreeMap<Owner, usize>,
+    by_owner: BTreeMap<ConnectionOwner, usize>,
 }
 
 #[derive(Debug)]
@@ -80,9 +80,9 @@ struct Entry {
     /// The client's network, for the per-address limit. `None` if the peer is a trusted proxy and
     /// the client's address is not known.
     network: Option<IpAddr>,
-    owner: Owner,
+    owner: ConnectionOwner,
     /// Bytes buffered for this connection that admission control does not track. See
-    /// [`Connection::hold_buffer`].
+    /// [`HttpConnection::hold_buffer`].
     buffered_bytes: usize,
 }
 
@@ -196,7 +196,7 @@ impl Table {
     /// Makes room for `owner` by evicting a connection from the owner with the highest weighted
     /// connection count in `scope`. Does nothing if one more connection would give `owner` an equal
     /// or higher count. Returns whether a connection was closed.
-    fn displace(&mut self, scope: Scope, owner: Owner) -> bool {
+    fn displace(&mut self, scope: Scope, owner: ConnectionOwner) -> bool {
         let Some(Counts { by_owner, .. }) = self.counts.get(&scope) else {
             return false;
         };
@@ -212,7 +212,7 @@ impl Table {
         });
         // Evict idle connections first. Anonymous connections are evicted strictly oldest first,
         // because a new idle connection may be about to authenticate.
-        let is_spared = |entry: &Entry| heaviest != Owner::ANONYMOUS && entry.progress.is_in_flight();
+        let is_spared = |entry: &Entry| heaviest != ConnectionOwner::ANONYMOUS && entry.progress.is_in_flight();
         let chosen = candidates
             .map(|(number, entry)| (is_spared(entry), *number))
             .min();
@@ -270,7 +270,7 @@ impl Connections {
     }
 
     /// Registers a new connection from `peer`.
-    pub(super) fn accept(self: &Arc<Self>, peer: IpAddr) -> Arc<Connection> {
+    pub(super) fn accept(self: &Arc<Self>, peer: IpAddr) -> Arc<HttpConnection> {
         let mut table = self.0.lock();
         let trusted = &table.limits.trusted_proxies;
         let trusted_proxies = proxy::is_trusted(trusted, peer).then(|| Arc::clone(trusted));
@@ -282,18 +282,18 @@ impl Connections {
             progress: Arc::clone(&progress),
             task: None,
             network: trusted_proxies.is_none().then(|| network_of(peer)),
-            owner: Owner::ANONYMOUS,
+            owner: ConnectionOwner::ANONYMOUS,
             buffered_bytes: 0,
         };
         table.last_number += 1;
         let (number, fits) = (table.last_number, table.full_scope(entry.network).is_none());
         table.insert(number, entry, fits);
-        Arc::new(Connection {
+        Arc::new(HttpConnection {
             port: Arc::clone(self),
             number,
             progress,
             trusted_proxies,
-            owner: AtomicUsize::new(Owner::ANONYMOUS.0),
+            owner: AtomicUsize::new(ConnectionOwner::ANONYMOUS.0),
             has_buffer: AtomicBool::new(false),
             has_temporary_client: AtomicBool::new(false),
         })
@@ -336,7 +336,7 @@ impl Connections {
 
 /// One open connection. Requests carry it in their extensions. Unregisters itself on drop.
 #[derive(Debug)]
-pub(crate) struct Connection {
+pub(crate) struct HttpConnection {
     port: Arc<Connections>,
     number: u64,
     pub(super) progress: Arc<Progress>,
@@ -349,7 +349,7 @@ pub(crate) struct Connection {
     has_temporary_client: AtomicBool,
 }
 
-impl Connection {
+impl HttpConnection {
     /// Stores the abort handle of the connection's task, which is used to close the connection on
     /// eviction.
     pub(super) fn set_task(&self, task: AbortHandle) {
@@ -361,7 +361,7 @@ impl Connection {
 
     /// Attributes the connection to `owner`. Returns `false` if the connection limit is exceeded
     /// and no other connection can be evicted. The request must then be rejected.
-    pub(crate) fn claim(&self, owner: Owner) -> bool {
+    pub(crate) fn claim(&self, owner: ConnectionOwner) -> bool {
         if self.owner.load(Ordering::Relaxed) == owner.0 && !self.progress.is_overflow() {
             return true;
         }
@@ -385,7 +385,7 @@ impl Connection {
         if let Some(mut entry) = table.remove(self.number) {
             entry.network = address.map(network_of);
             if is_temporary {
-                entry.owner = Owner::ANONYMOUS;
+                entry.owner = ConnectionOwner::ANONYMOUS;
                 self.owner.store(entry.owner.0, Ordering::Relaxed);
             }
             let fits = table.full_scope(entry.network).is_none();
@@ -432,7 +432,7 @@ impl Connection {
     }
 }
 
-impl Drop for Connection {
+impl Drop for HttpConnection {
     fn drop(&mut self) {
         let mut table = self.port.0.lock();
         let entry = table.remove(self.number);

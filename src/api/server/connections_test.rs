@@ -3,8 +3,8 @@
 use super::*;
 
 const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
-const ATTACKER: Owner = Owner(100);
-const VICTIM: Owner = Owner(200);
+const ATTACKER: ConnectionOwner = ConnectionOwner(100);
+const VICTIM: ConnectionOwner = ConnectionOwner(200);
 
 impl ConnectionLimits {
     /// Returns limits for `all` connections from any address.
@@ -27,7 +27,7 @@ fn connections(all: usize, per_address: usize) -> Arc<Connections> {
     }))
 }
 
-fn is_open(connection: &Connection) -> bool {
+fn is_open(connection: &HttpConnection) -> bool {
     connection.port.0.lock().entries.contains_key(&connection.number)
 }
 
@@ -35,9 +35,9 @@ fn is_open(connection: &Connection) -> bool {
 fn one_address_leaves_room_for_others() {
     let connections = connections(8, 6);
     let accept = |address: &str| connections.accept(address.parse().unwrap());
-    let is_served = |address| accept(address).claim(Owner::ANONYMOUS);
+    let is_served = |address| accept(address).claim(ConnectionOwner::ANONYMOUS);
     let many: Vec<_> = (0..6).map(|_| accept("10.0.0.1")).collect();
-    assert!(many.iter().all(|connection| connection.claim(Owner::ANONYMOUS)));
+    assert!(many.iter().all(|connection| connection.claim(ConnectionOwner::ANONYMOUS)));
     assert!(!is_served("::ffff:10.0.0.1"));
     let first = accept("2001:db8::1");
     assert!(is_served("2001:db8::2"));
@@ -61,8 +61,8 @@ fn a_lighter_owner_displaces_the_heaviest_until_both_hold_the_same() {
         let victim: Vec<_> = std::iter::from_fn(|| open(VICTIM)).collect();
         assert_eq!(victim.len(), 4);
         assert!(is_open(&attacker[0]), "idle connections are closed first");
-        assert!(open(ATTACKER).is_none() && open(Owner::ANONYMOUS).is_none());
-        assert!(open(Owner::OPERATOR).is_some());
+        assert!(open(ATTACKER).is_none() && open(ConnectionOwner::ANONYMOUS).is_none());
+        assert!(open(ConnectionOwner::OPERATOR).is_some());
     }
 }
 

@@ -37,11 +37,11 @@ use crate::model::limits;
 use crate::supervision::{Activity, Failure, Spec, Supervisor};
 use connections::Connections;
 use progress::ConnectionTimeout;
-use proxy::Client;
+use proxy::OriginatingClient;
 use socket::{HttpStream, Socket};
 
 pub use connections::ConnectionLimits;
-pub(crate) use connections::{Connection, Owner};
+pub(crate) use connections::{HttpConnection, ConnectionOwner};
 
 /// The server of one port. Dropping it closes the port and all connections.
 #[derive(Debug)]
@@ -174,7 +174,7 @@ fn is_connection_error(error: &io::Error) -> bool {
 async fn connection<A, F>(
     mut stream: TcpStream,
     address: SocketAddr,
-    conn: Arc<Connection>,
+    conn: Arc<HttpConnection>,
     tls: Option<Arc<ServerConfig>>,
     handler: A,
 ) where
@@ -186,7 +186,7 @@ async fn connection<A, F>(
         tracing::debug!(%error, "TCP_NODELAY could not be set");
     }
     let mut peer = Peer {
-        client: Client {
+        client: OriginatingClient {
             address: address.ip().to_canonical(),
             is_encrypted: tls.is_some(),
         },
@@ -215,14 +215,14 @@ async fn connection<A, F>(
 /// The other end of a connection.
 #[derive(Clone, Copy)]
 struct Peer {
-    client: Client,
+    client: OriginatingClient,
     /// Whether the peer is a trusted HTTP proxy, which reports the client of each request in
     /// headers.
     forwards_requests: bool,
 }
 
 /// Reads the optional PROXY protocol header of a connection from a trusted proxy.
-async fn identify_proxy(stream: &mut TcpStream, proxy: Client, conn: &Connection) -> io::Result<Peer> {
+async fn identify_proxy(stream: &mut TcpStream, proxy: OriginatingClient, conn: &HttpConnection) -> io::Result<Peer> {
     timeout(conn.idle_max(), stream.peek(&mut [0])).await??;
     let limit = Duration::from_millis(limits::HEAD_READ_MS_MAX);
     let reported = timeout(limit, proxy::read_header(stream, proxy)).await??;
@@ -263,7 +263,7 @@ fn add_hsts(response: &mut Response<Body>) {
 }
 
 /// Adds the client and the connection to the extensions of a request.
-fn add_extensions(request: &mut Request<Body>, peer: Peer, conn: &Arc<Connection>) -> Result<(), Problem> {
+fn add_extensions(request: &mut Request<Body>, peer: Peer, conn: &Arc<HttpConnection>) -> Result<(), Problem> {
     let mut client = peer.client;
     if let Some(trusted) = conn.trusted_proxies.as_ref().filter(|_| peer.forwards_requests) {
         client = proxy::forwarded_client(trusted, client, request.headers()).ok_or_else(|| {
@@ -285,8 +285,8 @@ fn add_extensions(request: &mut Request<Body>, peer: Peer, conn: &Arc<Connection
 ///
 /// # Errors
 /// 503 if the connection is above the limit and no other owner holds more connections.
-pub(crate) fn claim_connection(extensions: &Extensions, owner: Owner) -> Result<(), Problem> {
-    match extensions.get::<Arc<Connection>>() {
+pub(crate) fn claim_connection(extensions: &Extensions, owner: ConnectionOwner) -> Result<(), Problem> {
+    match extensions.get::<Arc<HttpConnection>>() {
         Some(connection) if !connection.claim(owner) => Err(connection_limit_reached()),
         _ => Ok(()),
     }
@@ -328,7 +328,7 @@ async fn accept_tls(stream: TcpStream, tls: Arc<ServerConfig>) -> io::Result<Acc
     timeout(Duration::from_millis(limits::TLS_HANDSHAKE_MS_MAX), handshake).await?
 }
 
-async fn serve_requests<A, F>(accepted: AcceptedStream, peer: Peer, conn: &Arc<Connection>, handler: A)
+async fn serve_requests<A, F>(accepted: AcceptedStream, peer: Peer, conn: &Arc<HttpConnection>, handler: A)
 where
     A: Fn(Request<Body>) -> F + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
@@ -388,7 +388,7 @@ where
 /// Drives a connection until it closes or times out.
 async fn drive_with_timeout(
     mut http: Pin<&mut impl Future<Output = hyper::Result<()>>>,
-    conn: &Connection,
+    conn: &HttpConnection,
 ) -> hyper::Result<()> {
     let started = Instant::now();
     let period = Duration::from_millis(limits::CONNECTION_CHECK_INTERVAL_MS);

@@ -20,7 +20,7 @@ const PARTIAL_HEADER_PAUSE: Duration = Duration::from_millis(10);
 
 /// The originating client of a request, used for policies, connection limits and the audit log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Client {
+pub(super) struct OriginatingClient {
     pub(super) address: IpAddr,
     /// Whether the client's own connection uses TLS.
     pub(super) is_encrypted: bool,
@@ -35,7 +35,7 @@ pub(super) fn is_trusted(trusted: &[IpNetwork], address: IpAddr) -> bool {
 ///
 /// # Errors
 /// Fails if the header is malformed or longer than [`limits::PROXY_HEADER_BYTES_MAX`].
-pub(super) async fn read_header(stream: &mut TcpStream, peer: Client) -> io::Result<Option<Client>> {
+pub(super) async fn read_header(stream: &mut TcpStream, peer: OriginatingClient) -> io::Result<Option<OriginatingClient>> {
     let mut buffer = vec![0; limits::PROXY_HEADER_BYTES_MAX];
     loop {
         // Peeking leaves the bytes after the header to the TLS or HTTP library.
@@ -47,7 +47,7 @@ pub(super) async fn read_header(stream: &mut TcpStream, peer: Client) -> io::Res
         }
         match ProxyHeader::parse(start, ParseConfig::default()) {
             Ok((header, length)) => {
-                let client = header.proxied_address().map_or(peer, |proxied| Client {
+                let client = header.proxied_address().map_or(peer, |proxied| OriginatingClient {
                     address: proxied.source.ip().to_canonical(),
                     is_encrypted: header.ssl().map_or(peer.is_encrypted, |tls| tls.client_ssl()),
                 });
@@ -67,7 +67,7 @@ pub(super) async fn read_header(stream: &mut TcpStream, peer: Client) -> io::Res
 ///
 /// Each proxy appends to `X-Forwarded-For`, so the client is the rightmost address that is not a
 /// trusted proxy. Entries further left are ignored, because the client could have forged them.
-pub(super) fn forwarded_client(trusted: &[IpNetwork], peer: Client, headers: &HeaderMap) -> Option<Client> {
+pub(super) fn forwarded_client(trusted: &[IpNetwork], peer: OriginatingClient, headers: &HeaderMap) -> Option<OriginatingClient> {
     let entries = |name| {
         let lines = headers.get_all(name).iter().rev();
         let entries = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn the_client_is_the_last_untrusted_address() {
         let trusted = [IpNetwork::parse("10.0.0.0/8").unwrap()];
-        let peer = Client {
+        let peer = OriginatingClient {
             address: [10, 0, 0, 1].into(),
             is_encrypted: false,
         };

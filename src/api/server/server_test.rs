@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_util::either::Either;
 
-use crate::api::server::{ConnectionLimits, Encrypted, Owner, Server, claim_connection};
+use crate::api::server::{ConnectionLimits, Encrypted, ConnectionOwner, Server, claim_connection};
 use crate::model::limits;
 use crate::model::network::IpNetwork;
 use crate::ports::link_conformance::within;
@@ -38,7 +38,7 @@ async fn start_with(all: usize, tls: Option<Arc<ServerConfig>>) -> (Server, std:
     let handler = |request: Request<Body>| async move {
         let path = request.uri().path().to_owned();
         let is_probe = path == "/metrics" || path.starts_with("/health");
-        if !is_probe && let Err(full) = claim_connection(request.extensions(), Owner::ANONYMOUS) {
+        if !is_probe && let Err(full) = claim_connection(request.extensions(), ConnectionOwner::ANONYMOUS) {
             return full.into_response();
         }
         if path == "/echo" {

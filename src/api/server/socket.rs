@@ -16,7 +16,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 use crate::api::problem::{Code, PROBLEM_MEDIA_TYPE, Problem};
-use crate::api::server::Connection;
+use crate::api::server::HttpConnection;
 use crate::model::limits;
 
 /// A plaintext or TLS connection. The TLS state is boxed to keep plaintext connections small.
@@ -25,7 +25,7 @@ pub(super) type HttpStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 #[derive(Debug)]
 pub(super) struct Socket {
     stream: HttpStream,
-    connection: Arc<Connection>,
+    connection: Arc<HttpConnection>,
     /// Bytes read so far of the next request head.
     head_bytes: usize,
     has_large_head: bool,
@@ -41,7 +41,7 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub(super) fn new(stream: HttpStream, connection: Arc<Connection>) -> Self {
+    pub(super) fn new(stream: HttpStream, connection: Arc<HttpConnection>) -> Self {
         Self {
             stream,
             connection,

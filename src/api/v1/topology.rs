@@ -8,7 +8,7 @@ use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::reveals::Reveals;
 use crate::api::state::DataApi;
-use crate::coordinator::relay::Target;
+use crate::coordinator::relay::RelayTarget;
 use crate::model::ids::RegionId;
 
 pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
@@ -66,7 +66,7 @@ async fn get(api: &DataApi) -> HttpResult {
         TopologyRegion {
             hubs: hubs.iter().map(ToString::to_string).collect(),
             region: region.to_string(),
-            reachable: api.relay.can_reach(Target { region, node: None }),
+            reachable: api.relay.can_reach(RelayTarget { region, node: None }),
             endpoints: nodes.map(|(_, url)| url.clone()).collect(),
         }
     };

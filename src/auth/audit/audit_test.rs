@@ -9,12 +9,12 @@ use super::*;
 const NOON: WallTime = WallTime::from_millis(1_750_000_000_000);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-fn call(action: &str, resource: &str) -> Call {
-    Call {
+fn call(action: &str, resource: &str) -> AuditCall {
+    AuditCall {
         who: "operator".to_owned(),
         action: action.to_owned(),
         resource: resource.to_owned(),
-        ..Call::default()
+        ..AuditCall::default()
     }
 }
 
@@ -53,7 +53,7 @@ impl Fixture {
         files.into_iter().map(|(_, path)| path).collect()
     }
 
-    fn lines(&self) -> Vec<Line> {
+    fn lines(&self) -> Vec<AuditLine> {
         let text: Vec<u8> = read_files(self.dir.path())
             .unwrap()
             .flat_map(Result::unwrap)
@@ -233,8 +233,8 @@ async fn full_disk_logs_only_admin_changes_and_rejections_are_throttled() {
     let fixture = Fixture::new(u64::MAX);
     let log = fixture.open(true);
     let allowed = u64::from(limits::AUDIT_REJECTIONS_PER_MINUTE);
-    let source = Source {
-        client: Client::Anonymous(None),
+    let source = ThrottleKey {
+        client: ThrottleClient::Anonymous(None),
         is_administrative: true,
         status: 401,
     };
@@ -281,11 +281,11 @@ async fn rollback_is_detected_from_the_published_head() {
 
 #[test]
 fn line_format_matches_golden_text() {
-    let mut line = Line {
+    let mut line = AuditLine {
         sequence: 1,
         time: "2026-11-21T10:08:01.000Z".to_owned(),
         node: "us-east-1".parse().unwrap(),
-        call: Call {
+        call: AuditCall {
             name: Some("ada".to_owned()),
             tenant: Some("acme".parse().unwrap()),
             address: Some("10.0.0.7".parse().unwrap()),
@@ -301,7 +301,7 @@ fn line_format_matches_golden_text() {
         \"address\":\"10.0.0.7\",\"action\":\"key.create\",\"resource\":\"a\\n\",\"parameters\":{\"role\":\"reader\"},\"request\":\"7\",\
         \"outcome\":\"requested\",\"previous\":\"\"}";
     assert_eq!(text, expected);
-    assert_eq!(serde_json::from_str::<Line>(&text).unwrap(), line);
+    assert_eq!(serde_json::from_str::<AuditLine>(&text).unwrap(), line);
     // Matches the output of `printf '' | sha256sum`.
     assert!(line::hash(b"").starts_with("e3b0c44298fc1c14"));
     // Untrusted input is truncated at a character boundary.
@@ -345,7 +345,7 @@ fn floods_on_a_slow_disk_do_not_drop_the_entries_of_others() {
     let has_space = Box::new(move || stalled.recv().is_ok());
     let log = AuditLog::start(dir.path(), "us-east-1".parse().unwrap(), has_space).unwrap();
     let record = |who: &str, tenant: Option<&str>| {
-        let request = Call {
+        let request = AuditCall {
             who: who.to_owned(),
             tenant: tenant.map(|name| name.parse().unwrap()),
             ..call("register.get", "shop/k")

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::auth::AuthKey;
-use crate::auth::audit::line::{Call, Line, hash};
+use crate::auth::audit::line::{AuditCall, AuditLine, hash};
 use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
@@ -41,7 +41,7 @@ pub(super) fn expired_files(dir: &Path, time: &str) -> io::Result<Vec<(u64, Path
         // The first line of the next file is newer than every line in this file.
         let mut line = String::new();
         BufReader::new(File::open(next_path)?).read_line(&mut line)?;
-        let is_older = serde_json::from_str::<Line>(&line).is_ok_and(|line| line.time.as_str() < time);
+        let is_older = serde_json::from_str::<AuditLine>(&line).is_ok_and(|line| line.time.as_str() < time);
         if !is_older {
             break;
         }
@@ -124,8 +124,8 @@ impl LogFile {
     }
 
     /// Buffers a line for the next [`Self::write`].
-    pub(super) fn add(&mut self, time: WallTime, call: Call, outcome: String) {
-        let line = Line {
+    pub(super) fn add(&mut self, time: WallTime, call: AuditCall, outcome: String) {
+        let line = AuditLine {
             sequence: self.next,
             time: format_wall_time(time),
             node: self.node,
@@ -142,7 +142,7 @@ impl LogFile {
 
     /// Buffers an event about the log itself.
     pub(super) fn add_internal_event(&mut self, time: WallTime, action: &str, count: u64) {
-        self.add(time, Call::internal_event(action, count), "noted".to_owned());
+        self.add(time, AuditCall::internal_event(action, count), "noted".to_owned());
     }
 
     /// Writes the buffered lines. If `sync` is set, also makes all lines durable.

@@ -20,7 +20,7 @@ const PROOF_PREFIX: &str = ",\"proof\":\"";
 
 /// A protocol-independent description of a request. Never contains values, secrets or tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Call {
+pub struct AuditCall {
     /// The principal: the ID of an access key or user, `operator` for a login derived from
     /// `auth.key`, `anonymous` for an anonymous client, or `node` for events about the log itself.
     pub who: String,
@@ -68,7 +68,7 @@ pub struct Call {
     pub request: String,
 }
 
-impl Call {
+impl AuditCall {
     /// Creates an event about the audit log itself, such as `audit.dropped`. `count` is stored in
     /// the `resource` field.
     pub(super) fn internal_event(action: &str, count: u64) -> Self {
@@ -117,14 +117,14 @@ fn truncate_text(text: &mut String, bytes_max: usize) {
 
 /// An audit log line, excluding the proof (MAC) that authenticates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Line {
+pub struct AuditLine {
     /// Sequence number, starting at 1 and without gaps.
     pub sequence: u64,
     /// Time of the event (RFC 3339).
     pub time: String,
     pub node: NodeId,
     #[serde(flatten)]
-    pub call: Call,
+    pub call: AuditCall,
     /// Outcome of the event: `requested` if the request has not been executed yet, the HTTP status
     /// of a completed request, or `noted` for an event about the log itself.
     pub outcome: String,
@@ -132,7 +132,7 @@ pub struct Line {
     pub previous: String,
 }
 
-impl Line {
+impl AuditLine {
     /// Serializes the line as JSON, appending a proof (MAC) if `auth_key` is available.
     pub(super) fn seal(&self, auth_key: Option<&AuthKey>) -> String {
         let mut text = serde_json::to_string(self).expect("a line is plain data with text keys");

@@ -32,12 +32,12 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::NodeId;
 use crate::model::limits;
 use crate::supervision::{ThreadExit, spawn_thread};
-use throttle::{QueueShares, Throttle};
-use writer::{AuditPriority, Entry, Message, Writer};
+use throttle::{QueueShares, AuditThrottle};
+use writer::{AuditPriority, QueuedAuditEvent, AuditWriterMessage, AuditWriter};
 
-pub use line::{Call, Line};
+pub use line::{AuditCall, AuditLine};
 pub use tail::{AuditCursor, AuditPage};
-pub use throttle::{Client, Source};
+pub use throttle::{ThrottleClient, ThrottleKey};
 pub use verify::{AuditReport, read_files, verify};
 
 /// Name of the audit log directory within the data directory.
@@ -68,8 +68,8 @@ pub enum AuditError {
 /// Handle to a node's audit log. Dropping it stops the writer thread.
 pub struct AuditLog {
     shared: Arc<Shared>,
-    messages: mpsc::Sender<Message>,
-    throttle: Mutex<Throttle>,
+    messages: mpsc::Sender<AuditWriterMessage>,
+    throttle: Mutex<AuditThrottle>,
     queue_shares: Mutex<QueueShares>,
     exit: ThreadExit,
 }
@@ -138,7 +138,7 @@ impl AuditLog {
             failures: AtomicU64::new(0),
         });
         let (messages, mut receiver) = mpsc::channel(limits::AUDIT_LINES_QUEUED_MAX);
-        let mut writer = Writer::new(Arc::clone(&shared), file_bytes_max, has_space);
+        let mut writer = AuditWriter::new(Arc::clone(&shared), file_bytes_max, has_space);
         let (_, exit) = spawn_thread("audit", move || writer.run(&mut receiver))?;
         Ok(Self {
             shared,
@@ -184,11 +184,11 @@ impl AuditLog {
     ///
     /// # Errors
     /// Fails if the line cannot be written in time. The caller must then not execute the change.
-    pub async fn record_intent(&self, now: WallTime, call: &Call) -> Result<(), AuditError> {
+    pub async fn record_intent(&self, now: WallTime, call: &AuditCall) -> Result<(), AuditError> {
         let (done, written) = oneshot::channel();
         let entry = entry(now, call.clone(), "requested".to_owned(), AuditPriority::Required);
         let writing = async {
-            let sent = self.messages.send(Message::Line(entry, Some(done))).await;
+            let sent = self.messages.send(AuditWriterMessage::Line(entry, Some(done))).await;
             sent.map_err(|_| AuditError::Closed)?;
             written.await.unwrap_or(Err(AuditError::Closed))
         };
@@ -200,13 +200,13 @@ impl AuditLog {
     }
 
     /// Records the outcome of an admin change.
-    pub async fn record_outcome(&self, now: WallTime, call: Call, status: u16) {
+    pub async fn record_outcome(&self, now: WallTime, call: AuditCall, status: u16) {
         self.send(entry(now, call, status.to_string(), AuditPriority::Required))
             .await;
     }
 
     /// Records a completed request on a best-effort basis.
-    pub fn record_optional(&self, now: WallTime, call: Call, status: u16) {
+    pub fn record_optional(&self, now: WallTime, call: AuditCall, status: u16) {
         if self.queue_shares.lock().admit(&call, self.messages.capacity()) {
             self.try_send(entry(now, call, status.to_string(), AuditPriority::Optional));
         } else {
@@ -217,7 +217,7 @@ impl AuditLog {
     /// Records a rejected request, or another event that clients can trigger at will. The event is
     /// skipped if its source has exceeded the rate limit. The limit is checked before the event is
     /// queued, so a flood of rejections cannot crowd out other events.
-    pub fn record_rejection(&self, now: WallTime, call: Call, source: Source) {
+    pub fn record_rejection(&self, now: WallTime, call: AuditCall, source: ThrottleKey) {
         if self.throttle.lock().admit(now, source) {
             self.try_send(entry(
                 now,
@@ -237,11 +237,11 @@ impl AuditLog {
     /// its hash. The head omits the request, whose key may be confined to a placement.
     pub async fn head(&self) -> Option<String> {
         let (sender, receiver) = oneshot::channel();
-        self.messages.send(Message::Head(sender)).await.ok()?;
+        self.messages.send(AuditWriterMessage::Head(sender)).await.ok()?;
         let text = receiver.await.ok()??;
-        let last: Line = serde_json::from_str(&text).ok()?;
-        let head = Line {
-            call: Call::internal_event("audit.head", last.sequence),
+        let last: AuditLine = serde_json::from_str(&text).ok()?;
+        let head = AuditLine {
+            call: AuditCall::internal_event("audit.head", last.sequence),
             outcome: "noted".to_owned(),
             previous: line::hash(text.as_bytes()),
             ..last
@@ -259,7 +259,7 @@ impl AuditLog {
         &self,
         before: AuditCursor,
         limit: usize,
-        matches: impl Fn(&Line) -> bool,
+        matches: impl Fn(&AuditLine) -> bool,
     ) -> io::Result<AuditPage> {
         tail::read(&self.shared.dir, before, limit, matches)
     }
@@ -271,7 +271,7 @@ impl AuditLog {
     /// Fails if the files cannot be read.
     pub fn find_missing_head(&self, head: &str) -> io::Result<Option<u64>> {
         let auth_key = self.shared.settings.lock().auth_key.clone();
-        let Ok(line) = serde_json::from_str::<Line>(head) else {
+        let Ok(line) = serde_json::from_str::<AuditLine>(head) else {
             return Ok(None);
         };
         // Any node can write the head record, even without `auth.key`, so an unauthenticated head
@@ -297,34 +297,34 @@ impl AuditLog {
     /// is the last line known to be missing.
     pub async fn record_lost(&self, now: WallTime, sequence: u64) {
         self.shared.failures.fetch_add(1, Ordering::Relaxed);
-        let call = Call::internal_event("audit.lost", sequence);
+        let call = AuditCall::internal_event("audit.lost", sequence);
         self.send(entry(now, call, "noted".to_owned(), AuditPriority::Required))
             .await;
     }
 
     /// Enqueues an entry without waiting, dropping it if the queue is full.
-    fn try_send(&self, entry: Box<Entry>) {
+    fn try_send(&self, entry: Box<QueuedAuditEvent>) {
         let counter = self.shared.drop_counter(entry.priority);
-        if self.messages.try_send(Message::Line(entry, None)).is_err() {
+        if self.messages.try_send(AuditWriterMessage::Line(entry, None)).is_err() {
             counter.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Enqueues an entry. Waits for queue capacity, but not for the write.
-    async fn send(&self, entry: Box<Entry>) {
-        let sent = timeout(WRITE_TIMEOUT, self.messages.send(Message::Line(entry, None))).await;
+    async fn send(&self, entry: Box<QueuedAuditEvent>) {
+        let sent = timeout(WRITE_TIMEOUT, self.messages.send(AuditWriterMessage::Line(entry, None))).await;
         if !matches!(sent, Ok(Ok(()))) {
             self.shared.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-fn entry(time: WallTime, mut call: Call, outcome: String, priority: AuditPriority) -> Box<Entry> {
+fn entry(time: WallTime, mut call: AuditCall, outcome: String, priority: AuditPriority) -> Box<QueuedAuditEvent> {
     call.truncate_fields(match priority {
         AuditPriority::Required | AuditPriority::Optional => limits::AUDIT_TEXT_BYTES_MAX,
         AuditPriority::Rejection => limits::AUDIT_REJECTION_TEXT_BYTES_MAX,
     });
-    Box::new(Entry {
+    Box::new(QueuedAuditEvent {
         time,
         call,
         outcome,

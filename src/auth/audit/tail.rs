@@ -8,7 +8,7 @@ use std::path::Path;
 use derive_more::Display;
 
 use crate::auth::audit::file::files;
-use crate::auth::audit::line::Line;
+use crate::auth::audit::line::AuditLine;
 
 /// Size of one read. Exceeds the longest line, even if all of its text is escaped.
 const BLOCK_BYTES: u64 = 256 * 1024;
@@ -42,13 +42,13 @@ impl AuditCursor {
 }
 
 /// Lines of the audit log, newest first, and the cursor for older lines.
-pub type AuditPage = (Vec<Line>, Option<AuditCursor>);
+pub type AuditPage = (Vec<AuditLine>, Option<AuditCursor>);
 
 pub(super) fn read(
     dir: &Path,
     before: AuditCursor,
     limit: usize,
-    matches: impl Fn(&Line) -> bool,
+    matches: impl Fn(&AuditLine) -> bool,
 ) -> io::Result<AuditPage> {
     let (mut lines, mut blocks) = (Vec::new(), 0);
     for (first, path) in files(dir)?
@@ -79,7 +79,7 @@ pub(super) fn read(
                     break;
                 }
                 // Skips corrupt lines, and a last line that is still being written.
-                if let Some(line) = serde_json::from_slice::<Line>(text).ok().filter(&matches) {
+                if let Some(line) = serde_json::from_slice::<AuditLine>(text).ok().filter(&matches) {
                     if lines.len() == limit {
                         return Ok((lines, Some(cursor)));
                     }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::auth::audit::line::Call;
+use crate::auth::audit::line::AuditCall;
 use crate::model::access::{AccessKeyId, UserId};
 use crate::model::hlc::WallTime;
 use crate::model::ids::Tenant;
@@ -18,7 +18,7 @@ const WINDOW_MS: u64 = 60_000;
 
 /// Identifies a client for the purpose of rate limiting its audit events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Client {
+pub enum ThrottleClient {
     /// A client that did not present the ID of an existing access key. The client is identified by
     /// its IP address.
     Anonymous(Option<IpAddr>),
@@ -33,8 +33,8 @@ pub enum Client {
 /// Rate limiting key for audit events. Events with the same client, request category and response
 /// status share one limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Source {
-    pub client: Client,
+pub struct ThrottleKey {
+    pub client: ThrottleClient,
     /// Whether the request requires the admin role.
     pub is_administrative: bool,
     /// HTTP status of the response.
@@ -51,26 +51,26 @@ enum Group {
 /// Rate limiter that counts the audit events logged in the current minute. Suppressed events use no
 /// memory.
 #[derive(Debug, Default)]
-pub(super) struct Throttle {
+pub(super) struct AuditThrottle {
     window_start: WallTime,
-    groups: BTreeMap<Group, BTreeMap<Source, u32>>,
+    groups: BTreeMap<Group, BTreeMap<ThrottleKey, u32>>,
 }
 
-impl Throttle {
+impl AuditThrottle {
     /// Returns whether an event may be logged, and counts the event if so.
-    pub(super) fn admit(&mut self, now: WallTime, mut source: Source) -> bool {
+    pub(super) fn admit(&mut self, now: WallTime, mut source: ThrottleKey) -> bool {
         // Use the absolute difference, because the clock can be set back.
         if now.as_millis().abs_diff(self.window_start.as_millis()) >= WINDOW_MS {
             self.window_start = now;
             self.groups.clear();
         }
         let group = match &mut source.client {
-            Client::Anonymous(address) => {
+            ThrottleClient::Anonymous(address) => {
                 *address = address.map(network_of);
                 Group::Anonymous
             }
-            Client::Claiming(_, tenant) => Group::Claiming(*tenant),
-            Client::Authenticated(_, tenant) | Client::User(_, tenant) => Group::Authenticated(*tenant),
+            ThrottleClient::Claiming(_, tenant) => Group::Claiming(*tenant),
+            ThrottleClient::Authenticated(_, tenant) | ThrottleClient::User(_, tenant) => Group::Authenticated(*tenant),
         };
         let sources = self.groups.entry(group).or_default();
         let in_group: u32 = sources.values().sum();
@@ -96,7 +96,7 @@ pub(super) struct QueueShares(BTreeMap<Group, usize>);
 
 impl QueueShares {
     /// Returns whether an entry may join a queue that has room for `free` entries.
-    pub(super) fn admit(&mut self, call: &Call, free: usize) -> bool {
+    pub(super) fn admit(&mut self, call: &AuditCall, free: usize) -> bool {
         let half = limits::AUDIT_LINES_QUEUED_MAX / 2;
         if free > half {
             self.0.clear();
@@ -122,9 +122,9 @@ mod tests {
 
     #[test]
     fn a_distributed_flood_is_bounded_and_does_not_suppress_other_groups() {
-        let mut throttle = Throttle::default();
+        let mut throttle = AuditThrottle::default();
         let mut admit = |client| {
-            let source = Source {
+            let source = ThrottleKey {
                 client,
                 is_administrative: false,
                 status: 403,
@@ -132,10 +132,10 @@ mod tests {
             throttle.admit(WallTime::default(), source)
         };
         let addresses = (0..10_000).map(|number| Ipv4Addr::from_bits(number / 100).into());
-        let logged = addresses.filter(|address| admit(Client::Anonymous(Some(*address))));
+        let logged = addresses.filter(|address| admit(ThrottleClient::Anonymous(Some(*address))));
         assert_eq!(logged.count(), limits::AUDIT_GROUP_REJECTIONS_PER_MINUTE as usize);
         let key = AccessKeyId::parse("0123456789abcdef0123").unwrap();
-        assert!(admit(Client::Claiming(key, None)));
-        assert!(admit(Client::Authenticated(Some(key), None)));
+        assert!(admit(ThrottleClient::Claiming(key, None)));
+        assert!(admit(ThrottleClient::Authenticated(Some(key), None)));
     }
 }

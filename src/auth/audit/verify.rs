@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use crate::auth::AuthKey;
-use crate::auth::audit::line::{Line, hash, split_proof};
+use crate::auth::audit::line::{AuditLine, hash, split_proof};
 use crate::auth::audit::{AUDIT_DIR, AuditError, file};
 use crate::model::ids::NodeId;
 
@@ -105,7 +105,7 @@ impl<'a> LogVerifier<'a> {
         let is_genuine =
             |text: &&String| auth_key.is_none_or(|auth_key| verify_proof(auth_key, text) != Some(false));
         let heads = heads.iter().filter(is_genuine).filter_map(|text| {
-            let line: Line = serde_json::from_str(text).ok()?;
+            let line: AuditLine = serde_json::from_str(text).ok()?;
             Some(((line.node, line.sequence), line.previous))
         });
         Self {
@@ -124,7 +124,7 @@ impl<'a> LogVerifier<'a> {
         };
         let expected = self.last.as_ref().map(|(sequence, _)| sequence + 1);
         let text = std::str::from_utf8(bytes).ok();
-        let parsed = text.and_then(|text| Some((text, serde_json::from_str::<Line>(text).ok()?)));
+        let parsed = text.and_then(|text| Some((text, serde_json::from_str::<AuditLine>(text).ok()?)));
         let (text, line) = parsed.ok_or_else(|| match expected {
             Some(expected) => format!("line {expected} was changed: it cannot be parsed"),
             None => "the first line was changed: it cannot be parsed".to_owned(),
@@ -180,7 +180,7 @@ impl<'a> LogVerifier<'a> {
     }
 
     /// Adds a valid line to the report.
-    fn record(&mut self, line: Line) {
+    fn record(&mut self, line: AuditLine) {
         let report = &mut self.report;
         report.lines += 1;
         let (sequence, resource) = (line.sequence, &line.call.resource);

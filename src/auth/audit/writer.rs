@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::auth::audit::file::{LogFile, expired_files};
-use crate::auth::audit::line::Call;
+use crate::auth::audit::line::AuditCall;
 use crate::auth::audit::{AuditError, DiskSpaceCheck, Shared};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
@@ -24,17 +24,17 @@ const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
 
 /// A request to the writer thread.
-pub(super) enum Message {
+pub(super) enum AuditWriterMessage {
     /// Appends a line. The sender, if any, is notified once the line is durable.
-    Line(Box<Entry>, Option<oneshot::Sender<Result<(), AuditError>>>),
+    Line(Box<QueuedAuditEvent>, Option<oneshot::Sender<Result<(), AuditError>>>),
     /// Syncs the log and returns its last line.
     Head(oneshot::Sender<Option<String>>),
 }
 
 /// An event waiting to be logged.
-pub(super) struct Entry {
+pub(super) struct QueuedAuditEvent {
     pub(super) time: WallTime,
-    pub(super) call: Call,
+    pub(super) call: AuditCall,
     pub(super) outcome: String,
     pub(super) priority: AuditPriority,
 }
@@ -51,7 +51,7 @@ pub(super) enum AuditPriority {
     Rejection,
 }
 
-pub(super) struct Writer {
+pub(super) struct AuditWriter {
     shared: Arc<Shared>,
     file_bytes_max: u64,
     has_space: DiskSpaceCheck,
@@ -67,7 +67,7 @@ pub(super) struct Writer {
     dropped_reported: u64,
 }
 
-impl Writer {
+impl AuditWriter {
     pub(super) fn new(shared: Arc<Shared>, file_bytes_max: u64, has_space: DiskSpaceCheck) -> Self {
         Self {
             shared,
@@ -81,7 +81,7 @@ impl Writer {
     }
 
     /// Processes messages until all senders are dropped.
-    pub(super) fn run(&mut self, messages: &mut mpsc::Receiver<Message>) {
+    pub(super) fn run(&mut self, messages: &mut mpsc::Receiver<AuditWriterMessage>) {
         // Open eagerly so that problems surface at startup rather than during an urgent admin
         // change.
         match catch_panic(|| LogFile::open(&self.shared.dir, self.shared.node)) {
@@ -103,9 +103,9 @@ impl Writer {
             for message in batch.drain(..) {
                 // Ignore send errors, since the receiver may have stopped waiting.
                 match message {
-                    Message::Line(_, Some(done)) => drop(done.send(written.clone())),
-                    Message::Line(_, None) => {}
-                    Message::Head(sender) => drop(sender.send(self.log.as_ref().and_then(LogFile::last))),
+                    AuditWriterMessage::Line(_, Some(done)) => drop(done.send(written.clone())),
+                    AuditWriterMessage::Line(_, None) => {}
+                    AuditWriterMessage::Head(sender) => drop(sender.send(self.log.as_ref().and_then(LogFile::last))),
                 }
             }
         }
@@ -125,7 +125,7 @@ impl Writer {
         }
     }
 
-    fn write(&mut self, batch: &mut [Message]) -> io::Result<()> {
+    fn write(&mut self, batch: &mut [AuditWriterMessage]) -> io::Result<()> {
         let settings = self.shared.settings.lock().clone();
         let mut log = match self.log.take() {
             Some(log) => log,
@@ -135,7 +135,7 @@ impl Writer {
         let (has_space, mut needs_sync) = ((self.has_space)(), false);
         let (mut omitted, mut expired) = (Vec::new(), Vec::new());
         for message in batch {
-            let Message::Line(entry, _) = message else {
+            let AuditWriterMessage::Line(entry, _) = message else {
                 // Report events suppressed by the rate limit. The head is requested every minute
                 // and at shutdown, so they are reported even if no other line follows.
                 let throttled_at = self.shared.throttled_at.lock().take_if(|_| has_space);

@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 
 use crate::auth::oidc::jwt::Jwt;
 use crate::auth::oidc::provider::{Source, VerifiedToken};
-use crate::auth::session::{Origin, Parent, Session};
+use crate::auth::session::{SessionOrigin, Parent, Session};
 use crate::config::oidc::{ClaimRule, OidcConfig};
 use crate::model::access::{Grant, Role, UserPrincipal};
 use crate::model::hlc::WallTime;
@@ -147,7 +147,7 @@ impl Providers {
         let issued_at = WallTime::from_millis((issued_ms as u64).min(until.as_millis()));
         let (signed_text, _) = token.rsplit_once('.').unwrap_or_default();
         Ok(Session {
-            origin: Origin::of_token(signed_text, issued_at),
+            origin: SessionOrigin::of_token(signed_text, issued_at),
             parent: Parent::User(Box::new(user)),
             until,
         })

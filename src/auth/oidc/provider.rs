@@ -20,7 +20,7 @@ use crate::auth::new_secret;
 use crate::auth::oidc::OidcError;
 use crate::auth::oidc::discovery::{Discovery, Metadata};
 use crate::auth::oidc::jwt::Jwt;
-use crate::auth::session::{Origin, Parent, Session, Ticket, User};
+use crate::auth::session::{SessionOrigin, Parent, Session, Ticket, User};
 use crate::config::oidc::{OidcConfig, secure_url};
 use crate::model::access::{UserId, UserPrincipal};
 use crate::model::hlc::WallTime;
@@ -70,9 +70,9 @@ pub struct Refresh {
     /// Time at which the user's claims were last read from an ID token.
     verified_at: WallTime,
     token: String,
-    /// Encoded separately, by [`Origin::append_to`].
+    /// Encoded separately, by [`SessionOrigin::append_to`].
     #[serde(skip)]
-    pub origin: Origin,
+    pub origin: SessionOrigin,
 }
 
 impl Ticket for Refresh {
@@ -83,7 +83,7 @@ impl Ticket for Refresh {
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (ticket, origin) = Origin::split::<Self>(bytes)?;
+        let (ticket, origin) = SessionOrigin::split::<Self>(bytes)?;
         Some(Self { origin, ..ticket })
     }
 }
@@ -98,7 +98,7 @@ pub struct SignedIn {
 impl SignedIn {
     /// Assigns the session and its refresh token to a sign-in.
     #[must_use]
-    pub fn with_origin(mut self, origin: Origin) -> Self {
+    pub fn with_origin(mut self, origin: SessionOrigin) -> Self {
         self.session.origin = origin;
         if let Some(refresh) = &mut self.refresh {
             refresh.origin = origin;
@@ -308,13 +308,13 @@ impl Provider {
                 user: user.clone(),
                 due,
                 verified_at,
-                origin: Origin::default(),
+                origin: SessionOrigin::default(),
                 token,
             }),
             session: Session {
                 parent: Parent::User(Box::new(user)),
                 until: now.plus(lifetime),
-                origin: Origin::default(),
+                origin: SessionOrigin::default(),
             },
         }
     }

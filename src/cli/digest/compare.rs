@@ -17,7 +17,7 @@ pub(super) enum Verdict {
 
 /// The result of comparing region digests: the overall verdict and the partitions that differ.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Comparison {
+pub(super) struct DigestComparison {
     pub(super) verdict: Verdict,
     /// Partitions that differ because the regions have not yet applied the same changes.
     pub(super) catching_up: Vec<usize>,
@@ -29,7 +29,7 @@ pub(super) struct Comparison {
 
 /// Compares the digests of the regions that responded. `missing` is the number of regions that did
 /// not respond.
-pub(super) fn compare(digests: &BTreeMap<String, Digest>, missing: usize) -> Comparison {
+pub(super) fn compare(digests: &BTreeMap<String, Digest>, missing: usize) -> DigestComparison {
     let digests: Vec<&Digest> = digests.values().collect();
     let partitions = digests
         .iter()
@@ -59,7 +59,7 @@ pub(super) fn compare(digests: &BTreeMap<String, Digest>, missing: usize) -> Com
     } else {
         Verdict::Equal
     };
-    Comparison {
+    DigestComparison {
         verdict,
         catching_up,
         diverged,
@@ -93,7 +93,7 @@ mod tests {
         }
     }
 
-    fn compare_all(digests: &[Digest], missing: usize) -> Comparison {
+    fn compare_all(digests: &[Digest], missing: usize) -> DigestComparison {
         let named = digests
             .iter()
             .enumerate()

@@ -14,10 +14,10 @@ use crate::api::v1::cluster::exposure::Exposure;
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, Outcome};
-use crate::cli::survey::{self, SurveyResult, SurveyTarget};
+use crate::cli::error::{CliError, CommandOutcome};
+use crate::cli::survey::{self, NodeQueryResult, SurveyTarget};
 use crate::cli::{exposure, text};
-use compare::{Comparison, Verdict, compare};
+use compare::{DigestComparison, Verdict, compare};
 
 /// Interval between polls with `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -58,7 +58,7 @@ struct Survey {
 }
 
 /// Runs `digest`.
-pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     let deadline = tokio::time::Instant::now() + args.wait.map_or(MEASUREMENT_WAIT, Duration::from_secs);
     let selected = context.connection.options.placement;
@@ -74,7 +74,7 @@ pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<Outco
         let is_equal = report.json["equal"] == true;
         if is_equal || !may_wait || tokio::time::Instant::now() >= deadline {
             context.show(&report.json, &report.lines.join("\n"))?;
-            return Ok(Outcome::from(is_equal));
+            return Ok(CommandOutcome::from(is_equal));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -106,7 +106,7 @@ impl Report {
     async fn add_object_data(&mut self, nodes: &[SurveyTarget]) {
         let fetch = async |client: &Client, region: Option<&str>| client.status(region).await;
         let mut waiting: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for SurveyResult { endpoint, result, .. } in survey::query_all(nodes, fetch).await {
+        for NodeQueryResult { endpoint, result, .. } in survey::query_all(nodes, fetch).await {
             let Ok((_, status)) = result else {
                 waiting.entry(endpoint.name()).or_default();
                 continue;
@@ -163,9 +163,9 @@ impl Report {
 
 impl Survey {
     /// Groups responses by region. A region counts as missing only if none of its nodes responded.
-    fn from_responses(responses: Vec<SurveyResult<(Option<String>, Digest)>>) -> Self {
+    fn from_responses(responses: Vec<NodeQueryResult<(Option<String>, Digest)>>) -> Self {
         let mut survey = Self::default();
-        for SurveyResult { endpoint, result, .. } in responses {
+        for NodeQueryResult { endpoint, result, .. } in responses {
             match result {
                 Ok((reported_region, digest)) => {
                     let region = reported_region.unwrap_or_else(|| endpoint.name());
@@ -190,7 +190,7 @@ fn has_object_data(measured: Option<&Exposure>, missing_chunks: u64) -> bool {
     missing_chunks == 0 && measured.is_none_or(|measured| measured.is_current && measured.incoming.bytes == 0)
 }
 
-fn describe(survey: &Survey, comparison: &Comparison) -> Vec<String> {
+fn describe(survey: &Survey, comparison: &DigestComparison) -> Vec<String> {
     let names = survey.digests.keys().chain(survey.missing.keys());
     let width = names.map(|name| name.chars().count()).max().unwrap_or(0);
     let mut lines = Vec::new();
@@ -236,7 +236,7 @@ fn describe(survey: &Survey, comparison: &Comparison) -> Vec<String> {
     lines
 }
 
-fn as_json(survey: &Survey, comparison: &Comparison) -> Value {
+fn as_json(survey: &Survey, comparison: &DigestComparison) -> Value {
     let equal = match comparison.verdict {
         Verdict::Equal => Value::Bool(true),
         Verdict::Different => Value::Bool(false),
@@ -255,7 +255,7 @@ fn as_json(survey: &Survey, comparison: &Comparison) -> Value {
 mod tests {
     use super::*;
     use crate::cli::client::ClientError;
-    use crate::cli::endpoints::{BaseUrl, Endpoint};
+    use crate::cli::endpoints::{BaseUrl, NodeEndpoint};
     use crate::model::exposure::TransferBacklog;
 
     /// Returns the text and JSON output for the given root hashes. `None` is a node that did not
@@ -269,8 +269,8 @@ mod tests {
                 serde_json::from_value(digest).unwrap()
             };
             let failure = || ClientError::Setup("simulated failure".to_owned());
-            SurveyResult {
-                endpoint: Endpoint {
+            NodeQueryResult {
+                endpoint: NodeEndpoint {
                     region: Some((*region).to_owned()),
                     url: BaseUrl::default_node(),
                 },

@@ -10,9 +10,9 @@ use atoll_client::node::insert_header;
 use atoll_client::node::types::Receipt;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::nodes::Nodes;
-use super::record::Record;
-use super::shared::Shared;
+use super::nodes::LoadNodes;
+use super::record::InputRecord;
+use super::shared::LoadState;
 use super::stats::StopReason;
 use crate::cli::args::random_key;
 use crate::cli::backoff;
@@ -35,10 +35,10 @@ struct Invocation {
 struct UncertainWrite(ClientError);
 
 /// A queued or in-flight record.
-pub(crate) struct Job {
+pub(crate) struct LoadJob {
     /// Line number in the input.
     pub(crate) line: u64,
-    pub(crate) record: Record,
+    pub(crate) record: InputRecord,
     /// Permit that counts this record toward the limit on buffered bytes. Released when the job is
     /// dropped.
     #[expect(dead_code, reason = "releases the permit on drop")]
@@ -46,19 +46,19 @@ pub(crate) struct Job {
 }
 
 /// Worker that sends the records from one queue.
-pub(crate) struct Connection {
-    pub(super) nodes: Arc<Nodes>,
+pub(crate) struct LoadWorker {
+    pub(super) nodes: Arc<LoadNodes>,
     /// Index of this connection's default node in `nodes`.
     pub(super) node_index: usize,
     /// The region that acknowledged the previous record.
     pub(super) region: Option<String>,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<LoadState>,
 }
 
-impl Connection {
+impl LoadWorker {
     /// Writes queued records until the queue is closed. If the bulk load is stopped early, the
     /// remaining records are counted as unconfirmed.
-    pub(crate) async fn run(mut self, mut jobs: mpsc::Receiver<Job>) {
+    pub(crate) async fn run(mut self, mut jobs: mpsc::Receiver<LoadJob>) {
         let shared = &self.shared;
         while let Some(job) = jobs.recv().await {
             let started = Instant::now();
@@ -92,7 +92,7 @@ impl Connection {
     /// completes.
     async fn put_with_retries(
         &self,
-        record: &Record,
+        record: &InputRecord,
         invocation: &mut Invocation,
     ) -> Option<Result<Receipt, ClientError>> {
         let (shared, mut failures, mut rate_limited) = (&self.shared, 0, 0);
@@ -123,7 +123,7 @@ impl Connection {
     /// up to `STOP_GRACE` for the response and returns `None` if it does not arrive.
     async fn put_unless_stopped(
         &self,
-        record: &Record,
+        record: &InputRecord,
         invocation: &Invocation,
     ) -> Option<Result<Receipt, ClientError>> {
         let grace_over = async {
@@ -137,7 +137,7 @@ impl Connection {
         }
     }
 
-    async fn put(&self, record: &Record, invocation: &Invocation) -> Result<Receipt, ClientError> {
+    async fn put(&self, record: &InputRecord, invocation: &Invocation) -> Result<Receipt, ClientError> {
         let args = &self.shared.args;
         let name = RecordName {
             namespace: args.namespace.as_str(),

@@ -15,18 +15,18 @@ use tokio::io::AsyncBufRead;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use super::connection::{Connection, Job};
+use super::connection::{LoadWorker, LoadJob};
 use super::line::Overrides;
-use super::nodes::Nodes;
-use super::record::{Record, RecordError, RecordReader};
-use super::shared::Shared;
-use super::stats::{StopReason, Summary};
+use super::nodes::LoadNodes;
+use super::record::{InputRecord, InputRecordError, InputRecordReader};
+use super::shared::LoadState;
+use super::stats::{StopReason, LoadSummary};
 use crate::cli::limits;
 use crate::cli::lines::LineReader;
 
 /// Writes the records in `input` to the cluster until the input ends or the bulk load is stopped.
 /// Connections are spread across the nodes.
-pub(crate) async fn load(input: impl AsyncBufRead + Unpin, nodes: Nodes, shared: &Arc<Shared>) -> Summary {
+pub(crate) async fn load(input: impl AsyncBufRead + Unpin, nodes: LoadNodes, shared: &Arc<LoadState>) -> LoadSummary {
     let started = Instant::now();
     tokio::select! {
         () = feed(input, Arc::new(nodes), shared) => {}
@@ -37,7 +37,7 @@ pub(crate) async fn load(input: impl AsyncBufRead + Unpin, nodes: Nodes, shared:
     shared.stats.lock().summarize(started.elapsed(), stopped)
 }
 
-async fn feed(input: impl AsyncBufRead + Unpin, nodes: Arc<Nodes>, shared: &Arc<Shared>) {
+async fn feed(input: impl AsyncBufRead + Unpin, nodes: Arc<LoadNodes>, shared: &Arc<LoadState>) {
     let mut connections = JoinSet::new();
     let mut queues = Vec::new();
     for node_index in (0..nodes.len())
@@ -45,7 +45,7 @@ async fn feed(input: impl AsyncBufRead + Unpin, nodes: Arc<Nodes>, shared: &Arc<
         .take(usize::from(shared.args.connections))
     {
         let (sender, receiver) = mpsc::channel(limits::QUEUED_RECORDS_MAX);
-        let connection = Connection {
+        let connection = LoadWorker {
             nodes: Arc::clone(&nodes),
             node_index,
             region: None,
@@ -56,7 +56,7 @@ async fn feed(input: impl AsyncBufRead + Unpin, nodes: Arc<Nodes>, shared: &Arc<
     }
     let mut feeder = Feeder {
         lines: LineReader::new(input),
-        records: RecordReader::new(shared.args.format),
+        records: InputRecordReader::new(shared.args.format),
         queues,
         memory: Arc::new(Semaphore::new(limits::IN_FLIGHT_BYTES_MAX)),
         shared,
@@ -74,10 +74,10 @@ async fn feed(input: impl AsyncBufRead + Unpin, nodes: Arc<Nodes>, shared: &Arc<
 /// Reads the input and dispatches records to the connections.
 struct Feeder<'a, R> {
     lines: LineReader<R>,
-    records: RecordReader,
-    queues: Vec<mpsc::Sender<Job>>,
+    records: InputRecordReader,
+    queues: Vec<mpsc::Sender<LoadJob>>,
     memory: Arc<Semaphore>,
-    shared: &'a Shared,
+    shared: &'a LoadState,
 }
 
 impl<R: AsyncBufRead + Unpin> Feeder<'_, R> {
@@ -112,12 +112,12 @@ impl<R: AsyncBufRead + Unpin> Feeder<'_, R> {
         }
     }
 
-    fn record_error(&self, line: u64, error: &RecordError) {
+    fn record_error(&self, line: u64, error: &InputRecordError) {
         self.shared
             .record_error(line, error, |counts| counts.malformed += 1);
     }
 
-    async fn enqueue(&self, line: u64, record: Record) {
+    async fn enqueue(&self, line: u64, record: InputRecord) {
         let mut hasher = DefaultHasher::new();
         record.key.hash(&mut hasher);
         let queue = hasher.finish() % self.queues.len() as u64;
@@ -128,14 +128,14 @@ impl<R: AsyncBufRead + Unpin> Feeder<'_, R> {
             memory = self.reserve(&record) => {
                 // Connections receive jobs until their queues close, so this fails only after a
                 // panic.
-                if queue.send(Job { line, record, memory }).await.is_err() {
+                if queue.send(LoadJob { line, record, memory }).await.is_err() {
                     self.shared.stats.lock().counts.unconfirmed += 1;
                 }
             }
         }
     }
 
-    async fn reserve(&self, record: &Record) -> OwnedSemaphorePermit {
+    async fn reserve(&self, record: &InputRecord) -> OwnedSemaphorePermit {
         let bytes = u32::try_from(record.key.as_str().len() + record.value.len())
             .expect("keys and values are within their limits");
         Arc::clone(&self.memory)

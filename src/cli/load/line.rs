@@ -27,7 +27,7 @@ pub(crate) enum LineType {
 /// A record, one of its siblings, or some of its members or fields.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Line {
+pub(crate) struct RecordLine {
     pub(crate) r#type: LineType,
     pub(crate) key: String,
     /// The text of a register, the value of a counter or the state of a flag.
@@ -94,7 +94,7 @@ struct Operation<'a> {
     ttl_seconds: Option<u64>,
 }
 
-impl Line {
+impl RecordLine {
     /// Creates a line without a value.
     pub(crate) fn new(r#type: LineType, key: &str) -> Self {
         Self {

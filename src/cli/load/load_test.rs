@@ -12,9 +12,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::put;
 
-use super::nodes::Nodes;
-use super::shared::Shared;
-use super::stats::{StopReason, Summary};
+use super::nodes::LoadNodes;
+use super::shared::LoadState;
+use super::stats::{StopReason, LoadSummary};
 use super::{LoadArgs, engine};
 use crate::cli::client::Client;
 use crate::cli::client::options::RequestOptions;
@@ -77,12 +77,12 @@ fn args() -> LoadArgs {
     }
 }
 
-async fn load(url: BaseUrl, args: LoadArgs, input: &str) -> Summary {
+async fn load(url: BaseUrl, args: LoadArgs, input: &str) -> LoadSummary {
     let client = Client::new(url, &RequestOptions::for_test()).unwrap();
     engine::load(
         input.as_bytes(),
-        Nodes::new(vec![client]),
-        &Shared::new(args, None),
+        LoadNodes::new(vec![client]),
+        &LoadState::new(args, None),
     )
     .await
 }
@@ -201,7 +201,7 @@ async fn interrupted_load_counts_unconfirmed_records() {
         retries: u32::MAX,
         ..args()
     };
-    let shared = Shared::new(retry_forever, None);
+    let shared = LoadState::new(retry_forever, None);
     let client = Client::new(unreachable_url(), &RequestOptions::for_test()).unwrap();
     let (input, stopper) = (b"a\t1\nb\t2\n", Arc::clone(&shared));
     tokio::spawn(async move {
@@ -217,7 +217,7 @@ async fn interrupted_load_counts_unconfirmed_records() {
         .unwrap();
     let summary = engine::load(
         tokio::io::BufReader::new(reader),
-        Nodes::new(vec![client]),
+        LoadNodes::new(vec![client]),
         &shared,
     )
     .await;
@@ -251,9 +251,9 @@ async fn records_go_to_the_node_that_leads_their_partition_once_it_is_known() {
         start_one_of_two("us-east-1", &first).await,
         start_one_of_two("us-east-2", &second).await,
     ];
-    let nodes = Nodes::connect(clients).await.unwrap();
+    let nodes = LoadNodes::connect(clients).await.unwrap();
     let input: String = (0..500).map(|n| format!("key/{n}\tvalue\n")).collect();
-    let summary = engine::load(input.as_bytes(), nodes, &Shared::new(args(), None)).await;
+    let summary = engine::load(input.as_bytes(), nodes, &LoadState::new(args(), None)).await;
     assert_eq!(summary.counts.loaded, 500);
     let (first, second) = (first.load(Ordering::Relaxed), second.load(Ordering::Relaxed));
     assert_eq!(first + second, 500);

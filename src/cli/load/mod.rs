@@ -22,12 +22,12 @@ use tokio::io::{AsyncBufRead, BufReader};
 use crate::cli::args::hint_if_terminal;
 use crate::cli::client::Client;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::limits;
 use crate::model::ids::Namespace;
-use nodes::Nodes;
-use record::Format;
-use shared::Shared;
+use nodes::LoadNodes;
+use record::InputFormat;
+use shared::LoadState;
 use stats::StopReason;
 
 /// Read buffer size, large enough to need only a few system calls per MiB.
@@ -54,7 +54,7 @@ pub(crate) struct LoadArgs {
     /// Input format [default: detected from the file extension (.tsv, .csv, .ndjson, .jsonl) or the
     /// first line]
     #[arg(long, value_enum)]
-    format: Option<Format>,
+    format: Option<InputFormat>,
     /// Number of concurrent requests, each on its own connection
     #[arg(
         long, value_name = "N", default_value_t = 64,
@@ -83,31 +83,31 @@ pub(crate) struct LoadArgs {
 }
 
 /// Runs `load`.
-pub(crate) async fn run(mut args: LoadArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(mut args: LoadArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let connection = &context.connection;
     let clients = connection.nodes().into_iter();
     let clients = clients.map(|node| Client::new(node, &connection.options));
-    let nodes = Nodes::connect(clients.collect::<Result<_, _>>()?).await?;
+    let nodes = LoadNodes::connect(clients.collect::<Result<_, _>>()?).await?;
     let (input, size_bytes) = open(&args.file).await?;
     args.format = args.format.or_else(|| format_from_extension(&args.file));
     if args.strict {
         args.errors_max = 0;
     }
-    let shared = Shared::new(args, size_bytes);
+    let shared = LoadState::new(args, size_bytes);
     let interrupts = tokio::spawn(stop_on_interrupt(Arc::clone(&shared)));
     let summary = engine::load(input, nodes, &shared).await;
     interrupts.abort();
     context.show(&summary, &summary.lines().join("\n"))?;
     if summary.is_complete() && summary.counts.loaded == 0 && shared.stats.lock().input_bytes == 0 {
         note("atoll: the input is empty: check the file or the command that wrote it");
-        return Ok(Outcome::Negative);
+        return Ok(CommandOutcome::Negative);
     }
-    Ok(Outcome::from(summary.is_complete()))
+    Ok(CommandOutcome::from(summary.is_complete()))
 }
 
 /// Handles Ctrl-C. The first press stops the bulk load gracefully, so the summary is still printed.
 /// The second press exits the process immediately.
-async fn stop_on_interrupt(shared: Arc<Shared>) {
+async fn stop_on_interrupt(shared: Arc<LoadState>) {
     // If the handler cannot be installed, Ctrl-C terminates the process and only the summary is
     // lost.
     if tokio::signal::ctrl_c().await.is_ok() {
@@ -139,11 +139,11 @@ async fn open(path: &Path) -> Result<(Box<dyn AsyncBufRead + Unpin>, Option<u64>
     Ok((Box::new(BufReader::with_capacity(READ_BYTES, file)), size_bytes))
 }
 
-fn format_from_extension(path: &Path) -> Option<Format> {
+fn format_from_extension(path: &Path) -> Option<InputFormat> {
     match path.extension()?.to_str()? {
-        "tsv" => Some(Format::Tsv),
-        "csv" => Some(Format::Csv),
-        "ndjson" | "jsonl" => Some(Format::Ndjson),
+        "tsv" => Some(InputFormat::Tsv),
+        "csv" => Some(InputFormat::Csv),
+        "ndjson" | "jsonl" => Some(InputFormat::Ndjson),
         _ => None,
     }
 }

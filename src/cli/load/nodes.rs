@@ -16,7 +16,7 @@ const UNKNOWN: usize = usize::MAX;
 
 /// The nodes that a bulk load writes to.
 #[derive(Debug)]
-pub(crate) struct Nodes {
+pub(crate) struct LoadNodes {
     /// One client per target node. Never empty.
     clients: Vec<Client>,
     /// Cache of partition leaders. `None` if there is only one target node, the nodes span several
@@ -33,7 +33,7 @@ struct Leaders {
     leader_indexes: Vec<AtomicUsize>,
 }
 
-impl Nodes {
+impl LoadNodes {
     /// Creates a set of target nodes that does not route records to partition leaders.
     pub(crate) fn new(clients: Vec<Client>) -> Self {
         assert!(!clients.is_empty(), "a load needs at least one node");

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 
-use super::stats::{Counts, LoadStats};
+use super::stats::{LineCounts, LoadStats};
 use crate::cli::error::note;
 use crate::cli::{limits, text};
 
@@ -20,14 +20,14 @@ const BAR_INTERVAL: Duration = Duration::from_millis(200);
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Prints the progress and errors of a bulk load.
-pub(crate) struct Progress {
+pub(crate) struct LoadProgress {
     /// The progress bar, or `None` if stderr is not a terminal.
     bar: Option<ProgressBar>,
     input_size_bytes: Option<u64>,
     errors_printed: AtomicU64,
 }
 
-impl Progress {
+impl LoadProgress {
     pub(crate) fn new(input_size_bytes: Option<u64>) -> Self {
         Self {
             bar: io::stderr().is_terminal().then(|| bar(input_size_bytes)),
@@ -104,7 +104,7 @@ fn bar(input_size_bytes: Option<u64>) -> ProgressBar {
     bar
 }
 
-fn describe(counts: &Counts, elapsed: Duration) -> String {
+fn describe(counts: &LineCounts, elapsed: Duration) -> String {
     let rate = counts.loaded as f64 / elapsed.as_secs_f64();
     let mut message = format!("{} loaded, {rate:.0}/s", text::count(counts.loaded));
     if counts.errors() > 0 {

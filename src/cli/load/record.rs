@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::csv::{CsvError, CsvReader};
-use super::line::{Line, LineError, Overrides};
+use super::line::{RecordLine, LineError, Overrides};
 use crate::model::ids::{Key, NameError};
 use crate::model::limits;
 
@@ -18,7 +18,7 @@ const JSON: &str = "application/json";
 
 /// Input format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum InputFormat {
     /// Key, tab, value; the value is the rest of the line, including any quotes
     Tsv,
     /// Two columns separated by a comma, semicolon or tab, with optional quoting
@@ -27,7 +27,7 @@ pub(crate) enum Format {
     Ndjson,
 }
 
-impl Format {
+impl InputFormat {
     /// Detects the input format from the first non-blank line. The line is NDJSON only if it starts
     /// with `{` followed by a quote or `}`. A TSV key such as `{tag}name` is therefore not mistaken
     /// for JSON.
@@ -45,16 +45,16 @@ impl Format {
 
 /// Turns lines of input into records.
 #[derive(Debug)]
-pub(crate) struct RecordReader {
-    format: Option<Format>,
+pub(crate) struct InputRecordReader {
+    format: Option<InputFormat>,
     csv: Option<CsvReader>,
     /// Applies to typed lines. Other lines are overridden when they are sent.
     pub(crate) overrides: Overrides,
 }
 
-impl RecordReader {
+impl InputRecordReader {
     /// Creates a reader. If `format` is `None`, it is detected from the first non-blank line.
-    pub(crate) fn new(format: Option<Format>) -> Self {
+    pub(crate) fn new(format: Option<InputFormat>) -> Self {
         Self {
             format,
             csv: None,
@@ -64,39 +64,39 @@ impl RecordReader {
 
     /// Parses one line. `line` is `None` if the line was too long. Returns `None` for blank lines,
     /// for expired records and while a CSV record is incomplete.
-    pub(crate) fn read(&mut self, line: Option<Vec<u8>>) -> Option<Result<Record, RecordError>> {
+    pub(crate) fn read(&mut self, line: Option<Vec<u8>>) -> Option<Result<InputRecord, InputRecordError>> {
         let Some(line) = line else {
             self.csv = None;
-            return Some(Err(RecordError::LineTooLong));
+            return Some(Err(InputRecordError::LineTooLong));
         };
         let has_partial_record = self.csv.as_ref().is_some_and(CsvReader::has_partial_record);
         if !has_partial_record && line.trim_ascii().is_empty() && !line.contains(&b'\t') {
             return None;
         }
-        let record = match *self.format.get_or_insert_with(|| Format::detect(&line)) {
-            Format::Tsv => parse_tsv(line),
-            Format::Ndjson if is_typed(&line) => parse_typed(&line, &self.overrides).transpose()?,
-            Format::Ndjson => parse_ndjson(&line),
-            Format::Csv => {
+        let record = match *self.format.get_or_insert_with(|| InputFormat::detect(&line)) {
+            InputFormat::Tsv => parse_tsv(line),
+            InputFormat::Ndjson if is_typed(&line) => parse_typed(&line, &self.overrides).transpose()?,
+            InputFormat::Ndjson => parse_ndjson(&line),
+            InputFormat::Csv => {
                 let csv = self.csv.get_or_insert_with(|| CsvReader::new(&line));
                 csv.read(line)?
-                    .map_err(RecordError::Csv)
+                    .map_err(InputRecordError::Csv)
                     .and_then(|[key, value]| record(&key, value.into()))
             }
         };
-        Some(record.and_then(Record::validated))
+        Some(record.and_then(InputRecord::validated))
     }
 
     /// Returns an error if the input ended in the middle of a record.
-    pub(crate) fn finish(&self) -> Option<RecordError> {
+    pub(crate) fn finish(&self) -> Option<InputRecordError> {
         let has_partial_record = self.csv.as_ref().is_some_and(CsvReader::has_partial_record);
-        has_partial_record.then_some(RecordError::Csv(CsvError::QuoteNotClosed))
+        has_partial_record.then_some(InputRecordError::Csv(CsvError::QuoteNotClosed))
     }
 }
 
 /// A register to write, or a batch that writes a record of any type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Record {
+pub(crate) struct InputRecord {
     pub(crate) key: Key,
     pub(crate) value: Bytes,
     /// Content type inferred from the line.
@@ -106,7 +106,7 @@ pub(crate) struct Record {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RecordError {
+pub(crate) enum InputRecordError {
     #[error(
         "no tab: expected key<TAB>value; use --format csv for spreadsheets, or one JSON object \
          per line (`jq -c '.[]'`)"
@@ -132,37 +132,37 @@ pub(crate) enum RecordError {
     LineTooLong,
 }
 
-impl Record {
+impl InputRecord {
     /// Checks that the key is usable in a URL path and that the value is within the size limit.
-    fn validated(self) -> Result<Self, RecordError> {
+    fn validated(self) -> Result<Self, InputRecordError> {
         if matches!(self.key.as_str(), "." | "..") {
-            return Err(RecordError::DotKey(self.key.as_str().to_owned()));
+            return Err(InputRecordError::DotKey(self.key.as_str().to_owned()));
         }
         if !self.is_batch && self.value.len() > limits::VALUE_BYTES_MAX {
-            return Err(RecordError::ValueTooLarge(self.value.len()));
+            return Err(InputRecordError::ValueTooLarge(self.value.len()));
         }
         Ok(self)
     }
 }
 
-fn parse_tsv(line: Vec<u8>) -> Result<Record, RecordError> {
+fn parse_tsv(line: Vec<u8>) -> Result<InputRecord, InputRecordError> {
     let tab = line
         .iter()
         .position(|byte| *byte == b'\t')
-        .ok_or(RecordError::NoTab)?;
+        .ok_or(InputRecordError::NoTab)?;
     // The value is a slice of the line's buffer, so it is not copied.
     let line = Bytes::from(line);
     record(&line[..tab], line.slice(tab + 1..))
 }
 
-fn record(key: &[u8], value: Bytes) -> Result<Record, RecordError> {
-    let key = Key::new(std::str::from_utf8(key).map_err(|_| RecordError::KeyNotUtf8)?)?;
+fn record(key: &[u8], value: Bytes) -> Result<InputRecord, InputRecordError> {
+    let key = Key::new(std::str::from_utf8(key).map_err(|_| InputRecordError::KeyNotUtf8)?)?;
     let content_type = if std::str::from_utf8(&value).is_ok() {
         TEXT
     } else {
         BINARY
     };
-    Ok(Record {
+    Ok(InputRecord {
         key,
         value,
         content_type,
@@ -187,10 +187,10 @@ fn is_typed(line: &[u8]) -> bool {
 }
 
 /// Parses a typed line. Returns `None` if the record has expired.
-fn parse_typed(line: &[u8], overrides: &Overrides) -> Result<Option<Record>, RecordError> {
-    let line: Line = serde_json::from_slice(line).map_err(RecordError::TypedJson)?;
+fn parse_typed(line: &[u8], overrides: &Overrides) -> Result<Option<InputRecord>, InputRecordError> {
+    let line: RecordLine = serde_json::from_slice(line).map_err(InputRecordError::TypedJson)?;
     let key = Key::new(&line.key)?;
-    Ok(line.to_batch(overrides, SystemTime::now())?.map(|body| Record {
+    Ok(line.to_batch(overrides, SystemTime::now())?.map(|body| InputRecord {
         key,
         value: body.into(),
         content_type: JSON,
@@ -199,20 +199,20 @@ fn parse_typed(line: &[u8], overrides: &Overrides) -> Result<Option<Record>, Rec
 }
 
 /// Parses an NDJSON line. A string value is decoded, and any other value is kept as verbatim JSON.
-fn parse_ndjson(line: &[u8]) -> Result<Record, RecordError> {
-    let record: JsonRecord = serde_json::from_slice(line).map_err(RecordError::Json)?;
+fn parse_ndjson(line: &[u8]) -> Result<InputRecord, InputRecordError> {
+    let record: JsonRecord = serde_json::from_slice(line).map_err(InputRecordError::Json)?;
     let key = Key::new(&record.key)?;
     let json = record.value.get();
     if json.starts_with('"') {
-        let text: String = serde_json::from_str(json).map_err(RecordError::Json)?;
-        return Ok(Record {
+        let text: String = serde_json::from_str(json).map_err(InputRecordError::Json)?;
+        return Ok(InputRecord {
             key,
             value: text.into(),
             content_type: TEXT,
             is_batch: false,
         });
     }
-    Ok(Record {
+    Ok(InputRecord {
         key,
         value: Bytes::copy_from_slice(json.as_bytes()),
         content_type: JSON,
@@ -224,8 +224,8 @@ fn parse_ndjson(line: &[u8]) -> Result<Record, RecordError> {
 mod tests {
     use super::*;
 
-    fn parse(line: &[u8], format: Format) -> Result<(String, Vec<u8>, &'static str), String> {
-        RecordReader::new(Some(format))
+    fn parse(line: &[u8], format: InputFormat) -> Result<(String, Vec<u8>, &'static str), String> {
+        InputRecordReader::new(Some(format))
             .read(Some(line.to_vec()))
             .expect("the line is a complete record")
             .map(|record| {
@@ -249,27 +249,27 @@ mod tests {
     #[test]
     fn tab_separated_values_are_kept_byte_for_byte() {
         assert_eq!(
-            parse(b"vim\t2:9.0", Format::Tsv),
+            parse(b"vim\t2:9.0", InputFormat::Tsv),
             ok_record("vim", b"2:9.0", TEXT)
         );
-        assert_eq!(parse(b"k\ta\tb", Format::Tsv), ok_record("k", b"a\tb", TEXT));
-        assert_eq!(parse(b"k\t\"a\"", Format::Tsv), ok_record("k", b"\"a\"", TEXT));
-        assert_eq!(parse(b"k\t", Format::Tsv), ok_record("k", b"", TEXT));
-        assert_eq!(parse(b"k\t\xff", Format::Tsv), ok_record("k", b"\xff", BINARY));
+        assert_eq!(parse(b"k\ta\tb", InputFormat::Tsv), ok_record("k", b"a\tb", TEXT));
+        assert_eq!(parse(b"k\t\"a\"", InputFormat::Tsv), ok_record("k", b"\"a\"", TEXT));
+        assert_eq!(parse(b"k\t", InputFormat::Tsv), ok_record("k", b"", TEXT));
+        assert_eq!(parse(b"k\t\xff", InputFormat::Tsv), ok_record("k", b"\xff", BINARY));
     }
 
     #[test]
     fn json_strings_are_decoded_and_other_values_kept_verbatim() {
         assert_eq!(
-            parse(br#"{"key":"a\nb","value":"x\ty"}"#, Format::Ndjson),
+            parse(br#"{"key":"a\nb","value":"x\ty"}"#, InputFormat::Ndjson),
             ok_record("a\nb", b"x\ty", TEXT)
         );
         assert_eq!(
-            parse(br#"{"value": {"n": 1.10}, "key": "k"}"#, Format::Ndjson),
+            parse(br#"{"value": {"n": 1.10}, "key": "k"}"#, InputFormat::Ndjson),
             ok_record("k", br#"{"n": 1.10}"#, JSON)
         );
         assert_eq!(
-            parse(b"{\"key\":\"k\",\"value\":null}", Format::Ndjson),
+            parse(b"{\"key\":\"k\",\"value\":null}", InputFormat::Ndjson),
             ok_record("k", b"null", JSON)
         );
     }
@@ -278,42 +278,42 @@ mod tests {
     fn malformed_lines_have_specific_errors() {
         let long = [b"k\t".as_slice(), &vec![b'x'; limits::VALUE_BYTES_MAX + 1]].concat();
         for (line, format, expected) in [
-            (b"no tab here".as_slice(), Format::Tsv, "no tab"),
-            (b"\tvalue", Format::Tsv, "1 to 1024 bytes"),
-            (b"\xff\tvalue", Format::Tsv, "not UTF-8"),
-            (b"..\tvalue", Format::Tsv, "URL path"),
-            (&long, Format::Tsv, "1048577 bytes"),
-            (b"{\"key\":\"k\"}", Format::Ndjson, "missing field `value`"),
+            (b"no tab here".as_slice(), InputFormat::Tsv, "no tab"),
+            (b"\tvalue", InputFormat::Tsv, "1 to 1024 bytes"),
+            (b"\xff\tvalue", InputFormat::Tsv, "not UTF-8"),
+            (b"..\tvalue", InputFormat::Tsv, "URL path"),
+            (&long, InputFormat::Tsv, "1048577 bytes"),
+            (b"{\"key\":\"k\"}", InputFormat::Ndjson, "missing field `value`"),
             (
                 br#"{"type":"list","key":"k"}"#,
-                Format::Ndjson,
+                InputFormat::Ndjson,
                 "unknown variant `list`",
             ),
             (
                 br#"{"type":"counter","key":"k","value":1.5}"#,
-                Format::Ndjson,
+                InputFormat::Ndjson,
                 "64-bit integer",
             ),
             (
                 br#"{"type":"set","key":"k","members":[],"value":1}"#,
-                Format::Ndjson,
+                InputFormat::Ndjson,
                 "only `members`",
             ),
             (
                 br#"{"type":"register","key":"k","value":"","expires_at":"soon"}"#,
-                Format::Ndjson,
+                InputFormat::Ndjson,
                 "UTC time",
             ),
-            (b"{\"key\":1,\"value\":1}", Format::Ndjson, "expected a string"),
+            (b"{\"key\":1,\"value\":1}", InputFormat::Ndjson, "expected a string"),
             (
                 b"{\"key\":\"k\",\"value\":1,\"ttl\":3}",
-                Format::Ndjson,
+                InputFormat::Ndjson,
                 "unknown field `ttl`",
             ),
-            (b"{\"key\":\"k\",\"value\":", Format::Ndjson, "EOF"),
+            (b"{\"key\":\"k\",\"value\":", InputFormat::Ndjson, "EOF"),
             (
                 b"{\"key\":\"k\",\"value\":\"\xff\"}",
-                Format::Ndjson,
+                InputFormat::Ndjson,
                 "not an object",
             ),
         ] {
@@ -325,16 +325,16 @@ mod tests {
     #[test]
     fn format_is_detected_from_first_line() {
         for line in ["{\"key\": 1}", " { \"key\"", "{}"] {
-            assert_eq!(Format::detect(line.as_bytes()), Format::Ndjson, "{line}");
+            assert_eq!(InputFormat::detect(line.as_bytes()), InputFormat::Ndjson, "{line}");
         }
         for line in ["vim\t9.1", "{tag}key\tvalue", "{", "[1]"] {
-            assert_eq!(Format::detect(line.as_bytes()), Format::Tsv, "{line}");
+            assert_eq!(InputFormat::detect(line.as_bytes()), InputFormat::Tsv, "{line}");
         }
     }
 
     /// Parses `text` as CSV and returns every record and error.
     fn parse_csv(text: &str) -> Vec<Result<(String, String), String>> {
-        let mut reader = RecordReader::new(Some(Format::Csv));
+        let mut reader = InputRecordReader::new(Some(InputFormat::Csv));
         let mut records = Vec::new();
         let lines = text.lines().map(|line| Some(line.as_bytes().to_vec()));
         records.extend(lines.filter_map(|line| reader.read(line)));

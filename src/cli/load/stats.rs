@@ -13,7 +13,7 @@ const LATENCY_MICROS_MAX: u64 = 3_600_000_000;
 
 /// Counts of input lines by outcome.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub(crate) struct Counts {
+pub(crate) struct LineCounts {
     pub(crate) loaded: u64,
     /// Records that were rejected or ran out of retries.
     pub(crate) failed: u64,
@@ -27,7 +27,7 @@ pub(crate) struct Counts {
 
 /// Statistics of a bulk load in progress.
 pub(crate) struct LoadStats {
-    pub(crate) counts: Counts,
+    pub(crate) counts: LineCounts,
     pub(crate) input_bytes: u64,
     latencies: Histogram<u64>,
 }
@@ -48,9 +48,9 @@ pub(crate) enum StopReason {
 /// The result of a load. Latencies are from a record's first attempt to its acknowledgement,
 /// retries included.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Summary {
+pub(crate) struct LoadSummary {
     #[serde(flatten)]
-    pub(crate) counts: Counts,
+    pub(crate) counts: LineCounts,
     pub(crate) duration_seconds: f64,
     pub(crate) rate_per_second: f64,
     pub(crate) p50_ms: f64,
@@ -59,7 +59,7 @@ pub(crate) struct Summary {
     pub(crate) stopped: Option<StopReason>,
 }
 
-impl Counts {
+impl LineCounts {
     /// Returns the number of failed and malformed lines.
     pub(crate) fn errors(&self) -> u64 {
         self.failed + self.malformed
@@ -70,7 +70,7 @@ impl LoadStats {
     pub(crate) fn new() -> Self {
         let latencies = Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, 3);
         Self {
-            counts: Counts::default(),
+            counts: LineCounts::default(),
             input_bytes: 0,
             latencies: latencies.expect("the constant histogram bounds are valid"),
         }
@@ -85,11 +85,11 @@ impl LoadStats {
     }
 
     /// Builds the summary of a load that ran for `duration`.
-    pub(crate) fn summarize(&self, duration: Duration, stopped: Option<StopReason>) -> Summary {
+    pub(crate) fn summarize(&self, duration: Duration, stopped: Option<StopReason>) -> LoadSummary {
         let milliseconds = |micros: u64| micros as f64 / 1000.0;
         let quantile = |quantile| milliseconds(self.latencies.value_at_quantile(quantile));
         let seconds = duration.as_secs_f64();
-        Summary {
+        LoadSummary {
             counts: self.counts,
             duration_seconds: seconds,
             rate_per_second: if seconds > 0.0 {
@@ -105,7 +105,7 @@ impl LoadStats {
     }
 }
 
-impl Summary {
+impl LoadSummary {
     /// Whether every line of the input is in the store.
     pub(crate) fn is_complete(&self) -> bool {
         self.counts.errors() == 0 && self.counts.unconfirmed == 0 && self.stopped.is_none()

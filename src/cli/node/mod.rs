@@ -18,7 +18,7 @@ use crate::cli::error::note;
 use crate::node::LogGuard;
 use crate::ports::error_chain;
 use crate::storage::permissions;
-use signals::Signals;
+use signals::ProcessSignals;
 
 /// Idle time after which a thread of the blocking pool exits.
 ///
@@ -45,13 +45,13 @@ pub(super) fn fail(error: &dyn Error) -> ExitCode {
 /// that signals during startup are deferred instead of killing the process.
 pub(crate) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
     start_logs: impl FnOnce() -> LogGuard,
-    server: impl FnOnce(Signals) -> F,
+    server: impl FnOnce(ProcessSignals) -> F,
 ) -> ExitCode {
     let runtime = match server_runtime() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error),
     };
-    let signals = match runtime.block_on(async { Signals::new() }) {
+    let signals = match runtime.block_on(async { ProcessSignals::new() }) {
         Ok(signals) => signals,
         Err(error) => return fail(&error),
     };

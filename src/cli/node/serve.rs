@@ -9,7 +9,7 @@ use std::sync::Arc;
 use clap::Args;
 use clap::builder::OsStringValueParser;
 
-use crate::cli::node::signals::{ServerSignal, Signals};
+use crate::cli::node::signals::{ServerSignal, ProcessSignals};
 use crate::cli::node::telemetry::TelemetryArgs;
 use crate::config::host_port::HostPortError;
 use crate::config::{ClusterConfig, ConfigError, HostPort};
@@ -99,7 +99,7 @@ impl ServeArgs {
         super::run(|| telemetry.start_logs(), |signals| self.serve(signals))
     }
 
-    async fn serve(self, mut signals: Signals) -> Result<(), Box<dyn Error>> {
+    async fn serve(self, mut signals: ProcessSignals) -> Result<(), Box<dyn Error>> {
         let (path, region, peers) = (self.config.clone(), self.region, self.peer);
         let checked_node = self.require_encryption.then_some(self.node);
         let load = move || load(&path, &region, &peers, checked_node);

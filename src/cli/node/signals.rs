@@ -21,7 +21,7 @@ pub(crate) enum ServerSignal {
 }
 
 /// Listeners for the signals that a server handles.
-pub(crate) struct Signals {
+pub(crate) struct ProcessSignals {
     interrupt: Signal,
     terminate: Signal,
     hang_up: Signal,
@@ -30,7 +30,7 @@ pub(crate) struct Signals {
     has_terminal: bool,
 }
 
-impl Signals {
+impl ProcessSignals {
     pub(crate) fn new() -> Result<Self, std::io::Error> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,

@@ -17,8 +17,8 @@ const COLLECTOR_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TelemetryArgs {
     /// Format of the logs, which are written to standard error
-    #[arg(long, value_enum, value_name = "FORMAT", default_value_t = Format::Text)]
-    log_format: Format,
+    #[arg(long, value_enum, value_name = "FORMAT", default_value_t = LogFormat::Text)]
+    log_format: LogFormat,
     /// The same as --log-format json
     #[arg(long, hide = true)]
     log_json: bool,
@@ -33,7 +33,7 @@ pub(crate) struct TelemetryArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
+pub(crate) enum LogFormat {
     /// Human-readable lines
     Text,
     /// One JSON object per line; events of a traced request include its `trace_id` in `span`
@@ -64,7 +64,7 @@ pub(crate) struct Traces {
 impl TelemetryArgs {
     /// Starts logging. Logging stops when the returned guard is dropped.
     pub(crate) fn start_logs(&self) -> LogGuard {
-        init_telemetry(self.log_json || self.log_format == Format::Json)
+        init_telemetry(self.log_json || self.log_format == LogFormat::Json)
     }
 
     /// Starts exporting traces if a collector is configured. Must be called within the Tokio

@@ -7,8 +7,8 @@ use serde_json::Value;
 use crate::cli::client::s3::ObjectName;
 use crate::cli::client::{ClientError, Request, RequestPath};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
-use crate::cli::pages::Pages;
+use crate::cli::error::{CliError, CommandOutcome};
+use crate::cli::pages::Paginator;
 use crate::cli::text;
 
 /// Arguments of `object find`.
@@ -36,7 +36,7 @@ struct ResultsPage {
 }
 
 /// Runs `object find`.
-pub(super) async fn run(args: FindArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(super) async fn run(args: FindArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (client, bucket) = (context.connection.client()?, &args.place.bucket);
     let path = RequestPath::new("/v1/data")
         .segment(bucket)
@@ -45,7 +45,7 @@ pub(super) async fn run(args: FindArgs, context: &mut Context) -> Result<Outcome
         .map_err(ClientError::from)?
         .query("q", &args.conditions.join(" "))
         .query("prefix", &args.place.key);
-    let mut pages = Pages::new(None, args.limit);
+    let mut pages = Paginator::new(None, args.limit);
     while let Some(query) = pages.query() {
         let path = path
             .clone()
@@ -64,5 +64,5 @@ pub(super) async fn run(args: FindArgs, context: &mut Context) -> Result<Outcome
         context.output.flush()?;
         pages.advance(page.objects.len(), page.next)?;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

@@ -12,7 +12,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::cli::client::s3::{ObjectHead, ObjectName, S3Client};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::limits;
 use crate::cli::object::checksum::{self, CRC64NVME, Checksum, Kind};
 use crate::cli::object::directory::path_for_key;
@@ -29,7 +29,7 @@ use crate::cli::text;
   atoll object get backups/shop.sql - | psql shop
 
 To resume an interrupted download, run the command again.")]
-pub(crate) struct GetArgs {
+pub(crate) struct ObjectGetArgs {
     /// BUCKET/KEY
     from: ObjectName,
     /// Destination file or directory; `-` writes to stdout [default: the object's name in the
@@ -44,7 +44,7 @@ pub(crate) struct GetArgs {
 }
 
 /// Runs `object get`.
-pub(super) async fn run(args: GetArgs, s3: &S3Client, context: &mut Context) -> Result<Outcome, CliError> {
+pub(super) async fn run(args: ObjectGetArgs, s3: &S3Client, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let transfer = &Transfer::new(s3, args.requests.requests, true);
     if args.recursive {
         return get_all(transfer, &into_prefix(args.from), &args.to, context).await;
@@ -65,7 +65,7 @@ pub(super) async fn run(args: GetArgs, s3: &S3Client, context: &mut Context) -> 
             () = transfer.progress.report_periodically() => {}
         }
         transfer.progress.finish();
-        return Ok(Outcome::Success);
+        return Ok(CommandOutcome::Success);
     }
     let path = match args.to.is_dir() {
         true => path_for_key(&args.to, "", from.key.rsplit('/').next().unwrap_or_default()),
@@ -86,7 +86,7 @@ async fn get_all(
     prefix: &ObjectName,
     dir: &Path,
     context: &mut Context,
-) -> Result<Outcome, CliError> {
+) -> Result<CommandOutcome, CliError> {
     let listed = pages(transfer.s3, prefix, None).map_ok(|page| {
         // The expected total grows with each page of up to 1,000 objects.
         transfer
@@ -124,7 +124,7 @@ async fn get_all(
     let downloads = downloads.buffer_unordered(transfer.requests.into());
     let outcome = transfer.run(downloads, context).await?;
     if has_skipped.load(Ordering::Relaxed) {
-        return Ok(Outcome::Negative);
+        return Ok(CommandOutcome::Negative);
     }
     Ok(outcome)
 }

@@ -24,7 +24,7 @@ use crate::cli::client::s3::{ObjectHead, ObjectName, ObjectsPage, S3Client};
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
 use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::lock::ObjectLockArgs;
 use crate::cli::{limits, text};
 use crate::model::access::AccessKeyId;
@@ -114,9 +114,9 @@ enum ObjectCommand {
 #[derive(Debug, Subcommand)]
 enum S3Command {
     /// Upload a file, a directory or stdin
-    Put(put::PutArgs),
+    Put(put::ObjectPutArgs),
     /// Download objects to a file, a directory or stdout
-    Get(get::GetArgs),
+    Get(get::ObjectGetArgs),
     /// List objects
     #[command(visible_alias = "ls")]
     List {
@@ -162,7 +162,7 @@ enum S3Command {
 }
 
 /// Runs `object`.
-pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let command = match args.command {
         ObjectCommand::Find(args) => return Box::pin(find::run(args, context)).await,
         ObjectCommand::S3(command) => command,
@@ -183,31 +183,31 @@ pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<Outco
                 format!("{name:<28}  {value}")
             });
             context.show(&metadata, &lines.collect::<Vec<_>>().join("\n"))?;
-            Ok(Outcome::Success)
+            Ok(CommandOutcome::Success)
         }
         S3Command::Lock(args) => {
             require_key(&args.object)?;
-            args.run(s3).await.map(|()| Outcome::Success)
+            args.run(s3).await.map(|()| CommandOutcome::Success)
         }
         S3Command::Restore { object, days } => {
             s3.restore(require_key(&object)?, days).await?;
-            Ok(Outcome::Success)
+            Ok(CommandOutcome::Success)
         }
         S3Command::Rm { object, recursive } => {
             if !recursive {
                 s3.delete(require_key(&object)?).await?;
-                return Ok(Outcome::Success);
+                return Ok(CommandOutcome::Success);
             }
             let prefix = into_prefix(object);
             let deleting = delete_all(&prefix, s3, context);
             // Deleting is idempotent, so an empty prefix is a success.
-            Box::pin(deleting).await.map(|_| Outcome::Success)
+            Box::pin(deleting).await.map(|_| CommandOutcome::Success)
         }
         S3Command::Cp { from, to, recursive } => {
             if !recursive {
                 let from = require_key(&from)?;
                 s3.copy(from, &copy_destination(to, from)).await?;
-                return Ok(Outcome::Success);
+                return Ok(CommandOutcome::Success);
             }
             let (from, to) = (into_prefix(from), into_prefix(to));
             let copying = for_each_object(&from, s3, context, async |object| {
@@ -227,7 +227,7 @@ async fn list(
     is_recursive: bool,
     s3: &S3Client,
     context: &mut Context,
-) -> Result<Outcome, CliError> {
+) -> Result<CommandOutcome, CliError> {
     let mut pages = std::pin::pin!(pages(s3, prefix, (!is_recursive).then_some("/")));
     while let Some(page) = pages.next().await {
         let page = page?;
@@ -252,11 +252,11 @@ async fn list(
         // Flush so that a pipe receives each page as it arrives.
         output.flush()?;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Deletes every object under a prefix, with one request per page of the listing.
-async fn delete_all(prefix: &ObjectName, s3: &S3Client, context: &mut Context) -> Result<Outcome, CliError> {
+async fn delete_all(prefix: &ObjectName, s3: &S3Client, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let deleted = pages(s3, prefix, None).and_then(|page| async move {
         s3.delete_page(&prefix.bucket, &page).await?;
         let mut objects: Vec<Result<TransferredObject, CliError>> = Vec::new();
@@ -279,7 +279,7 @@ async fn for_each_object(
     s3: &S3Client,
     context: &mut Context,
     action: impl AsyncFn(&ObjectName) -> Result<(), ClientError>,
-) -> Result<Outcome, CliError> {
+) -> Result<CommandOutcome, CliError> {
     let transfer = &Transfer::new(s3, limits::OBJECT_REQUESTS_DEFAULT, true);
     let listed = pages(s3, prefix, None);
     let listed = listed.map_ok(|page| stream::iter(page.contents.into_iter().map(Ok::<_, CliError>)));
@@ -342,9 +342,9 @@ fn copy_destination(mut to: ObjectName, from: &ObjectName) -> ObjectName {
     to
 }
 
-fn report_not_found(object: &ObjectName) -> Outcome {
+fn report_not_found(object: &ObjectName) -> CommandOutcome {
     note(&format!("atoll: no object {}", text::escape(&object.to_string())));
-    Outcome::Negative
+    CommandOutcome::Negative
 }
 
 /// Returns an object's size and headers, excluding headers that only describe the HTTP response.

@@ -17,7 +17,7 @@ use crate::cli::client::ClientError;
 use crate::cli::client::s3::ObjectHead;
 use crate::cli::client::s3::{ObjectName, ObjectOptions, Part, S3Client};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::cli::limits;
 use crate::cli::object::checksum::{self, CRC64NVME, Checksum};
 use crate::cli::object::directory::{LocalFile, files_in};
@@ -35,7 +35,7 @@ use crate::model::storage_class::{CLASS_HEADER, StorageClass};
   atoll object put lock.json state/lock --new        fails if the object exists in any region
 
 To resume an interrupted upload, run the command again. Files and parts that were already uploaded are skipped.")]
-pub(crate) struct PutArgs {
+pub(crate) struct ObjectPutArgs {
     /// Source file, or directory with --recursive; `-` reads stdin
     from: PathBuf,
     /// BUCKET/KEY; if it ends with a slash, the file name is appended
@@ -63,7 +63,7 @@ fn parse_class(text: &str) -> Result<StorageClass, &'static str> {
 }
 
 /// Runs `object put`.
-pub(super) async fn run(args: PutArgs, s3: &S3Client, context: &mut Context) -> Result<Outcome, CliError> {
+pub(super) async fn run(args: ObjectPutArgs, s3: &S3Client, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let options = &ObjectOptions {
         content_type: args.content_type,
         storage_class: args.storage_class.map(|class| class.to_string()),

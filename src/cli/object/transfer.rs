@@ -13,7 +13,7 @@ use crate::cli::backup::ignore_closed_output;
 use crate::cli::client::ClientError;
 use crate::cli::client::s3::{ObjectName, S3Client};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::object::progress::Progress;
 use crate::cli::{args, backoff, limits, text};
 
@@ -139,7 +139,7 @@ impl<'a> Transfer<'a> {
         &self,
         transfers: impl Stream<Item = Result<TransferredObject, CliError>>,
         context: &mut Context,
-    ) -> Result<Outcome, CliError> {
+    ) -> Result<CommandOutcome, CliError> {
         let (started, mut totals) = (Instant::now(), Ok(TransferTotals::default()));
         let transferring = async { totals = collect_totals(transfers, context).await };
         tokio::select! {
@@ -153,9 +153,9 @@ impl<'a> Transfer<'a> {
         }
         if totals.objects + totals.unchanged == 0 {
             note("atoll: found no objects or files under that name");
-            return Ok(Outcome::Negative);
+            return Ok(CommandOutcome::Negative);
         }
-        Ok(Outcome::Success)
+        Ok(CommandOutcome::Success)
     }
 }
 

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::cli::args::{self, IdempotencyArgs, RecordArgs};
 use crate::cli::client::types::RecordKind::BoundedCounters;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::model::ids::RegionId;
 
 /// Subcommands of `bounded-counter`.
@@ -78,19 +78,19 @@ struct State {
 }
 
 /// Runs `bounded-counter`.
-pub(crate) async fn run(command: BoundedCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: BoundedCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let state: State = match command {
         BoundedCommand::Create { record, value, floor } => {
             let body = json!({"value": value, "floor": floor});
             let receipt = client.write_record("create", BoundedCounters, record.name(), Some((&body, None)));
             context.show_if_json(&receipt.await?)?;
-            return Ok(Outcome::Success);
+            return Ok(CommandOutcome::Success);
         }
         BoundedCommand::Delete { record } => {
             let receipt = client.write_record("delete", BoundedCounters, record.name(), None);
             context.show_if_json(&receipt.await?)?;
-            return Ok(Outcome::Success);
+            return Ok(CommandOutcome::Success);
         }
         BoundedCommand::Add {
             record,
@@ -109,7 +109,7 @@ pub(crate) async fn run(command: BoundedCommand, context: &mut Context) -> Resul
                     record.namespace,
                     record.key.as_str()
                 ));
-                return Ok(Outcome::Negative);
+                return Ok(CommandOutcome::Negative);
             };
             state
         }
@@ -127,5 +127,5 @@ pub(crate) async fn run(command: BoundedCommand, context: &mut Context) -> Resul
     } else {
         context.output.line(&state.value.to_string())?;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 use crate::cli::args::{self, IdempotencyArgs, RecordArgs};
 use crate::cli::client::types::RecordKind::Counters;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 
 /// Subcommands of `counter`.
 #[derive(Debug, Subcommand)]
@@ -56,7 +56,7 @@ struct CounterValue {
 }
 
 /// Runs `counter`.
-pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let value: CounterValue = match command {
         CounterCommand::Add {
@@ -79,7 +79,7 @@ pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Resul
         CounterCommand::Get { record } => {
             let value = client.read_record("get", Counters, record.name(), None);
             let Some(value) = value.await? else {
-                return Ok(Outcome::Negative);
+                return Ok(CommandOutcome::Negative);
             };
             value
         }
@@ -87,7 +87,7 @@ pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Resul
             let receipt = client.write_record("reset", Counters, record.name(), None);
             let receipt = receipt.await?;
             context.show_if_json(&receipt)?;
-            return Ok(Outcome::Success);
+            return Ok(CommandOutcome::Success);
         }
     };
     if context.connection.json {
@@ -95,5 +95,5 @@ pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Resul
     } else if let Some(value) = value.value {
         context.output.line(value.get())?;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

@@ -5,7 +5,7 @@ use clap::Args;
 use crate::cli::args::RecordArgs;
 use crate::cli::client::types::RecordKind::Registers;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 
 /// Arguments of `delete`.
 #[derive(Debug, Args)]
@@ -19,10 +19,10 @@ pub(crate) struct DeleteArgs {
 }
 
 /// Runs `delete`.
-pub(crate) async fn run(args: DeleteArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: DeleteArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let deleting = client.write_record("delete", Registers, args.record.name(), None);
     let receipt = deleting.await?;
     context.show_if_json(&receipt)?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

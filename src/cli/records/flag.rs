@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::cli::args::RecordArgs;
 use crate::cli::client::types::RecordKind::Flags;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::text;
 
 /// Subcommands of `flag`.
@@ -40,7 +40,7 @@ struct Flag {
 }
 
 /// Runs `flag`.
-pub(crate) async fn run(command: FlagCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: FlagCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (args, action, enabled) = match command {
         FlagCommand::Get { record } => return get(&record, context).await,
         FlagCommand::Enable(args) => (args, "enable", true),
@@ -56,17 +56,17 @@ pub(crate) async fn run(command: FlagCommand, context: &mut Context) -> Result<O
     );
     let receipt = writing.await?;
     context.show_if_json(&receipt)?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
-async fn get(record: &RecordArgs, context: &mut Context) -> Result<Outcome, CliError> {
+async fn get(record: &RecordArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let flag: Option<Flag> = client.read_record("get", Flags, record.name(), None).await?;
     let Some(flag) = flag else {
         let key = text::escape(record.key.as_str());
         note(&format!("atoll: no flag \"{key}\" in {}", record.namespace));
-        return Ok(Outcome::Negative);
+        return Ok(CommandOutcome::Negative);
     };
     context.show(&flag, if flag.enabled { "enabled" } else { "disabled" })?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

@@ -10,7 +10,7 @@ use clap::Args;
 use crate::cli::args::RecordArgs;
 use crate::cli::client::types::{RegisterResponse, RegisterValue, Siblings};
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::output::replacement_options;
 use crate::cli::text;
 
@@ -43,7 +43,7 @@ pub(crate) struct GetArgs {
 }
 
 /// Runs `get`.
-pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let key = text::escape(args.record.key.as_str());
     let namespace = &args.record.namespace;
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<Outcome,
     match response {
         None => {
             note(&format!("atoll: no register \"{key}\" in {namespace}"));
-            Ok(Outcome::Negative)
+            Ok(CommandOutcome::Negative)
         }
         Some(RegisterResponse::Value(value)) => {
             match &args.output {
@@ -67,7 +67,7 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<Outcome,
                 None if context.connection.json => context.output.json(&value_as_json(&value))?,
                 None => context.output.value(&value.bytes)?,
             }
-            Ok(Outcome::Success)
+            Ok(CommandOutcome::Success)
         }
         Some(RegisterResponse::Siblings(siblings)) => {
             if let Some(error) = &siblings.merge_error {
@@ -78,7 +78,7 @@ pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<Outcome,
             } else {
                 note(&describe_siblings(&key, &siblings));
             }
-            Ok(Outcome::Negative)
+            Ok(CommandOutcome::Negative)
         }
     }
 }

@@ -10,8 +10,8 @@ use serde_json::value::RawValue;
 use crate::cli::args::{RecordArgs, ValueSource, parse_sub_key};
 use crate::cli::client::types::RecordKind::Maps;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::pages::Pages;
+use crate::cli::error::{CliError, CommandOutcome, note};
+use crate::cli::pages::Paginator;
 use crate::cli::text;
 use crate::model::ids::SubKey;
 use crate::model::limits;
@@ -107,7 +107,7 @@ struct FieldsPage {
 }
 
 /// Runs `map`.
-pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         MapCommand::Set(args) => set(args, context).await,
         MapCommand::Get { record, field } => {
@@ -120,10 +120,10 @@ pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Ou
                     "atoll: no field \"{field}\" in map \"{key}\" of {}",
                     record.namespace
                 ));
-                return Ok(Outcome::Negative);
+                return Ok(CommandOutcome::Negative);
             };
             context.output.json(&value)?;
-            Ok(Outcome::Success)
+            Ok(CommandOutcome::Success)
         }
         MapCommand::Remove { record, fields } => {
             let changed = send(&record, &MapChange::Remove(&fields), None, context).await?;
@@ -134,24 +134,24 @@ pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<Ou
                     .output
                     .line(&format!("{} removed", text::plural(removed, "field")))?;
             }
-            Ok(Outcome::Success)
+            Ok(CommandOutcome::Success)
         }
         MapCommand::Drop { record } => {
             let client = context.connection.client()?;
             let receipt = client.write_record("drop", Maps, record.name(), None).await?;
             context.show_if_json(&receipt)?;
-            Ok(Outcome::Success)
+            Ok(CommandOutcome::Success)
         }
         MapCommand::Fields(args) => fields(args, context).await,
     }
 }
 
-async fn set(args: MapSetArgs, context: &mut Context) -> Result<Outcome, CliError> {
+async fn set(args: MapSetArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let value = parse_json(&ValueSource::parse(args.value).read_text(limits::VALUE_BYTES_MAX)?)?;
     let change = MapChange::Set(BTreeMap::from([(args.field.as_str(), &*value)]));
     let changed = send(&args.record, &change, args.ttl_seconds, context).await?;
     context.show_if_json(&changed)?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 async fn send(
@@ -172,9 +172,9 @@ struct Field<'a> {
     value: &'a RawValue,
 }
 
-async fn fields(args: FieldsArgs, context: &mut Context) -> Result<Outcome, CliError> {
+async fn fields(args: FieldsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
-    let mut pages = Pages::new(args.after.clone(), args.limit);
+    let mut pages = Paginator::new(args.after.clone(), args.limit);
     while let Some(query) = pages.query() {
         let page = client.parts_page("list the fields of", Maps, args.record.name(), &query);
         let page: FieldsPage = page.await?;
@@ -192,7 +192,7 @@ async fn fields(args: FieldsArgs, context: &mut Context) -> Result<Outcome, CliE
         context.output.flush()?;
         pages.advance(page.fields.len(), page.next)?;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 /// Validates JSON and keeps it verbatim to preserve the precision of numbers.

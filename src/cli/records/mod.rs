@@ -13,7 +13,7 @@ mod set;
 use clap::Subcommand;
 
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 
 /// Commands for records.
 #[derive(Debug, Subcommand)]
@@ -42,7 +42,7 @@ pub(crate) enum RecordCommand {
 }
 
 impl RecordCommand {
-    pub(super) async fn run(self, context: &mut Context) -> Result<Outcome, CliError> {
+    pub(super) async fn run(self, context: &mut Context) -> Result<CommandOutcome, CliError> {
         match self {
             Self::Put(args) => put::run(args, context).await,
             Self::Get(args) => get::run(args, context).await,

@@ -8,7 +8,7 @@ use clap::Args;
 use crate::cli::args::{RecordArgs, ValueSource};
 use crate::cli::client::types::PutOptions;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::cli::records::get::write_file;
 
 /// Arguments of `put`.
@@ -43,7 +43,7 @@ pub(crate) struct PutArgs {
 }
 
 /// Runs `put`.
-pub(crate) async fn run(args: PutArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: PutArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let source = ValueSource::parse(args.value);
     let is_literal = matches!(source, ValueSource::Literal(_));
     let value = source.read()?;
@@ -72,5 +72,5 @@ pub(crate) async fn run(args: PutArgs, context: &mut Context) -> Result<Outcome,
         write_file(file, new_context.as_bytes())?;
     }
     context.show_if_json(&receipt)?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }

@@ -10,10 +10,10 @@ use crate::cli::args::{RecordArgs, hint_if_terminal, parse_sub_key};
 use crate::cli::client::Client;
 use crate::cli::client::types::RecordKind::Sets;
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::cli::limits::MEMBER_BATCH_BYTES_MAX;
 use crate::cli::lines::LineReader;
-use crate::cli::pages::Pages;
+use crate::cli::pages::Paginator;
 use crate::cli::text;
 use crate::model::ids::SubKey;
 use crate::model::limits::OPERATIONS_PER_REQUEST_MAX;
@@ -28,13 +28,13 @@ Examples:
   seq 1000000 | atoll set add numbers all -")]
     Add {
         #[command(flatten)]
-        args: ChangeArgs,
+        args: SetChangeArgs,
         /// Expire the members after this many seconds
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         ttl_seconds: Option<u64>,
     },
     /// Remove members
-    Remove(ChangeArgs),
+    Remove(SetChangeArgs),
     /// Drop the whole set; members written concurrently in other regions remain
     Drop {
         #[command(flatten)]
@@ -54,7 +54,7 @@ Examples:
 
 /// Arguments of `set add` and `set remove`.
 #[derive(Debug, Args)]
-pub(crate) struct ChangeArgs {
+pub(crate) struct SetChangeArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// The members, each up to 1024 bytes of UTF-8; a single `-` reads them from stdin, one per
@@ -105,7 +105,7 @@ struct MembersPage {
 }
 
 /// Runs `set`.
-pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         SetCommand::Add { args, ttl_seconds } => change(args, Direction::Add { ttl_seconds }, context).await,
         SetCommand::Remove(args) => change(args, Direction::Remove, context).await,
@@ -113,7 +113,7 @@ pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<Ou
             let client = context.connection.client()?;
             let receipt = client.write_record("drop", Sets, record.name(), None).await?;
             context.show_if_json(&receipt)?;
-            Ok(Outcome::Success)
+            Ok(CommandOutcome::Success)
         }
         SetCommand::Members(args) => members(args, context).await,
         SetCommand::Contains { record, member } => {
@@ -122,14 +122,14 @@ pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<Ou
             let found = client.read_record::<IgnoredAny>(action, Sets, record.name(), Some(member.as_str()));
             let found = found.await?.is_some();
             context.output.line(if found { "true" } else { "false" })?;
-            Ok(Outcome::from(found))
+            Ok(CommandOutcome::from(found))
         }
     }
 }
 
-async fn members(args: MembersArgs, context: &mut Context) -> Result<Outcome, CliError> {
+async fn members(args: MembersArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
-    let mut pages = Pages::new(args.after.clone(), args.limit);
+    let mut pages = Paginator::new(args.after.clone(), args.limit);
     while let Some(query) = pages.query() {
         let page = client.parts_page("list the members of", Sets, args.record.name(), &query);
         let page: MembersPage = page.await?;
@@ -145,10 +145,10 @@ async fn members(args: MembersArgs, context: &mut Context) -> Result<Outcome, Cl
         context.output.flush()?;
         pages.advance(page.members.len(), page.next)?;
     }
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
-async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -> Result<Outcome, CliError> {
+async fn change(args: SetChangeArgs, direction: Direction, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let mut batcher = MemberBatcher {
         client: context.connection.client()?,
         record: &args.record,
@@ -178,7 +178,7 @@ async fn change(args: ChangeArgs, direction: Direction, context: &mut Context) -
     }
     // Adding and removing members is idempotent, so after an error the whole command may be
     // repeated.
-    result.map(|()| Outcome::Success)
+    result.map(|()| CommandOutcome::Success)
 }
 
 /// Adds or removes set members in batches, each small enough for one request.

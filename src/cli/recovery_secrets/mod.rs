@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 
 const FORMAT: u32 = 1;
 /// The name of the cluster secret among the saved files.
@@ -31,7 +31,7 @@ pub(crate) enum SecretsCommand {
 }
 
 impl SecretsCommand {
-    pub(super) async fn run(self, context: &mut Context) -> Result<Outcome, CliError> {
+    pub(super) async fn run(self, context: &mut Context) -> Result<CommandOutcome, CliError> {
         let summary = match self {
             Self::Save(args) => save::run(&args).await?,
             Self::Unpack(args) => unpack::run(&args).await?,
@@ -44,7 +44,7 @@ impl SecretsCommand {
                 .map(|missing| format!("missing: {missing}")),
         );
         context.show(&summary, &lines.join("\n"))?;
-        Ok(Outcome::from(summary.missing.is_empty()))
+        Ok(CommandOutcome::from(summary.missing.is_empty()))
     }
 }
 

@@ -10,13 +10,13 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::Value;
 
-use self::redundancy::Redundancy;
+use self::redundancy::RedundancyByRegion;
 use crate::cli::client::WithRawJson;
 use crate::cli::client::cluster::NodeStatus;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, Outcome, note};
-use crate::cli::survey::{self, SurveyResult, SurveyTarget};
+use crate::cli::error::{CliError, CommandOutcome, note};
+use crate::cli::survey::{self, NodeQueryResult, SurveyTarget};
 use crate::cli::text;
 
 /// Refresh interval of `--watch`.
@@ -44,10 +44,10 @@ pub(crate) struct StatusArgs {
 }
 
 /// Result of querying one node's status.
-type NodeReport = SurveyResult<WithRawJson<NodeStatus>>;
+type NodeReport = NodeQueryResult<WithRawJson<NodeStatus>>;
 
 /// Runs `status`.
-pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     if args.watch {
         return watch(&nodes, context).await;
@@ -68,13 +68,13 @@ pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Outco
     };
     if reports.iter().flat_map(|report| &report.result).any(reports_loss) {
         note("a node reports lost data: run `atoll verify` in its region");
-        return Ok(Outcome::Negative);
+        return Ok(CommandOutcome::Negative);
     }
     let has_response = reports.iter().any(|report| report.result.is_ok());
-    Ok(Outcome::from(has_response && !redundancy.has_unreadable_data()))
+    Ok(CommandOutcome::from(has_response && !redundancy.has_unreadable_data()))
 }
 
-async fn watch(nodes: &[SurveyTarget], context: &mut Context) -> Result<Outcome, CliError> {
+async fn watch(nodes: &[SurveyTarget], context: &mut Context) -> Result<CommandOutcome, CliError> {
     let mut interval = tokio::time::interval(WATCH_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
@@ -82,7 +82,7 @@ async fn watch(nodes: &[SurveyTarget], context: &mut Context) -> Result<Outcome,
         let (reports, redundancy) = tokio::select! {
             result = &mut interrupted => {
                 let failed = |source| CliError::io("wait for Ctrl-C", source);
-                return result.map(|()| Outcome::Success).map_err(failed);
+                return result.map(|()| CommandOutcome::Success).map_err(failed);
             }
             reports = async { interval.tick().await; fetch_reports(nodes).await } => reports,
         };
@@ -95,7 +95,7 @@ async fn watch(nodes: &[SurveyTarget], context: &mut Context) -> Result<Outcome,
     }
 }
 
-fn as_json(reports: &[NodeReport], redundancy: &Redundancy) -> Vec<Value> {
+fn as_json(reports: &[NodeReport], redundancy: &RedundancyByRegion) -> Vec<Value> {
     let mut json: Vec<Value> = reports.iter().map(|report| report.to_json("status")).collect();
     for report in &mut json {
         redundancy.extend_json(report);
@@ -172,10 +172,10 @@ fn redraw(table: &str, context: &mut Context) -> Result<(), CliError> {
     context.output.bytes(CLEAR_BELOW.as_bytes())
 }
 
-async fn fetch_reports(nodes: &[SurveyTarget]) -> (Vec<NodeReport>, Redundancy) {
+async fn fetch_reports(nodes: &[SurveyTarget]) -> (Vec<NodeReport>, RedundancyByRegion) {
     let reports =
         deduplicate(survey::query_all(nodes, async |client, region| client.status(region).await).await);
-    let redundancy = Redundancy::fetch(nodes, &reports).await;
+    let redundancy = RedundancyByRegion::fetch(nodes, &reports).await;
     (reports, redundancy)
 }
 
@@ -195,7 +195,7 @@ fn deduplicate(mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
 fn report(raw: Value) -> NodeReport {
     let status = serde_json::from_value(raw.clone()).unwrap();
     NodeReport {
-        endpoint: crate::cli::endpoints::Endpoint {
+        endpoint: crate::cli::endpoints::NodeEndpoint {
             region: None,
             url: "127.0.0.1:1".parse().unwrap(),
         },
@@ -238,6 +238,6 @@ mod tests {
             output.contains("us-1") && output.contains("unreachable") && output.contains("setup failed"),
             "{output}"
         );
-        assert_eq!(as_json(&reports, &Redundancy::default())[1]["reachable"], false);
+        assert_eq!(as_json(&reports, &RedundancyByRegion::default())[1]["reachable"], false);
     }
 }

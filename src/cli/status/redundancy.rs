@@ -16,9 +16,9 @@ use crate::model::health::Subject;
 
 /// The redundancy of each region that responded.
 #[derive(Default)]
-pub(super) struct Redundancy(BTreeMap<String, Result<RegionDurability, ClientError>>);
+pub(super) struct RedundancyByRegion(BTreeMap<String, Result<RegionDurability, ClientError>>);
 
-impl Redundancy {
+impl RedundancyByRegion {
     /// Queries one node of each region in `reports`.
     pub(super) async fn fetch(nodes: &[SurveyTarget], reports: &[NodeReport]) -> Self {
         let mut candidates = BTreeMap::<String, Vec<Client>>::new();

@@ -11,8 +11,8 @@ use crate::api::v1::cluster::workers::Workers;
 use crate::cli::client::WithRawJson;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, Outcome};
-use crate::cli::survey::{self, SurveyResult};
+use crate::cli::error::{CliError, CommandOutcome};
+use crate::cli::survey::{self, NodeQueryResult};
 use crate::supervision::ActivityStatus;
 
 /// Subcommands of `worker`.
@@ -64,10 +64,10 @@ impl Filter {
     }
 }
 
-type Report = SurveyResult<WithRawJson<Workers>>;
+type Report = NodeQueryResult<WithRawJson<Workers>>;
 
 /// Runs `worker`.
-pub(crate) async fn run(command: WorkerCommand, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(command: WorkerCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let WorkerCommand::List { survey, filter, all } = command;
     let nodes = survey::prepare(&survey, context).await?;
     let reports: Vec<Report> = survey::query_all(&nodes, async |client, _| {
@@ -81,7 +81,7 @@ pub(crate) async fn run(command: WorkerCommand, context: &mut Context) -> Result
     };
     let sections: Vec<String> = reports.iter().map(render).collect();
     context.show(&json, &sections.join("\n\n"))?;
-    Ok(Outcome::from(reports.iter().all(is_healthy)))
+    Ok(CommandOutcome::from(reports.iter().all(is_healthy)))
 }
 
 fn is_healthy(report: &Report) -> bool {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{Filter, Report, is_healthy, table};
 use crate::api::v1::cluster::workers::Workers;
 use crate::cli::client::WithRawJson;
-use crate::cli::endpoints::{BaseUrl, Endpoint};
+use crate::cli::endpoints::{BaseUrl, NodeEndpoint};
 
 fn worker(name: &str, suffix: &str, changes: &Value) -> Value {
     let mut worker = json!({
@@ -83,7 +83,7 @@ fn filters_apply_to_json_and_to_the_exit_code() {
         let reparsed: Workers = serde_json::from_value(raw.clone()).unwrap();
         assert_eq!(reparsed.workers, node.workers);
         let report = Report {
-            endpoint: Endpoint {
+            endpoint: NodeEndpoint {
                 region: None,
                 url: BaseUrl::default_node(),
             },

@@ -8,11 +8,11 @@ use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
-use crate::coordinator::durability::inventory::{Inventory, NAMES_MAX, Page};
-use crate::coordinator::durability::verifier::Verifier;
+use crate::coordinator::durability::inventory::{Inventory, NAMES_MAX, ChunkIdPage};
+use crate::coordinator::durability::verifier::DurabilityVerifier;
 use crate::model::chunk::ChunkId;
-use crate::model::durability::{Check, Elsewhere, Findings, Holders, Redundancy};
-use crate::model::errors::RegionError;
+use crate::model::durability::{Check, Elsewhere, DurabilityFindings, Holders, Redundancy};
+use crate::model::errors::RequestError;
 use crate::model::health::Subject;
 use crate::model::ids::NodeId;
 use crate::model::limits;
@@ -40,7 +40,7 @@ pub(super) enum CensusError {
     #[error("{0} stopped responding during the survey")]
     NodeFailed(NodeId),
     #[error(transparent)]
-    Local(#[from] RegionError),
+    Local(#[from] RequestError),
 }
 
 /// Queries nodes concurrently, and fails unless all of them respond.
@@ -143,7 +143,7 @@ pub(super) struct Census<'a> {
     factor: usize,
     /// Nodes of other regions that have failed to respond.
     unresponsive: BTreeSet<NodeId>,
-    findings: Findings,
+    findings: DurabilityFindings,
     check: Option<Check>,
     lost: Vec<ChunkId>,
     unavailable: Vec<ChunkId>,
@@ -168,7 +168,7 @@ impl<'a> Census<'a> {
             roster,
             factor: config.replication_factor().get().min(config.nodes().len()),
             unresponsive: BTreeSet::new(),
-            findings: Findings::default(),
+            findings: DurabilityFindings::default(),
             check,
             lost: Vec::new(),
             unavailable: Vec::new(),
@@ -237,7 +237,7 @@ impl<'a> Census<'a> {
 
     async fn count_chunks(&mut self) -> Result<(), CensusError> {
         let mut packs = self.pack_inspector();
-        let mut verifier = Verifier::default();
+        let mut verifier = DurabilityVerifier::default();
         let mut deferred = Vec::new();
         let mut after = None;
         loop {
@@ -275,7 +275,7 @@ impl<'a> Census<'a> {
     }
 
     /// Merges the next pages of the nodes' references. The result can be longer than a page.
-    async fn next_page(&self, after: Option<ChunkId>) -> Result<Page, CensusError> {
+    async fn next_page(&self, after: Option<ChunkId>) -> Result<ChunkIdPage, CensusError> {
         let pages = query(&self.roster.referrers(), |node| {
             self.inventory.references(node, after)
         })

@@ -14,7 +14,7 @@ use crate::coordinator::encryption::EncryptionAdmin;
 use crate::coordinator::local_chunks::LocalChunks;
 use crate::health::checker::HealthChecker;
 use crate::model::chunk::ChunkId;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::feature_level::FeatureLevel;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{NodeId, PartitionId};
@@ -27,8 +27,8 @@ use crate::storage::{Database, needed_after, rows_needing};
 use crate::topology::group_table::GroupTable;
 use crate::topology::identity::NodeIdentity;
 use crate::topology::peer_regions::PeerRegions;
-use crate::wire::durability::{DurabilityRequest, HeldPartitions, NodeReport};
-use crate::wire::packs::{PackRequest, Survey};
+use crate::wire::durability::{DurabilityRequest, HeldPartitions, NodeDurabilityReport};
+use crate::wire::packs::{PackRequest, ReferenceSurvey};
 use crate::wire::requests::{ChunkRequest, DepartureRequest, PeerRequest, decode_response, encode_response};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
@@ -38,7 +38,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const NAMES_MAX: usize = 100;
 
 /// Chunk IDs in ascending order, and the cursor of the next page.
-pub(super) type Page = (Vec<ChunkId>, Option<ChunkId>);
+pub(super) type ChunkIdPage = (Vec<ChunkId>, Option<ChunkId>);
 
 /// Sends and serves [`DurabilityRequest`]s.
 pub(crate) struct Inventory {
@@ -85,7 +85,7 @@ impl Inventory {
             }
             DurabilityRequest::VerifyRootKey => Ok(success(&self.is_root_key_failing().await)),
         };
-        response.unwrap_or_else(|error| encode_response(&Err::<(), RegionError>(error.into())))
+        response.unwrap_or_else(|error| encode_response(&Err::<(), RequestError>(error.into())))
     }
 
     async fn is_root_key_failing(&self) -> bool {
@@ -96,9 +96,9 @@ impl Inventory {
         encryption.view().error.is_some()
     }
 
-    fn local_report(&self) -> NodeReport {
+    fn local_report(&self) -> NodeDurabilityReport {
         let cache = &self.health_checker.durability;
-        NodeReport {
+        NodeDurabilityReport {
             uptime: cache.created_at.elapsed(),
             conditions: self.health_checker.conditions.all(),
             intact_backups: self.health_checker.conditions.intact_backups(),
@@ -192,10 +192,10 @@ impl Inventory {
             }
         };
         let response = timeout(TIMEOUT, Box::pin(response)).await.ok()??;
-        decode_response::<Result<T, RegionError>>(&response).ok()?.ok()
+        decode_response::<Result<T, RequestError>>(&response).ok()?.ok()
     }
 
-    pub(super) async fn report(&self, node: NodeId) -> Option<NodeReport> {
+    pub(super) async fn report(&self, node: NodeId) -> Option<NodeDurabilityReport> {
         self.call(node, PeerRequest::Durability(DurabilityRequest::Report))
             .await
     }
@@ -223,7 +223,7 @@ impl Inventory {
             chunks: Vec::new(),
             is_linearizable: true,
         };
-        let survey: Survey = self.call(node, PeerRequest::Packs(Box::new(request))).await?;
+        let survey: ReferenceSurvey = self.call(node, PeerRequest::Packs(Box::new(request))).await?;
         Some(HeldPartitions {
             held: survey.complete,
             current: survey.complete,
@@ -231,7 +231,7 @@ impl Inventory {
     }
 
     /// Lists the chunks that a node's rows reference. An old node omits its missing chunks.
-    pub(super) async fn references(&self, node: NodeId, after: Option<ChunkId>) -> Option<Page> {
+    pub(super) async fn references(&self, node: NodeId, after: Option<ChunkId>) -> Option<ChunkIdPage> {
         if self.is_supported_by(node) {
             return self
                 .call(
@@ -240,7 +240,7 @@ impl Inventory {
                 )
                 .await;
         }
-        let (stored, next): Page = self
+        let (stored, next): ChunkIdPage = self
             .call(node, PeerRequest::Departure(DepartureRequest::Chunks(after)))
             .await?;
         Some((self.chunks(node, ChunkRequest::Referenced(stored)).await?, next))
@@ -261,9 +261,9 @@ impl Inventory {
 }
 
 fn success(value: &impl serde::Serialize) -> Bytes {
-    encode_response(&Ok::<_, RegionError>(value))
+    encode_response(&Ok::<_, RequestError>(value))
 }
 
 fn respond(result: Result<impl serde::Serialize, impl std::fmt::Display>) -> Bytes {
-    encode_response(&result.map_err(|error| RegionError::unavailable(error.to_string())))
+    encode_response(&result.map_err(|error| RequestError::unavailable(error.to_string())))
 }

@@ -14,4 +14,4 @@ mod verifier;
 
 pub(crate) use inventory::Inventory;
 pub(crate) use monitor::DurabilityMonitor;
-pub(crate) use surveyor::Surveyor;
+pub(crate) use surveyor::DurabilitySurveyor;

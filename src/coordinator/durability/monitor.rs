@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::coordinator::durability::surveyor::Surveyor;
+use crate::coordinator::durability::surveyor::DurabilitySurveyor;
 use crate::health::durability::DatedSurvey;
 use crate::model::durability::{DurabilityState, Tally};
 use crate::model::ids::NodeId;
@@ -27,7 +27,7 @@ const START_WINDOW: Duration = Duration::from_secs(10);
 
 /// The worker that updates the health checks' view of durability.
 pub(crate) struct DurabilityMonitor {
-    surveyor: Arc<Surveyor>,
+    surveyor: Arc<DurabilitySurveyor>,
     /// The responding and the staying members at this node's last survey.
     surveyed: [BTreeSet<NodeId>; 2],
     /// Time of the next survey if all data is complete.
@@ -37,7 +37,7 @@ pub(crate) struct DurabilityMonitor {
 }
 
 impl DurabilityMonitor {
-    pub(crate) fn start(surveyor: Arc<Surveyor>, supervisor: &Supervisor) {
+    pub(crate) fn start(surveyor: Arc<DurabilitySurveyor>, supervisor: &Supervisor) {
         supervisor.spawn_worker(
             Spec::new("durability"),
             Schedule::every(POLL_INTERVAL),

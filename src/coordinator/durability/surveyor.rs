@@ -17,7 +17,7 @@ use crate::coordinator::durability::inventory::Inventory;
 use crate::health::durability::DatedSurvey;
 use crate::model::consensus::NodeChange;
 use crate::model::durability::{Check, Intent};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::health::{Condition, Subject};
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -35,26 +35,26 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const DETECTION_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The result of a survey, and the reasons against the operation that it checked.
-type Surveyed = Result<(Arc<SurveyResult>, Vec<String>), RegionError>;
+type Surveyed = Result<(Arc<SurveyResult>, Vec<String>), RequestError>;
 
 /// Surveys one engine, and the placement engines that it hosts.
-pub(crate) struct Surveyor {
+pub(crate) struct DurabilitySurveyor {
     pub(crate) namespaces: Arc<NamespaceCatalog>,
     pub(crate) inventory: Arc<Inventory>,
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
     /// Empty in a placement engine.
-    pub(crate) surveyors: Arc<Counterparts<Surveyor>>,
+    pub(crate) surveyors: Arc<Counterparts<DurabilitySurveyor>>,
 }
 
-impl Surveyor {
+impl DurabilitySurveyor {
     /// Surveys this engine and publishes the result. Starts over whenever a node fails.
     pub(crate) fn survey(&self, check: Option<Check>) -> BoxFuture<'_, Surveyed> {
         let survey = async move {
             let mut excluded = BTreeSet::new();
             loop {
                 if let Some(reason) = self.inventory.groups.expelled() {
-                    return Err(RegionError::unavailable(reason));
+                    return Err(RequestError::unavailable(reason));
                 }
                 let started_at = Instant::now();
                 match Census::run(&self.inventory, &self.chunk_replicator, &excluded, check.clone()).await {
@@ -124,7 +124,7 @@ impl Surveyor {
             if engine.is_none() && self.namespaces.bindings.bound_to(name).is_empty() {
                 continue;
             }
-            let stopped = RegionError::unavailable(format!(
+            let stopped = RequestError::unavailable(format!(
                 "the engine of placement {name} is not running on this node: see `atoll status`, or use another node"
             ));
             names.push(Some(name));
@@ -134,7 +134,7 @@ impl Surveyor {
     }
 
     /// Updates the results of all engines, however long that takes.
-    pub(crate) async fn refresh(&self) -> Result<(), RegionError> {
+    pub(crate) async fn refresh(&self) -> Result<(), RequestError> {
         self.survey_all(None)
             .await
             .into_iter()
@@ -175,7 +175,7 @@ impl Surveyor {
         intent: Intent,
         mut nodes: BTreeSet<NodeId>,
         disks: &[(NodeId, &str)],
-    ) -> Result<Vec<String>, RegionError> {
+    ) -> Result<Vec<String>, RequestError> {
         let config = &self.inventory.local_chunks.packs.region.config;
         let mut known = self.inventory.staying();
         known.extend(config.nodes().iter().map(|node| node.id));
@@ -184,7 +184,7 @@ impl Surveyor {
             .chain(disks.iter().map(|(node, _)| node))
             .find(|node| !known.contains(node))
         {
-            return Err(RegionError::NotFound(format!(
+            return Err(RequestError::NotFound(format!(
                 "{node} is not a node of region {}: check the name, and send the request to the node's region",
                 config.id
             )));
@@ -257,7 +257,7 @@ impl Surveyor {
     }
 
     /// Returns the state of a disk. The disks of an unreachable node count as failed.
-    async fn disk_state(&self, node: NodeId, path: &str) -> Result<DiskState, RegionError> {
+    async fn disk_state(&self, node: NodeId, path: &str) -> Result<DiskState, RequestError> {
         let Some(report) = self.inventory.storage(node).await else {
             return Ok(DiskState::Failed);
         };
@@ -268,7 +268,7 @@ impl Surveyor {
             .collect();
         match matches[..] {
             [disk] => Ok(disk.state),
-            _ => Err(RegionError::NotFound(format!(
+            _ => Err(RequestError::NotFound(format!(
                 "{node} has no disk {path}: use a path that `atoll storage status` lists"
             ))),
         }
@@ -289,7 +289,7 @@ impl Surveyor {
     }
 
     /// Rejects a drain or a removal that would endanger data.
-    pub(crate) async fn guard_change(&self, node: NodeId, change: NodeChange) -> Result<(), RegionError> {
+    pub(crate) async fn guard_change(&self, node: NodeId, change: NodeChange) -> Result<(), RequestError> {
         let staying = self.inventory.staying();
         // The membership itself rejects or ignores a change of a non-member or of the last node.
         if !staying.contains(&node) || staying.len() == 1 {
@@ -307,7 +307,7 @@ impl Surveyor {
             return Err(no_quorum);
         }
         if staying.len() == 2 && change == (NodeChange::Remove { fewer_replicas: true }) {
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "without {node}, this region would keep only one copy of its data: add another node \
                  first, or pass --force to accept the risk"
             )));
@@ -316,7 +316,7 @@ impl Surveyor {
         if reasons.is_empty() {
             return Ok(());
         }
-        Err(RegionError::Conflict(format!(
+        Err(RequestError::Conflict(format!(
             "the region still depends on {node}, so nothing was changed: {}. Keep its disks, start \
              all stopped nodes, and run `atoll node check stop {node} --wait`. If the node is \
              permanently lost, pass --force to accept the risk",
@@ -330,7 +330,7 @@ impl Surveyor {
         &self,
         evicted: Option<RegionId>,
         option: &str,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let list = self.inventory.peers.list();
         for (name, surveyed) in self.survey_all(None).await {
             let placement = name.and_then(|name| list.placement(&name));
@@ -353,7 +353,7 @@ impl Surveyor {
                 0 => format!("{partitions} partitions"),
                 _ => "the data of the objects that `atoll status` names".to_owned(),
             };
-            return Err(RegionError::Conflict(format!(
+            return Err(RequestError::Conflict(format!(
                 "no reachable node has {data}, so nothing was changed: start the unreachable nodes, \
                  or pass {option} to continue without this data"
             )));

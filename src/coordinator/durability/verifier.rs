@@ -18,12 +18,12 @@ const READS_MAX: usize = 8;
 
 /// Verifies the copies for one check.
 #[derive(Default)]
-pub(super) struct Verifier {
+pub(super) struct DurabilityVerifier {
     /// The packs whose shards have been read. Takes about 1 MiB per terabyte of stripes.
     packs: BTreeSet<PackId>,
 }
 
-impl Verifier {
+impl DurabilityVerifier {
     /// Reads the copies of one page of chunks that `check` relies on, and adds the failures to it.
     pub(super) async fn verify(
         &mut self,

@@ -16,7 +16,7 @@ use crate::coordinator::iam::IamRecords;
 use crate::coordinator::proxied::PREFIX;
 use crate::coordinator::proxied::member::{acknowledged_by_all, marker_key, sync_with_all};
 use crate::coordinator::proxied::record::{Dependencies, bucket_prefix};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::Namespace;
 use crate::model::partition_set::PartitionScope;
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -36,7 +36,7 @@ pub(crate) struct Cleanup {
 
 impl Cleanup {
     /// Runs a pass if one is due. `iam` belongs to this engine, and `global` to the global engine.
-    pub(crate) async fn run(&mut self, iam: &IamRecords, global: &IamRecords) -> Result<(), RegionError> {
+    pub(crate) async fn run(&mut self, iam: &IamRecords, global: &IamRecords) -> Result<(), RequestError> {
         let is_due = self.last_pass.is_none_or(|last| last.elapsed() >= INTERVAL);
         let is_used = global.executor.namespaces.bindings.is_used();
         if !is_due || !is_used || iam.executor.replicas.is_resyncing() {
@@ -52,7 +52,7 @@ impl Cleanup {
 }
 
 /// Deletes the markers of deleted buckets, and the dependencies of names that left a placement.
-pub(crate) async fn delete_orphans(iam: &IamRecords, cached: &NamespaceCatalog) -> Result<(), RegionError> {
+pub(crate) async fn delete_orphans(iam: &IamRecords, cached: &NamespaceCatalog) -> Result<(), RequestError> {
     let executor = iam.executor.as_ref();
     let records = record_ids_with_prefix(store(executor), &Namespace::iam(), PREFIX)?;
     if records.is_empty() {
@@ -79,7 +79,7 @@ pub(crate) async fn delete_orphans(iam: &IamRecords, cached: &NamespaceCatalog) 
 /// bucket keeps its frontier, because a restore can undo an acknowledgment, and loses only its
 /// preferred member. Other dependencies are deleted. A proxy's concurrent update survives as a
 /// sibling.
-async fn settle_replicated(executor: &Executor, global: &IamRecords) -> Result<(), RegionError> {
+async fn settle_replicated(executor: &Executor, global: &IamRecords) -> Result<(), RequestError> {
     let Some(placement) = executor.scope.name() else {
         return Ok(());
     };
@@ -123,7 +123,7 @@ async fn settle_replicated(executor: &Executor, global: &IamRecords) -> Result<(
 
 /// Loads a catalog with every change that any region of the engine applied before the call. Returns
 /// `None` if a region is unreachable. The caller must apply a timeout.
-async fn current_catalog(executor: &Executor) -> Result<Option<Box<NamespaceCatalog>>, RegionError> {
+async fn current_catalog(executor: &Executor) -> Result<Option<Box<NamespaceCatalog>>, RequestError> {
     let local_replica = &executor.guarantees.local_replica;
     if !sync_with_all(executor).await || local_replica.is_missing_local_changes(SYSTEM_PARTITION) {
         return Ok(None);
@@ -134,7 +134,7 @@ async fn current_catalog(executor: &Executor) -> Result<Option<Box<NamespaceCata
     let loaded = database
         .run(|store| NamespaceCatalog::load(store).map(Box::new))
         .await;
-    let catalog = loaded.map_err(|error| RegionError::Internal(error.to_string()))??;
+    let catalog = loaded.map_err(|error| RequestError::Internal(error.to_string()))??;
     Ok(Some(catalog))
 }
 
@@ -142,7 +142,7 @@ async fn delete_unowned(
     iam: &IamRecords,
     records: Vec<(RecordId, RegisterRow)>,
     owners: &BTreeSet<String>,
-) -> Result<(), RegionError> {
+) -> Result<(), RequestError> {
     for (id, row) in records {
         if !owners.contains(owner_of(&id)) {
             iam.replace(id, None, &row).await?;
@@ -178,7 +178,7 @@ fn ordered_buckets(
     executor: &Executor,
     placement: PlacementName,
     catalog: &NamespaceCatalog,
-) -> Result<BTreeSet<String>, RegionError> {
+) -> Result<BTreeSet<String>, RequestError> {
     let markers = record_ids_with_prefix(store(executor), &Namespace::iam(), PREFIX)?;
     let keys: BTreeSet<&str> = markers.iter().map(|id| id.key.as_str()).collect();
     let mut names = catalog.configured();

@@ -18,7 +18,7 @@ use crate::coordinator::global_quorum::query_region_vectors;
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::proxied::PREFIX;
 use crate::coordinator::proxied::record::{Dependencies, DependencyUpdate};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::frontier::Frontier;
 use crate::model::ids::{Key, Namespace};
 use crate::model::partition_set::PartitionScope;
@@ -38,7 +38,7 @@ pub(crate) const FAILOVER_ADVICE: &str = "A bucket with conditional writes fails
 
 /// The outcome of waiting for a request's dependencies.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Readiness {
+pub(crate) enum DependencyReadiness {
     Ready,
     /// Ready, except for changes that no member has anymore.
     ChangesLost,
@@ -59,21 +59,21 @@ pub(crate) struct BucketAccess {
 
 impl BucketAccess {
     /// Waits for the dependencies if the bucket is ordered. Call this before executing the request.
-    pub(crate) async fn prepare(&self, executor: &Executor) -> Readiness {
+    pub(crate) async fn prepare(&self, executor: &Executor) -> DependencyReadiness {
         let is_ordered = self.dependencies.is_ordered || has_marker(executor, &self.bucket).unwrap_or(true);
         if !is_ordered || self.is_eventual_read(executor) {
-            return Readiness::Ready;
+            return DependencyReadiness::Ready;
         }
         Box::pin(wait_for(executor, &self.dependencies)).await
     }
 
     /// Returns the update for an executed request, or `None` if this region cannot determine the
     /// request's dependencies. The response must then be withheld.
-    pub(crate) async fn finish(&self, executor: &Executor, readiness: Readiness) -> Option<DependencyUpdate> {
-        if executor.forwarder.barriers.peers.is_empty() && readiness == Readiness::Ready {
+    pub(crate) async fn finish(&self, executor: &Executor, readiness: DependencyReadiness) -> Option<DependencyUpdate> {
+        if executor.forwarder.barriers.peers.is_empty() && readiness == DependencyReadiness::Ready {
             return Some(DependencyUpdate::default());
         }
-        let has_lost_changes = readiness == Readiness::ChangesLost;
+        let has_lost_changes = readiness == DependencyReadiness::ChangesLost;
         let count = executor.identity.partitions;
         let scope = match &self.key {
             Some(key) if !has_lost_changes => {
@@ -107,7 +107,7 @@ impl BucketAccess {
         })
     }
 
-    async fn capture(&self, executor: &Executor, scope: PartitionScope) -> Result<Dependencies, RegionError> {
+    async fn capture(&self, executor: &Executor, scope: PartitionScope) -> Result<Dependencies, RequestError> {
         if self.is_eventual_read(executor) {
             return Ok(Dependencies::default());
         }
@@ -155,12 +155,12 @@ pub(crate) async fn prepare_conditional_write(
     executor: &Arc<Executor>,
     bucket: &Namespace,
     proxied: Option<&BucketAccess>,
-) -> Result<(), RegionError> {
+) -> Result<(), RequestError> {
     if let Some(access) = proxied
         && !access.dependencies.is_ordered
-        && Box::pin(wait_for(executor, &access.dependencies)).await == Readiness::Behind
+        && Box::pin(wait_for(executor, &access.dependencies)).await == DependencyReadiness::Behind
     {
-        return Err(RegionError::unavailable(format!(
+        return Err(RequestError::unavailable(format!(
             "{} is missing earlier writes of this client's region: nothing was changed; try again. \
              {FAILOVER_ADVICE}",
             executor.identity.region
@@ -178,7 +178,7 @@ pub(crate) async fn prepare_conditional_write(
     };
     let written = iam.write_all(vec![iam_values::put(&key, &())]).await;
     written.map_err(|error| {
-        RegionError::unavailable(format!(
+        RequestError::unavailable(format!(
             "cannot prepare the bucket for conditional writes ({}): nothing was changed; try again",
             error.describe_as_step()
         ))
@@ -193,7 +193,7 @@ pub(super) fn marker_key(catalog: &NamespaceCatalog, bucket: &Namespace) -> Opti
     Some(format!("{PREFIX}{id}"))
 }
 
-fn has_marker(executor: &Executor, bucket: &Namespace) -> Result<bool, RegionError> {
+fn has_marker(executor: &Executor, bucket: &Namespace) -> Result<bool, RequestError> {
     let Some(key) = marker_key(&executor.namespaces, bucket) else {
         return Ok(false);
     };
@@ -221,7 +221,7 @@ pub(super) async fn sync_with_all(executor: &Executor) -> bool {
     !join_all(syncs).await.contains(&false)
 }
 
-async fn wait_for(executor: &Executor, dependencies: &Dependencies) -> Readiness {
+async fn wait_for(executor: &Executor, dependencies: &Dependencies) -> DependencyReadiness {
     let barriers = &executor.forwarder.barriers;
     let holder = dependencies.holder.unwrap_or(executor.identity.region);
     // A change that is still missing after a sync with every member was lost in an eviction or a
@@ -242,10 +242,10 @@ async fn wait_for(executor: &Executor, dependencies: &Dependencies) -> Readiness
     });
     tokio::select! {
         biased;
-        () = barriers.frontiers.wait(&dependencies.frontier, holder) => Readiness::Ready,
+        () = barriers.frontiers.wait(&dependencies.frontier, holder) => DependencyReadiness::Ready,
         synced = timeout(STEP_TIMEOUT, syncing) => match synced {
-            Ok(true) => Readiness::ChangesLost,
-            Ok(false) | Err(_) => Readiness::Behind,
+            Ok(true) => DependencyReadiness::ChangesLost,
+            Ok(false) | Err(_) => DependencyReadiness::Behind,
         },
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::coordinator::execution::POLL_INTERVAL;
 use crate::coordinator::iam::IamRecords;
 use crate::coordinator::proxied::PREFIX;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::frontier::Frontier;
 use crate::model::ids::{Key, Namespace, RegionId};
 use crate::model::partitioning::SYSTEM_PARTITION;
@@ -38,12 +38,12 @@ pub(crate) struct Dependencies {
 
 impl Dependencies {
     /// Reads the dependencies that any node of this region has recorded.
-    pub(crate) async fn load(iam: &IamRecords, id: &RecordId) -> Result<Self, RegionError> {
+    pub(crate) async fn load(iam: &IamRecords, id: &RecordId) -> Result<Self, RequestError> {
         let local_replica = &iam.executor.guarantees.local_replica;
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while local_replica.is_missing_local_changes(SYSTEM_PARTITION) {
             if Instant::now() >= deadline {
-                return Err(RegionError::unavailable("recovering from a disk rollback"));
+                return Err(RequestError::unavailable("recovering from a disk rollback"));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -51,7 +51,7 @@ impl Dependencies {
     }
 
     /// Decodes a record, and merges the siblings that concurrent updates have left.
-    pub(super) fn decode(row: &RegisterRow) -> Result<Self, RegionError> {
+    pub(super) fn decode(row: &RegisterRow) -> Result<Self, RequestError> {
         let mut merged = Self::default();
         for content in row
             .versions()
@@ -132,7 +132,7 @@ impl Recorder {
         iam: &IamRecords,
         id: &RecordId,
         update: &DependencyUpdate,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let batch = self.batch(&id.key);
         batch.pending.lock().merge(&update.added);
         let mut committed = batch.committed.lock().await;

@@ -18,10 +18,10 @@ use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use rustix::fd::OwnedFd;
 
-use super::request::{Pool, Request};
+use super::request::{Pool, BenchRequest};
 use super::response::Receiver;
 use super::stats::BenchStats;
-use super::stream::{Stream, Target};
+use super::stream::{BenchStream, BenchTarget};
 use super::workload::Workload;
 use crate::cli::error::CliError;
 
@@ -32,7 +32,7 @@ const GRACE: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
     /// Target nodes. Connections are distributed round-robin.
-    pub(super) endpoints: Vec<Target>,
+    pub(super) endpoints: Vec<BenchTarget>,
     pub(super) connections: u16,
     /// Target rate in requests per second. If `None`, each connection sends its next request as
     /// soon as it receives a response (closed loop).
@@ -46,9 +46,9 @@ pub(super) struct Plan {
 }
 
 struct Connection {
-    stream: Stream,
+    stream: BenchStream,
     receiver: Receiver,
-    request: Request,
+    request: BenchRequest,
     /// Scheduled send time of the current request.
     due: Instant,
 }
@@ -78,8 +78,8 @@ impl<'a> Driver<'a> {
         let mut connections = Vec::new();
         let endpoints = plan.endpoints.iter().cycle();
         for (number, endpoint) in (0..u64::from(plan.connections)).zip(endpoints) {
-            let open = || -> std::io::Result<Stream> {
-                let stream = Stream::connect(endpoint)?;
+            let open = || -> std::io::Result<BenchStream> {
+                let stream = BenchStream::connect(endpoint)?;
                 stream.socket().set_nonblocking(true)?;
                 // Edge-triggered: readiness is reported once, so the socket must then be drained.
                 let flags = epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::ET;
@@ -90,7 +90,7 @@ impl<'a> Driver<'a> {
                 stream: open()
                     .map_err(|error| CliError::io(format!("connect to {}", endpoint.address), error))?,
                 receiver: Receiver::new(),
-                request: Request::default(),
+                request: BenchRequest::default(),
                 due: Instant::now(),
             });
         }

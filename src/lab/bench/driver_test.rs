@@ -10,7 +10,7 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::{Method, StatusCode};
 
 use super::super::keys::Distribution;
-use super::super::stats::{BenchParams, Summary};
+use super::super::stats::{BenchParams, BenchSummary};
 use super::super::workload::{Mix, WorkloadConfig};
 use super::*;
 use crate::cli::fake_node;
@@ -18,7 +18,7 @@ use crate::transport::https::test_certificate::TestCertificate;
 
 /// Runs a workload against a node that pauses on its 10th request. Returns the summary and the
 /// number of body bytes that the node received.
-async fn load(mix: Mix, value_bytes: usize, pause: Duration, plan: Plan) -> (Summary, u64) {
+async fn load(mix: Mix, value_bytes: usize, pause: Duration, plan: Plan) -> (BenchSummary, u64) {
     load_over(None, mix, value_bytes, pause, plan).await
 }
 
@@ -29,7 +29,7 @@ async fn load_over(
     value_bytes: usize,
     pause: Duration,
     plan: Plan,
-) -> (Summary, u64) {
+) -> (BenchSummary, u64) {
     let (received_bytes, requests) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let (byte_counter, request_counter) = (Arc::clone(&received_bytes), Arc::clone(&requests));
     let router = Router::new().fallback(move |method: Method, body: Bytes| {
@@ -54,7 +54,7 @@ async fn load_over(
         Some(certificate) => fake_node::start_https(router, certificate).await,
         None => fake_node::start(router).await,
     };
-    let target = Target {
+    let target = BenchTarget {
         address: url.address().to_string().parse().unwrap(),
         tls: certificate.map(TestCertificate::client_tls),
     };
@@ -71,7 +71,7 @@ async fn load_over(
     (driving.await.unwrap(), received_bytes.load(Ordering::Relaxed))
 }
 
-fn drive(target: Target, mix: Mix, value_bytes: usize, plan: &Plan) -> Result<BenchStats, CliError> {
+fn drive(target: BenchTarget, mix: Mix, value_bytes: usize, plan: &Plan) -> Result<BenchStats, CliError> {
     let workload = Workload::new(WorkloadConfig {
         mix,
         namespace: "bench".parse().unwrap(),
@@ -137,7 +137,7 @@ fn early_response_is_reported() {
         ..plan(None, 1)
     };
     // The request is larger than the socket buffers.
-    let target = Target { address, tls: None };
+    let target = BenchTarget { address, tls: None };
     let error = drive(target, Mix::PutObject, 256 * 1024 * 1024, &one).unwrap_err();
     assert!(error.to_string().ends_with("507: no space"), "{error}");
     drop(node.join().unwrap());

@@ -27,14 +27,14 @@ pub(super) fn below(random: &SeededEntropy, bound: u64) -> u64 {
 
 /// A generator of key indices.
 #[derive(Debug, Clone)]
-pub(super) struct Keys {
+pub(super) struct KeyGenerator {
     count: u64,
     next: u64,
     zipf: Option<Zipf>,
     is_sequence: bool,
 }
 
-impl Keys {
+impl KeyGenerator {
     /// Creates a generator over `0..count`. `count` must not be zero.
     pub(super) fn new(count: u64, distribution: Distribution) -> Self {
         Self {
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     fn drawn(distribution: Distribution, count: u64, times: usize) -> Vec<u64> {
-        let (mut keys, random) = (Keys::new(count, distribution), SeededEntropy::new(1));
+        let (mut keys, random) = (KeyGenerator::new(count, distribution), SeededEntropy::new(1));
         (0..times).map(|_| keys.next(&random)).collect()
     }
 

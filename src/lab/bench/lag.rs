@@ -12,7 +12,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::response::parse_head;
-use super::stream::{Stream, Target};
+use super::stream::{BenchStream, BenchTarget};
 use super::workload::encode_namespace;
 use crate::cli::error::CliError;
 use crate::model::ids::Namespace;
@@ -46,7 +46,7 @@ impl Lags {
 /// `samples` measurements and sleeps for `pause` after each. `headers` holds the request headers
 /// for each of the two nodes.
 pub(super) fn measure(
-    [from, to]: &[Target; 2],
+    [from, to]: &[BenchTarget; 2],
     headers: &[String],
     namespace: &Namespace,
     samples: u64,
@@ -85,14 +85,14 @@ pub(super) fn measure(
 /// A blocking connection to a node.
 struct Node {
     address: SocketAddr,
-    stream: Stream,
+    stream: BenchStream,
 }
 
 impl Node {
-    fn connect(target: &Target) -> Result<Self, CliError> {
+    fn connect(target: &BenchTarget) -> Result<Self, CliError> {
         let address = target.address;
-        let open = || -> std::io::Result<Stream> {
-            let stream = Stream::connect(target)?;
+        let open = || -> std::io::Result<BenchStream> {
+            let stream = BenchStream::connect(target)?;
             stream.socket().set_read_timeout(Some(TIMEOUT))?;
             Ok(stream)
         };
@@ -153,7 +153,7 @@ mod tests {
             }
         });
         let url = fake_node::start(router).await.to_string();
-        let target = || Target {
+        let target = || BenchTarget {
             address: url.trim_start_matches("http://").parse().unwrap(),
             tls: None,
         };

@@ -22,14 +22,14 @@ use crate::cli::client::credentials;
 use crate::cli::client::options::RequestOptions;
 use crate::cli::client_command::Context;
 use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::{CliError, Outcome, note};
+use crate::cli::error::{CliError, CommandOutcome, note};
 use crate::cli::{limits, text};
 use crate::model::ids::Namespace;
 use crate::model::limits::VALUE_BYTES_MAX;
 use driver::{Driver, Plan};
 use keys::Distribution;
-use stats::{BenchParams, Summary};
-use stream::Target;
+use stats::{BenchParams, BenchSummary};
+use stream::BenchTarget;
 use workload::{Mix, Workload, WorkloadConfig, common_headers};
 
 /// Interval between progress reports.
@@ -113,7 +113,7 @@ enum OtherCommand {
 }
 
 /// Runs `bench`.
-pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<Outcome, CliError> {
+pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     if let Some(OtherCommand::Lag {
         namespace,
         samples,
@@ -147,7 +147,7 @@ pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<Ou
     progress.abort();
     let summary = summary.map_err(panicked)??;
     context.show(&summary, &summary.lines().join("\n"))?;
-    Ok(Outcome::from(summary.is_success()))
+    Ok(CommandOutcome::from(summary.is_success()))
 }
 
 impl BenchArgs {
@@ -172,8 +172,8 @@ async fn lag(
     namespace: Namespace,
     samples: u64,
     pause: Duration,
-) -> Result<Outcome, CliError> {
-    let endpoints: Result<[Target; 2], _> = targets(context)?.try_into();
+) -> Result<CommandOutcome, CliError> {
+    let endpoints: Result<[BenchTarget; 2], _> = targets(context)?.try_into();
     let endpoints = endpoints.map_err(|_| {
         CliError::Usage(
             "specify two nodes with --endpoint: the first for writes and the second for reads".to_owned(),
@@ -188,14 +188,14 @@ async fn lag(
     let measuring = tokio::task::spawn_blocking(measuring);
     let lags = measuring.await.map_err(panicked)??;
     context.show(&lags, &lags.line())?;
-    Ok(Outcome::Success)
+    Ok(CommandOutcome::Success)
 }
 
 fn panicked(error: tokio::task::JoinError) -> CliError {
     CliError::io("run the benchmark", error.into())
 }
 
-fn targets(context: &Context) -> Result<Vec<Target>, CliError> {
+fn targets(context: &Context) -> Result<Vec<BenchTarget>, CliError> {
     let nodes = context.connection.nodes();
     nodes
         .iter()
@@ -203,11 +203,11 @@ fn targets(context: &Context) -> Result<Vec<Target>, CliError> {
         .collect()
 }
 
-fn target(url: &BaseUrl, options: &RequestOptions) -> Result<Target, CliError> {
+fn target(url: &BaseUrl, options: &RequestOptions) -> Result<BenchTarget, CliError> {
     let found = url.address().to_string().to_socket_addrs();
     let found = found.map_err(|source| CliError::io(format!("resolve {url}"), source))?;
     let first = found.into_iter().next();
-    Ok(Target {
+    Ok(BenchTarget {
         address: first.ok_or_else(|| CliError::Usage(format!("{url} has no address")))?,
         tls: credentials::tls_for(url, options)?,
     })
@@ -218,7 +218,7 @@ fn drive(
     choice: WorkloadConfig,
     parameters: BenchParams,
     completed: &AtomicU64,
-) -> Result<Summary, CliError> {
+) -> Result<BenchSummary, CliError> {
     let driver = Driver::connect(plan, Workload::new(choice), completed)?;
     let before = cpu_time_us();
     let tally = driver.run()?;

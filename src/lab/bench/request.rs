@@ -19,7 +19,7 @@ pub(super) struct Pool {
 
 /// A benchmark value, represented as an offset into the random byte pool and a length.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Value {
+pub(super) struct BenchValue {
     start: usize,
     pub(super) bytes: usize,
 }
@@ -33,15 +33,15 @@ impl Pool {
         }
     }
 
-    pub(super) fn draw(&self, random: &SeededEntropy) -> Value {
-        Value {
+    pub(super) fn draw(&self, random: &SeededEntropy) -> BenchValue {
+        BenchValue {
             start: usize::try_from(below(random, START_OFFSETS as u64)).expect("the pool is in memory"),
             bytes: self.value_bytes,
         }
     }
 
     /// Returns the bytes of `value` from offset `sent` to the next storage chunk boundary.
-    pub(super) fn piece(&self, value: Value, sent: usize) -> &[u8] {
+    pub(super) fn piece(&self, value: BenchValue, sent: usize) -> &[u8] {
         let (chunk, within) = (sent / CHUNK_BYTES_MAX, sent % CHUNK_BYTES_MAX);
         // Each chunk starts one byte after the previous one in the pool, so the chunks differ.
         let start = (value.start + chunk) % START_OFFSETS + within;
@@ -52,20 +52,20 @@ impl Pool {
 
 /// A request being sent on a connection.
 #[derive(Debug, Default)]
-pub(super) struct Request {
+pub(super) struct BenchRequest {
     /// The request line and headers, followed by the body unless the body is sent from the random
     /// byte pool.
     pub(super) text: Vec<u8>,
     /// The slice of the random byte pool to send as the body after `text`.
-    pub(super) value: Value,
+    pub(super) value: BenchValue,
     pub(super) sent: usize,
 }
 
-impl Request {
+impl BenchRequest {
     /// Resets the request for reuse.
     pub(super) fn clear(&mut self) {
         self.text.clear();
-        (self.value, self.sent) = (Value::default(), 0);
+        (self.value, self.sent) = (BenchValue::default(), 0);
     }
 
     /// Returns the next two slices to write: the unsent part of `text` and the next piece of
@@ -90,8 +90,8 @@ mod tests {
 
     /// Returns the value bytes transmitted through a socket that accepts `write_size` bytes per
     /// write.
-    fn transmit(pool: &Pool, value: Value, write_size: usize) -> Vec<u8> {
-        let mut request = Request {
+    fn transmit(pool: &Pool, value: BenchValue, write_size: usize) -> Vec<u8> {
+        let mut request = BenchRequest {
             text: b"head".to_vec(),
             value,
             sent: 0,
@@ -113,7 +113,7 @@ mod tests {
         let pool = Pool::new(2 * CHUNK_BYTES_MAX + 5, || random.next_u64().to_le_bytes()[0]);
         // The last offset must also stay within the pool.
         for start in [0, 77, START_OFFSETS - 1] {
-            let value = Value {
+            let value = BenchValue {
                 start,
                 bytes: pool.value_bytes,
             };

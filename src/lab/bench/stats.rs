@@ -93,7 +93,7 @@ impl BenchStats {
     }
 
     /// Builds the summary. `client_us` is the total CPU time used by the client, in microseconds.
-    pub(super) fn summarize(self, params: BenchParams, client_us: Option<f64>) -> Summary {
+    pub(super) fn summarize(self, params: BenchParams, client_us: Option<f64>) -> BenchSummary {
         let seconds = self
             .last_response_at
             .duration_since(self.measure_from)
@@ -104,7 +104,7 @@ impl BenchStats {
             .iter()
             .filter(|(status, _)| !self.is_success(**status));
         let missing = self.statuses.get(&404).filter(|_| self.may_miss);
-        Summary {
+        BenchSummary {
             what: params,
             requests: self.counted,
             failed: failed.map(|(_, count)| count).sum::<u64>() + self.outstanding,
@@ -143,7 +143,7 @@ pub(super) struct BenchParams {
 
 /// Results of a benchmark run.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Summary {
+pub(super) struct BenchSummary {
     #[serde(flatten)]
     what: BenchParams,
     requests: u64,
@@ -166,7 +166,7 @@ pub(super) struct Summary {
     first_failure: Option<String>,
 }
 
-impl Summary {
+impl BenchSummary {
     /// Returns whether no request failed. Warm-up failures count only if nothing was measured.
     pub(super) fn is_success(&self) -> bool {
         self.failed == 0 && (self.requests > 0 || self.first_failure.is_none())

@@ -10,12 +10,12 @@ use crate::transport::https::ClientTls;
 
 /// A node to measure.
 #[derive(Debug, Clone)]
-pub(super) struct Target {
+pub(super) struct BenchTarget {
     pub(super) address: SocketAddr,
     pub(super) tls: Option<ClientTls>,
 }
 
-pub(super) enum Stream {
+pub(super) enum BenchStream {
     Plain(Socket),
     Tls(Box<StreamOwned<ClientConnection, Socket>>),
 }
@@ -27,8 +27,8 @@ pub(super) struct Socket {
     is_drained: bool,
 }
 
-impl Stream {
-    pub(super) fn connect(target: &Target) -> io::Result<Self> {
+impl BenchStream {
+    pub(super) fn connect(target: &BenchTarget) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&target.address, limits::CONNECT_TIMEOUT)?;
         stream.set_nodelay(true)?;
         let socket = Socket {
@@ -90,7 +90,7 @@ impl Write for Socket {
     }
 }
 
-impl Read for Stream {
+impl Read for BenchStream {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Plain(socket) => socket.read(bytes),
@@ -99,7 +99,7 @@ impl Read for Stream {
     }
 }
 
-impl Write for Stream {
+impl Write for BenchStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Plain(socket) => socket.write(bytes),
@@ -135,11 +135,11 @@ mod tests {
     #[test]
     fn short_read_marks_socket_as_drained() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let target = Target {
+        let target = BenchTarget {
             address: listener.local_addr().unwrap(),
             tls: None,
         };
-        let mut stream = Stream::connect(&target).unwrap();
+        let mut stream = BenchStream::connect(&target).unwrap();
         let (mut node, _) = listener.accept().unwrap();
         node.write_all(b"answer").unwrap();
         let mut buffer = [0; 4];

@@ -6,8 +6,8 @@ use std::time::SystemTime;
 use clap::ValueEnum;
 use hyper::header::{HOST, HeaderMap, HeaderValue};
 
-use super::keys::{Distribution, Keys, below};
-use super::request::{Pool, Request};
+use super::keys::{Distribution, KeyGenerator, below};
+use super::request::{Pool, BenchRequest};
 use crate::auth::sigv4::{UNSIGNED, sign};
 use crate::cli::client::options::{BearerKey, Consistency};
 use crate::model::ids::Namespace;
@@ -89,7 +89,7 @@ pub(super) struct Workload {
     config: WorkloadConfig,
     /// The namespace, percent-encoded for URL paths.
     namespace: String,
-    keys: Keys,
+    keys: KeyGenerator,
     random: SeededEntropy,
     /// The HTTP version and the fixed headers that follow the path.
     headers: String,
@@ -117,7 +117,7 @@ impl Workload {
             headers.push_str(&format!("Atoll-Consistency: {}\r\n", level.as_str()));
         }
         Self {
-            keys: Keys::new(config.keys, config.distribution),
+            keys: KeyGenerator::new(config.keys, config.distribution),
             random,
             headers,
             pool,
@@ -132,7 +132,7 @@ impl Workload {
     }
 
     /// Overwrites `request` with the next request.
-    pub(super) fn write_next(&mut self, request: &mut Request) {
+    pub(super) fn write_next(&mut self, request: &mut BenchRequest) {
         request.clear();
         let key = self.keys.next(&self.random);
         let is_read = match self.config.mix {
@@ -240,7 +240,7 @@ mod tests {
             key: BearerKey::parse("id.secret"),
             seed: 1,
         });
-        let mut request = Request::default();
+        let mut request = BenchRequest::default();
         workload.write_next(&mut request);
         String::from_utf8_lossy(&request.unsent(&workload.pool).concat()).into_owned()
     }

@@ -9,11 +9,11 @@ use super::{ControlArgs, LinkEndpointArgs, WanCommand};
 use crate::cli::client::{Client, ClientError, Request, RequestPath};
 use crate::cli::client_command::Context;
 use crate::cli::connection::ConnectionArgs;
-use crate::cli::error::{CliError, Outcome};
+use crate::cli::error::{CliError, CommandOutcome};
 use crate::lab::wan::document::LinkDocument;
 
 impl WanCommand {
-    pub(super) async fn run(self, context: &mut Context) -> Result<Outcome, CliError> {
+    pub(super) async fn run(self, context: &mut Context) -> Result<CommandOutcome, CliError> {
         let connection = &context.connection;
         let links = match self {
             Self::Show { control } => {
@@ -27,7 +27,7 @@ impl WanCommand {
             Self::Heal { ends } => ends.change(connection, &json!({ "cut": false })).await?,
         };
         context.show(&links, &table_with_counts(&links))?;
-        Ok(Outcome::Success)
+        Ok(CommandOutcome::Success)
     }
 }
 

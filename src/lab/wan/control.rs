@@ -23,7 +23,7 @@ use crate::model::limits;
 const ROUTES: &str = "the relay supports GET /links and PUT /links/{from}/{to}";
 
 /// The relay's simulated links, one per direction between two regions, in configuration file order.
-pub(super) struct Links(pub(super) Vec<RelayedLink>);
+pub(super) struct SimulatedLinks(pub(super) Vec<RelayedLink>);
 
 pub(super) struct RelayedLink {
     pub(super) direction: Direction,
@@ -32,7 +32,7 @@ pub(super) struct RelayedLink {
     pub(super) line: Arc<DelayLine>,
 }
 
-impl Links {
+impl SimulatedLinks {
     pub(super) fn contains(&self, direction: Direction) -> bool {
         self.0.iter().any(|link| link.direction == direction)
     }
@@ -61,13 +61,13 @@ impl Links {
 }
 
 /// Serves the control API until the task is aborted.
-pub(super) async fn serve(listener: TcpListener, links: Arc<Links>) {
+pub(super) async fn serve(listener: TcpListener, links: Arc<SimulatedLinks>) {
     if let Err(error) = axum::serve(listener, router(links)).await {
         tracing::error!(%error, "relay control API failed");
     }
 }
 
-fn router(links: Arc<Links>) -> Router {
+fn router(links: Arc<SimulatedLinks>) -> Router {
     Router::new()
         .route("/links", get(list))
         .route("/links/{from}/{to}", put(change))
@@ -77,12 +77,12 @@ fn router(links: Arc<Links>) -> Router {
         .with_state(links)
 }
 
-async fn list(State(links): State<Arc<Links>>) -> Json<Vec<LinkDocument>> {
+async fn list(State(links): State<Arc<SimulatedLinks>>) -> Json<Vec<LinkDocument>> {
     Json(links.documents(|_| true))
 }
 
 async fn change(
-    State(links): State<Arc<Links>>,
+    State(links): State<Arc<SimulatedLinks>>,
     Path((from, to)): Path<(String, String)>,
     RawQuery(query): RawQuery,
     body: Result<Bytes, BytesRejection>,
@@ -110,7 +110,7 @@ async fn change(
     Ok(Json(links.documents(is_selected)))
 }
 
-fn direction(links: &Links, from: &str, to: &str) -> Result<Direction, Problem> {
+fn direction(links: &SimulatedLinks, from: &str, to: &str) -> Result<Direction, Problem> {
     if let (Ok(from), Ok(to)) = (from.parse(), to.parse()) {
         let direction = Direction { from, to };
         if links.contains(direction) {

@@ -18,7 +18,7 @@ pub(crate) struct LinkDocument {
     pub(crate) paths: Vec<PathDocument>,
     #[serde(flatten)]
     pub(crate) shape: LinkShape,
-    pub(crate) counts: Counts,
+    pub(crate) counts: PacketCounts,
 }
 
 /// The relay's listen address and forwarding address for one destination node.
@@ -33,7 +33,7 @@ pub(crate) struct PathDocument {
 
 /// Packet counters for one direction since the relay started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Counts {
+pub(crate) struct PacketCounts {
     /// Packets forwarded.
     pub(crate) packets: u64,
     /// Payload bytes forwarded.

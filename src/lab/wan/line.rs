@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 
-use super::document::Counts;
-use super::link::{DropReason, Link, PacketOutcome, RandomSamples};
+use super::document::PacketCounts;
+use super::link::{DropReason, SimulatedLink, PacketOutcome, RandomSamples};
 use crate::config::LinkShape;
 use crate::config::link::LinkChange;
 use crate::model::limits;
@@ -41,12 +41,12 @@ pub(super) enum Outlet {
 }
 
 struct State {
-    link: Link,
+    link: SimulatedLink,
     /// In-flight packets by arrival time. The sequence number breaks ties in insertion order.
     held: BTreeMap<(Instant, u64), DelayedPacket>,
     held_bytes: usize,
     next_number: u64,
-    counts: Counts,
+    counts: PacketCounts,
 }
 
 struct DelayedPacket {
@@ -63,11 +63,11 @@ enum DeliveryAction {
 impl DelayLine {
     pub(super) fn new(shape: LinkShape, entropy: Box<dyn Entropy>) -> Self {
         let state = State {
-            link: Link::new(shape, Instant::now()),
+            link: SimulatedLink::new(shape, Instant::now()),
             held: BTreeMap::new(),
             held_bytes: 0,
             next_number: 0,
-            counts: Counts::default(),
+            counts: PacketCounts::default(),
         };
         Self {
             state: Mutex::new(state),
@@ -80,9 +80,9 @@ impl DelayLine {
         self.state.lock().link.shape()
     }
 
-    pub(super) fn counts(&self) -> Counts {
+    pub(super) fn counts(&self) -> PacketCounts {
         let state = self.state.lock();
-        Counts {
+        PacketCounts {
             held_packets: state.held.len() as u64,
             ..state.counts
         }
@@ -174,7 +174,7 @@ impl DelayedPacket {
     }
 }
 
-impl Counts {
+impl PacketCounts {
     fn drop(&mut self, reason: DropReason) {
         let dropped = &mut self.dropped;
         let count = match reason {

@@ -22,7 +22,7 @@ const REORDER_DELAY_MIN: Duration = Duration::from_millis(5);
 const REORDER_DELAY_DIVISOR: u32 = 4;
 
 /// One direction of a link.
-pub(super) struct Link {
+pub(super) struct SimulatedLink {
     shape: LinkShape,
     /// Time at which the transmit queue will be empty.
     busy_until: Instant,
@@ -73,7 +73,7 @@ impl RandomSamples {
     }
 }
 
-impl Link {
+impl SimulatedLink {
     pub(super) fn new(shape: LinkShape, now: Instant) -> Self {
         Self {
             shape,

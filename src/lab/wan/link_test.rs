@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::link::{DropReason, Link, PacketOutcome, RandomSamples};
+use super::link::{DropReason, SimulatedLink, PacketOutcome, RandomSamples};
 use crate::config::LinkShape;
 use crate::config::link::Quantity;
 use crate::model::limits;
@@ -38,7 +38,7 @@ fn high_latency() -> LinkShape {
 #[test]
 fn default_link_delivers_immediately() {
     let now = Instant::now();
-    let mut link = Link::new(LinkShape::default(), now);
+    let mut link = SimulatedLink::new(LinkShape::default(), now);
     for size in [0, 1200, 65_507] {
         assert_eq!(link.offer(size, now, NO_FAULTS), PacketOutcome::Arrives(now));
     }
@@ -47,7 +47,7 @@ fn default_link_delivers_immediately() {
 #[test]
 fn each_direction_delays_by_half_of_the_round_trip() {
     let now = Instant::now();
-    let mut link = Link::new(high_latency(), now);
+    let mut link = SimulatedLink::new(high_latency(), now);
     assert_eq!(
         link.offer(1200, now, NO_FAULTS),
         PacketOutcome::Arrives(now + 90 * MS)
@@ -58,7 +58,7 @@ fn each_direction_delays_by_half_of_the_round_trip() {
 fn jitter_delays_packets_without_reordering() {
     let now = Instant::now();
     let jitter_ms = quantity(40.0);
-    let mut link = Link::new(
+    let mut link = SimulatedLink::new(
         LinkShape {
             jitter_ms,
             ..high_latency()
@@ -81,7 +81,7 @@ fn jitter_delays_packets_without_reordering() {
 fn packet_is_lost_when_its_draw_is_below_the_loss_rate() {
     let now = Instant::now();
     let loss_percent = quantity(1.0);
-    let mut link = Link::new(
+    let mut link = SimulatedLink::new(
         LinkShape {
             loss_percent,
             ..high_latency()
@@ -104,7 +104,7 @@ fn packet_is_lost_when_its_draw_is_below_the_loss_rate() {
 fn one_percent_of_many_packets_are_lost() {
     let now = Instant::now();
     let loss_percent = quantity(1.0);
-    let mut link = Link::new(
+    let mut link = SimulatedLink::new(
         LinkShape {
             loss_percent,
             ..high_latency()
@@ -125,7 +125,7 @@ fn one_percent_of_many_packets_are_lost() {
 fn reordered_packet_arrives_after_later_packets() {
     let now = Instant::now();
     let reorder_percent = quantity(1.0);
-    let mut link = Link::new(
+    let mut link = SimulatedLink::new(
         LinkShape {
             reorder_percent,
             ..high_latency()
@@ -150,14 +150,14 @@ fn bandwidth_limit_serializes_packets() {
     let now = Instant::now();
     // 1250 bytes with headers are 10 000 bits: 1 ms at 10 Mbit/s.
     let bandwidth_mbit = quantity(10.0);
-    let mut link = Link::new(
+    let mut link = SimulatedLink::new(
         LinkShape {
             bandwidth_mbit,
             ..high_latency()
         },
         now,
     );
-    let offer = |link: &mut Link, at| arrival(link.offer(1222, at, NO_FAULTS));
+    let offer = |link: &mut SimulatedLink, at| arrival(link.offer(1222, at, NO_FAULTS));
     assert_eq!(offer(&mut link, now), now + 91 * MS);
     assert_eq!(offer(&mut link, now), now + 92 * MS);
     // The queue has drained after 50 ms.
@@ -168,7 +168,7 @@ fn bandwidth_limit_serializes_packets() {
 fn queue_is_bounded_in_bytes() {
     let now = Instant::now();
     let bandwidth_mbit = quantity(1000.0);
-    let mut link = Link::new(
+    let mut link = SimulatedLink::new(
         LinkShape {
             bandwidth_mbit,
             ..high_latency()
@@ -195,7 +195,7 @@ fn queue_is_bounded_in_bytes() {
 fn slow_link_queue_is_bounded_in_time() {
     let now = Instant::now();
     let bandwidth_mbit = quantity(0.001);
-    let mut link = Link::new(
+    let mut link = SimulatedLink::new(
         LinkShape {
             bandwidth_mbit,
             ..high_latency()
@@ -217,7 +217,7 @@ fn slow_link_queue_is_bounded_in_time() {
 fn cut_link_drops_packets_and_heals_with_an_empty_queue() {
     let now = Instant::now();
     let bandwidth_mbit = quantity(0.001);
-    let mut link = Link::new(
+    let mut link = SimulatedLink::new(
         LinkShape {
             bandwidth_mbit,
             ..high_latency()

@@ -40,7 +40,7 @@ use crate::cli::connection::ConnectionArgs;
 use crate::cli::endpoints::BaseUrl;
 use crate::model::ids::RegionId;
 
-pub(crate) use relay::{Relay, RelayOptions};
+pub(crate) use relay::{WanRelay, RelayOptions};
 pub(crate) use run::control_instructions;
 pub(crate) use table::table_with_addresses;
 

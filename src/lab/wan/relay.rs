@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 
 use super::DEFAULT_CONTROL;
-use super::control::{self, Links, RelayedLink};
+use super::control::{self, SimulatedLinks, RelayedLink};
 use super::document::{LinkDocument, PathDocument};
 use super::line::DelayLine;
 use super::listener::Listener;
@@ -66,13 +66,13 @@ pub(crate) enum RelayError {
 }
 
 /// A running relay. Dropping it stops the relay.
-pub(crate) struct Relay {
-    links: Arc<Links>,
+pub(crate) struct WanRelay {
+    links: Arc<SimulatedLinks>,
     control: SocketAddr,
     _tasks: JoinSet<()>,
 }
 
-impl Relay {
+impl WanRelay {
     /// Binds all sockets and starts relaying.
     pub(crate) async fn start(cluster: &ClusterConfig, options: &RelayOptions) -> Result<Self, RelayError> {
         let directions: Vec<Direction> = cluster.directions().collect();
@@ -110,7 +110,7 @@ impl Relay {
         };
         let control = TcpListener::bind(options.control).await.map_err(failed)?;
         let control_address = control.local_addr().map_err(failed)?;
-        let links = Arc::new(Links(links));
+        let links = Arc::new(SimulatedLinks(links));
         let mut tasks = JoinSet::new();
         tasks.spawn(control::serve(control, Arc::clone(&links)));
         for line in lines.into_values() {

@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-use super::relay::{Relay, RelayError, RelayOptions};
+use super::relay::{WanRelay, RelayError, RelayOptions};
 use crate::config::ClusterConfig;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A relay between two regions, and a socket that acts as the node in `west`.
 struct World {
-    relay: Relay,
+    relay: WanRelay,
     config: ClusterConfig,
     west: UdpSocket,
 }
@@ -41,7 +41,7 @@ async fn world(links: &str) -> World {
         "#
     );
     let config = ClusterConfig::parse("regions.toml", &text).unwrap();
-    let relay = Relay::start(&config, &options()).await.unwrap();
+    let relay = WanRelay::start(&config, &options()).await.unwrap();
     World { relay, config, west }
 }
 
@@ -206,7 +206,7 @@ async fn unavailable_ports_are_reported() {
             world.relay.control_address().to_string(),
         ),
     ] {
-        let error: RelayError = Relay::start(&world.config, &options).await.err().unwrap();
+        let error: RelayError = WanRelay::start(&world.config, &options).await.err().unwrap();
         assert!(error.to_string().contains(&expected), "{error}");
     }
 }

@@ -10,9 +10,9 @@ use serde_json::json;
 use super::RelayArgs;
 use super::table::table_with_addresses;
 use crate::cli::node;
-use crate::cli::node::signals::Signals;
+use crate::cli::node::signals::ProcessSignals;
 use crate::config::{ClusterConfig, LinkShape};
-use crate::lab::wan::Relay;
+use crate::lab::wan::WanRelay;
 use crate::node::init_telemetry;
 
 impl RelayArgs {
@@ -21,9 +21,9 @@ impl RelayArgs {
         node::run(|| init_telemetry(false), |signals| self.relay(signals, as_json))
     }
 
-    async fn relay(self, mut signals: Signals, as_json: bool) -> Result<(), Box<dyn Error>> {
+    async fn relay(self, mut signals: ProcessSignals, as_json: bool) -> Result<(), Box<dyn Error>> {
         let config = ClusterConfig::load(&self.config)?;
-        let relay = Relay::start(&config, &self.options).await?;
+        let relay = WanRelay::start(&config, &self.options).await?;
         let text = if as_json {
             let control = format!("http://{}", relay.control_address());
             json!({ "control": control, "links": relay.links() }).to_string()
@@ -38,7 +38,7 @@ impl RelayArgs {
 }
 
 /// Returns instructions for changing the links of a running relay.
-pub(crate) fn control_instructions(relay: &Relay) -> String {
+pub(crate) fn control_instructions(relay: &WanRelay) -> String {
     let control = relay.control_address();
     let links = relay.links();
     let Some(first) = links.first() else {
@@ -65,7 +65,7 @@ pub(crate) fn control_instructions(relay: &Relay) -> String {
     )
 }
 
-fn startup_banner(relay: &Relay) -> String {
+fn startup_banner(relay: &WanRelay) -> String {
     let links = relay.links();
     let mut text = format!(
         "\nThe relay is forwarding packets between regions. Its control API is at http://{}.\n\n{}\n",

@@ -2,7 +2,7 @@
 
 use crate::cli::text;
 use crate::config::link::Bandwidth;
-use crate::lab::wan::document::{Counts, LinkDocument, PathDocument};
+use crate::lab::wan::document::{PacketCounts, LinkDocument, PathDocument};
 
 const ADDRESS_HEADER: [&str; 2] = ["listen", "target"];
 
@@ -62,7 +62,7 @@ fn shape_cells(link: &LinkDocument) -> Vec<String> {
 
 /// Formats the counters. "Lost" covers simulated loss and partitions. "Dropped" covers full buffers
 /// and send failures.
-fn count_cells(counts: &Counts) -> Vec<String> {
+fn count_cells(counts: &PacketCounts) -> Vec<String> {
     let dropped = &counts.dropped;
     [
         counts.packets,

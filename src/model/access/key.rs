@@ -37,7 +37,7 @@ impl AccessKeyId {
 
 /// An access key in its stored form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AccessKey {
+pub struct AccessKeyRecord {
     /// Human-readable label.
     pub name: String,
     /// The key's permissions.
@@ -78,7 +78,7 @@ pub struct SealedSecret {
 #[error("a cluster admin set this key's rate limit, so only a cluster admin can change it")]
 pub struct LimitLocked;
 
-impl AccessKey {
+impl AccessKeyRecord {
     /// Merges concurrent versions into a key that allows an action only if every version does.
     /// Returns `None` if there are no versions.
     pub fn merge_versions(versions: impl IntoIterator<Item = Self>) -> Option<Self> {
@@ -190,9 +190,9 @@ mod tests {
             ["acme", "other"].map(|tenant| key(tenant_grant(Role::Admin, tenant), Vec::new()));
         let unrestricted = key(Grant::for_role(Role::Admin), Vec::new());
         for versions in [[unrestricted.clone(), acme.clone()], [acme.clone(), unrestricted]] {
-            assert_eq!(AccessKey::merge_versions(versions), Some(acme.clone()));
+            assert_eq!(AccessKeyRecord::merge_versions(versions), Some(acme.clone()));
         }
-        let grant = AccessKey::merge_versions([acme, other]).unwrap().grant;
+        let grant = AccessKeyRecord::merge_versions([acme, other]).unwrap().grant;
         for name in ["acme/shop", "other/shop"] {
             assert_eq!(grant.name_of(&name.parse().unwrap()), None, "{name}");
         }
@@ -210,7 +210,7 @@ mod tests {
             vec![secret(3, None), secret(1, Some(5))],
         );
         let concurrent = key(limited(Role::Reader, &["shop", "blog"]), vec![secret(1, Some(7))]);
-        let merged = AccessKey::merge_versions([unrestricted.clone(), weaker, concurrent]).unwrap();
+        let merged = AccessKeyRecord::merge_versions([unrestricted.clone(), weaker, concurrent]).unwrap();
         assert_eq!(
             merged,
             key(limited(Role::Reader, &["shop"]), vec![secret(1, Some(5))])
@@ -221,10 +221,10 @@ mod tests {
         revoked.revoke();
         assert!(revoked.grant.policies.is_empty(), "revocation drops the policies");
         for versions in [[unrestricted.clone(), revoked.clone()], [revoked, unrestricted]] {
-            let merged = AccessKey::merge_versions(versions).unwrap();
+            let merged = AccessKeyRecord::merge_versions(versions).unwrap();
             assert!(merged.is_revoked && merged.secrets.is_empty());
         }
-        assert_eq!(AccessKey::merge_versions([]), None);
+        assert_eq!(AccessKeyRecord::merge_versions([]), None);
     }
 
     #[test]
@@ -243,7 +243,7 @@ mod tests {
         ] {
             let versions = [one, other].map(|(rate, burst)| limited(rate, burst));
             let expected = limited(expected.0, expected.1);
-            assert_eq!(AccessKey::merge_versions(versions), Some(expected));
+            assert_eq!(AccessKeyRecord::merge_versions(versions), Some(expected));
         }
     }
 
@@ -256,7 +256,7 @@ mod tests {
         let concurrent = key.clone();
         assert_eq!(key.set_limit(strict, &cluster), Ok(()));
         let both = [key.clone(), concurrent];
-        for mut key in [key.clone(), AccessKey::merge_versions(both).unwrap()] {
+        for mut key in [key.clone(), AccessKeyRecord::merge_versions(both).unwrap()] {
             assert_eq!(key.set_limit(None, &acme), Err(LimitLocked));
             assert_eq!(key.limit, strict);
         }
@@ -284,7 +284,7 @@ mod tests {
             ([None, Some(&shop)], vec![&shop]),
         ] {
             let versions = policies.map(|policy| with(policy.cloned()));
-            let merged = AccessKey::merge_versions(versions).unwrap();
+            let merged = AccessKeyRecord::merge_versions(versions).unwrap();
             assert!(merged.grant.policies.iter().eq(expected));
             assert_eq!(merged.revision, 1);
         }
@@ -308,7 +308,7 @@ mod tests {
             assert!(later.may_replace(earlier) && !earlier.may_replace(later));
             assert!(later.may_replace(later));
             // The same two versions, written concurrently in two regions.
-            let merged = AccessKey::merge_versions([earlier.clone(), later.clone()]).unwrap();
+            let merged = AccessKeyRecord::merge_versions([earlier.clone(), later.clone()]).unwrap();
             assert!(merged.may_replace(earlier) && merged.may_replace(later));
         }
     }

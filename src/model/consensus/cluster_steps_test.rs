@@ -79,7 +79,7 @@ impl World {
         let bug = self.bug;
         let node = &mut self.nodes[index];
         let now = node.tick(self.now);
-        let epoch = Epoch {
+        let epoch = LeaderEpoch {
             term: node.vote.map_or(1, |vote| vote.term + 1),
             leader: node.id,
         };
@@ -106,7 +106,7 @@ impl World {
             .is_due(now, node.id, &order, |voter| suspected.contains(&voter))
     }
 
-    fn store_vote(&mut self, index: usize, to: usize, epoch: Epoch) {
+    fn store_vote(&mut self, index: usize, to: usize, epoch: LeaderEpoch) {
         let delay = self.rng.below(self.vote_write_ms_max * MS);
         let process = self.nodes[index].process.as_mut().unwrap();
         if self.bug == InjectedBug::LeaseWhileStoringVote {
@@ -118,7 +118,7 @@ impl World {
         }
     }
 
-    pub(super) fn on_vote_stored(&mut self, index: usize, to: usize, epoch: Epoch) {
+    pub(super) fn on_vote_stored(&mut self, index: usize, to: usize, epoch: LeaderEpoch) {
         let node = &mut self.nodes[index];
         let now = node.tick(self.now);
         node.step_down();
@@ -227,7 +227,7 @@ impl World {
         }
     }
 
-    fn on_vote_request(&mut self, index: usize, from: usize, epoch: Epoch) {
+    fn on_vote_request(&mut self, index: usize, from: usize, epoch: LeaderEpoch) {
         let is_rejected = self.is_chaotic && self.rng.percent(10);
         let node = &mut self.nodes[index];
         let now = node.tick(self.now);
@@ -246,7 +246,7 @@ impl World {
         }
     }
 
-    fn on_vote(&mut self, index: usize, from: MemberId, epoch: Epoch, floor: Hlc) {
+    fn on_vote(&mut self, index: usize, from: MemberId, epoch: LeaderEpoch, floor: Hlc) {
         let node = &mut self.nodes[index];
         let process = node.process.as_mut().unwrap();
         let Some((_, floors)) = process
@@ -293,7 +293,7 @@ impl World {
         let node = &mut self.nodes[index];
         let process = node.process.as_mut().unwrap();
         let is_adopted = self.bug != InjectedBug::FloorNotAdopted;
-        let is_stored = |(_, floor): &(Epoch, Hlc)| !is_adopted || process.floor.acknowledged() >= *floor;
+        let is_stored = |(_, floor): &(LeaderEpoch, Hlc)| !is_adopted || process.floor.acknowledged() >= *floor;
         let Some((epoch, floor)) = process.won.filter(is_stored) else {
             return;
         };
@@ -305,7 +305,7 @@ impl World {
         self.heartbeat(index);
     }
 
-    fn append(&mut self, index: usize, from: usize, epoch: Epoch, timestamp: Hlc) {
+    fn append(&mut self, index: usize, from: usize, epoch: LeaderEpoch, timestamp: Hlc) {
         let node = &mut self.nodes[index];
         let storing = node.process.as_ref().unwrap().storing;
         if node.vote.max(storing) > Some(epoch) {
@@ -319,7 +319,7 @@ impl World {
         self.send(index, from, Message::Appended(epoch, timestamp));
     }
 
-    fn on_appended(&mut self, index: usize, from: MemberId, epoch: Epoch, timestamp: Hlc) {
+    fn on_appended(&mut self, index: usize, from: MemberId, epoch: LeaderEpoch, timestamp: Hlc) {
         if self.nodes[index].leads() != Some(epoch) {
             return;
         }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::candidacy::Candidacy;
 use super::closed_timestamp::{ClosedTimestamp, ClosedTimestampFloor};
 use super::liveness::Liveness;
-use super::member::{Epoch, MemberId};
+use super::member::{LeaderEpoch, MemberId};
 use super::voters::Voters;
 use super::votes::{VOTER_LEASE_MS, VoterLeases};
 use crate::model::consensus::layout::GroupId;
@@ -80,17 +80,17 @@ enum Message {
         term: Option<u64>,
         timestamp: Hlc,
     },
-    RequestVote(Epoch),
-    Vote(Epoch, Hlc),
-    Append(Epoch, Hlc),
-    Appended(Epoch, Hlc),
+    RequestVote(LeaderEpoch),
+    Vote(LeaderEpoch, Hlc),
+    Append(LeaderEpoch, Hlc),
+    Appended(LeaderEpoch, Hlc),
 }
 
 #[derive(Debug, Clone)]
 enum Event {
     Poll,
     Deliver(usize, Message),
-    VoteStored(usize, Epoch),
+    VoteStored(usize, LeaderEpoch),
     FloorStored(Hlc),
     Start,
     Fault,
@@ -99,19 +99,19 @@ enum Event {
 struct Process {
     votes: VoterLeases,
     floor: ClosedTimestampFloor,
-    closed_timestamp: Option<(Epoch, ClosedTimestamp)>,
+    closed_timestamp: Option<(LeaderEpoch, ClosedTimestamp)>,
     /// Send time of the latest heartbeat that each voter acknowledged in this epoch.
     lease_granted_at: BTreeMap<MemberId, Tick>,
     last_timestamp: Hlc,
-    campaign: Option<(Epoch, BTreeMap<MemberId, Hlc>)>,
+    campaign: Option<(LeaderEpoch, BTreeMap<MemberId, Hlc>)>,
     /// Epoch of a won election, and the floor that must be durable before the node can lead.
-    won: Option<(Epoch, Hlc)>,
+    won: Option<(LeaderEpoch, Hlc)>,
     /// Pending proposals by timestamp: the highest closed timestamp in the group when each was
     /// proposed, and the nodes that have its entry.
     proposals: BTreeMap<Hlc, (Hlc, BTreeSet<MemberId>)>,
     liveness: Liveness,
     candidacy: Candidacy,
-    storing: Option<Epoch>,
+    storing: Option<LeaderEpoch>,
     /// Completion time of the latest floor write.
     floor_stored_at: u64,
 }
@@ -123,8 +123,8 @@ pub(super) struct Node {
     clock_stopped_for: u64,
     /// Offset of the wall clock, in microseconds.
     skew: u64,
-    vote: Option<Epoch>,
-    led: Option<Epoch>,
+    vote: Option<LeaderEpoch>,
+    led: Option<LeaderEpoch>,
     floor: Hlc,
     boot_id: u64,
     paused_until: u64,
@@ -141,7 +141,7 @@ impl Node {
     }
 
     /// Returns the epoch in which this node considers itself the leader.
-    pub(super) fn leads(&self) -> Option<Epoch> {
+    pub(super) fn leads(&self) -> Option<LeaderEpoch> {
         self.process
             .as_ref()?
             .closed_timestamp
@@ -180,7 +180,7 @@ pub(super) struct World {
     pub(super) blocked_links: BTreeMap<(usize, usize), u64>,
     /// Node with a hung disk. It persists no votes and claims no leadership in its heartbeats.
     pub(super) hung: Option<usize>,
-    pub(super) elected: Option<Epoch>,
+    pub(super) elected: Option<LeaderEpoch>,
     pub(super) elections: u64,
     pub(super) valid_lease_checks: u64,
     pub(super) commits: u64,

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::consensus::member::Epoch;
+use crate::model::consensus::member::LeaderEpoch;
 use crate::model::ids::PartitionId;
 
 /// Tracks a node's in-flight writes that may only run in their namespace's home region.
@@ -20,7 +20,7 @@ pub struct HomeWrites {
     /// Total number of writes started, which is also the number of the next write.
     next_number: u64,
     /// In-flight write numbers by partition and epoch. Empty sets are removed.
-    in_flight: BTreeMap<(PartitionId, Epoch), BTreeSet<u64>>,
+    in_flight: BTreeMap<(PartitionId, LeaderEpoch), BTreeSet<u64>>,
 }
 
 /// Handle for an in-flight write. Must be returned to the tracker when the write finishes,
@@ -28,7 +28,7 @@ pub struct HomeWrites {
 #[derive(Debug, PartialEq, Eq)]
 pub struct HomeWrite {
     partition: PartitionId,
-    epoch: Epoch,
+    epoch: LeaderEpoch,
     number: u64,
 }
 
@@ -39,7 +39,7 @@ pub struct HomeMark(u64);
 impl HomeWrites {
     /// Registers a write in the given epoch. Must be called before checking that this region is the
     /// home region.
-    pub fn start(&mut self, partition: PartitionId, epoch: Epoch) -> HomeWrite {
+    pub fn start(&mut self, partition: PartitionId, epoch: LeaderEpoch) -> HomeWrite {
         let number = self.next_number;
         self.next_number += 1;
         self.in_flight
@@ -74,7 +74,7 @@ impl HomeWrites {
     /// Returns whether any write that started before `mark` is still in flight in the given
     /// partition and epoch.
     #[must_use]
-    pub fn is_in_flight(&self, partition: PartitionId, epoch: Epoch, mark: HomeMark) -> bool {
+    pub fn is_in_flight(&self, partition: PartitionId, epoch: LeaderEpoch, mark: HomeMark) -> bool {
         let numbers = self.in_flight.get(&(partition, epoch));
         let first = numbers.and_then(BTreeSet::first);
         // `<`: the mark is the number of the next write.

@@ -13,12 +13,12 @@ use crate::model::ids::Incarnation;
 const P: PartitionId = PartitionId(0);
 const Q: PartitionId = PartitionId(1);
 
-fn epoch(term: u64, node: usize) -> Epoch {
+fn epoch(term: u64, node: usize) -> LeaderEpoch {
     let leader = MemberId {
         node: ["n1", "n2", "n3"][node].parse().unwrap(),
         incarnation: Incarnation(1),
     };
-    Epoch { term, leader }
+    LeaderEpoch { term, leader }
 }
 
 #[test]
@@ -86,9 +86,9 @@ enum Step {
     /// Registered as in flight under its epoch.
     Registered(HomeWrite),
     /// Passed the home region check.
-    HomeChecked(Epoch, Option<HomeWrite>),
+    HomeChecked(LeaderEpoch, Option<HomeWrite>),
     /// Submitted to the partition. No longer registered if its client has disconnected.
-    Submitted(Epoch, Option<HomeWrite>),
+    Submitted(LeaderEpoch, Option<HomeWrite>),
 }
 
 struct Write {
@@ -102,12 +102,12 @@ enum HandoverState {
     NotStarted,
     Waiting {
         node: usize,
-        epoch: Epoch,
+        epoch: LeaderEpoch,
         mark: HomeMark,
     },
     Draining {
         node: usize,
-        epoch: Epoch,
+        epoch: LeaderEpoch,
     },
     Responded,
 }
@@ -118,15 +118,15 @@ struct World {
     /// `true` until the first write of the handover is committed.
     is_home: bool,
     /// Epoch of the latest election.
-    epoch: Epoch,
+    epoch: LeaderEpoch,
     /// Latest epoch whose barrier entry is committed.
-    served: Epoch,
+    served: LeaderEpoch,
     /// Epoch in which each node considers itself the leader.
-    leads_in: [Option<Epoch>; 3],
+    leads_in: [Option<LeaderEpoch>; 3],
     /// Whether each node has applied all entries that precede its election.
     serves: [bool; 3],
     /// Epochs of the unresolved proposals that each node has submitted to openraft.
-    proposed: [Vec<Epoch>; 3],
+    proposed: [Vec<LeaderEpoch>; 3],
     writes: Vec<Write>,
     trackers: [HomeWrites; 3],
     handover: HandoverState,

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::model::consensus::bootstrap_error::comma_separated;
 use crate::model::consensus::layout::{GroupId, Layout, REGION_GROUP};
 use crate::model::consensus::member::MemberId;
-use crate::model::consensus::membership::{Members, NodeRole, Plan};
+use crate::model::consensus::membership::{Members, NodeRole, MembershipPlan};
 use crate::model::consensus::recovery::{ReplicaReport, are_on_different_branches};
-use crate::model::consensus::{Epoch, ReplicationFactor};
+use crate::model::consensus::{LeaderEpoch, ReplicationFactor};
 use crate::model::ids::{Incarnation, NodeId, Zone};
 use crate::model::mutation::{self, Mutation};
 use crate::model::raft::{RaftIndex, Term};
@@ -113,7 +113,7 @@ pub enum Basis {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rebuild {
     /// The first term of the new incarnation, and the node that rebuilds the group.
-    pub epoch: Epoch,
+    pub epoch: LeaderEpoch,
     /// The term of the node's last log entry when the plan was computed. A different term means
     /// that the plan is outdated.
     pub last_term: Option<Term>,
@@ -163,7 +163,7 @@ impl RegionSurvey {
 
         let (term, placement) = (
             self.new_term(),
-            Plan::new(self.layout, self.factor, members, &self.zones),
+            MembershipPlan::new(self.layout, self.factor, members, &self.zones),
         );
         let mut groups = Vec::new();
         for group in self.layout.groups() {
@@ -250,7 +250,7 @@ impl RegionSurvey {
         &self,
         group: GroupId,
         replicas: &Replicas<'_>,
-        placement: &Plan,
+        placement: &MembershipPlan,
         term: Term,
     ) -> Option<GroupRecovery> {
         let preferred = placement.order(group).first();
@@ -285,7 +285,7 @@ impl RegionSurvey {
             basis,
             discarded_entries: last_index.saturating_sub(keep_through.0),
             rebuild: Rebuild {
-                epoch: Epoch {
+                epoch: LeaderEpoch {
                     term: term.0,
                     leader: source,
                 },

@@ -26,7 +26,7 @@ impl fmt::Debug for MemberId {
 /// Identifies a period of leadership by its Raft term and leader. Epochs are ordered like
 /// openraft's votes and log IDs, so a later epoch compares greater.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Epoch {
+pub struct LeaderEpoch {
     /// The term of the vote.
     pub term: u64,
     /// The member that received the vote. A term can have several successive leaders.

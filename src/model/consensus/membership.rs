@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::consensus::layout::{GroupId, Layout, REGION_GROUP};
 use crate::model::consensus::member::MemberId;
-use crate::model::consensus::placement::{PlacementNode, place};
+use crate::model::consensus::placement::{ReplicaAssignmentNode, place};
 use crate::model::consensus::voters::Voters;
 use crate::model::ids::{NodeId, Zone};
 
@@ -134,7 +134,7 @@ pub type Members = BTreeMap<MemberId, NodeRole>;
 
 /// The target membership of every group in a region.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Plan {
+pub struct MembershipPlan {
     layout: Layout,
     members: Members,
     orders: BTreeMap<GroupId, Vec<MemberId>>,
@@ -142,7 +142,7 @@ pub struct Plan {
     learners: BTreeMap<GroupId, Vec<MemberId>>,
 }
 
-impl Plan {
+impl MembershipPlan {
     /// Computes the plan for `members`, using the configured `zones`.
     #[must_use]
     pub fn new(
@@ -263,9 +263,9 @@ fn replicas(
     // Only one incarnation of a node is a member at a time. If there were two, the later one would
     // be the reachable one.
     let by_name: BTreeMap<NodeId, MemberId> = members.iter().map(|member| (member.node, *member)).collect();
-    let nodes: Vec<PlacementNode> = by_name
+    let nodes: Vec<ReplicaAssignmentNode> = by_name
         .keys()
-        .map(|node| PlacementNode {
+        .map(|node| ReplicaAssignmentNode {
             id: *node,
             zone: zones.get(node).copied(),
         })

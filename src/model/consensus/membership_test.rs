@@ -21,9 +21,9 @@ fn active(names: &[&str]) -> Members {
         .collect()
 }
 
-fn plan(members: &Members, factor: usize) -> Plan {
+fn plan(members: &Members, factor: usize) -> MembershipPlan {
     let factor = ReplicationFactor::for_region(Some(i64::try_from(factor).unwrap()), 9).unwrap();
-    Plan::new(layout(), factor, members.clone(), &BTreeMap::new())
+    MembershipPlan::new(layout(), factor, members.clone(), &BTreeMap::new())
 }
 
 fn group(id: GroupId, names: &[&str]) -> GroupMembers {
@@ -55,7 +55,7 @@ fn apply(group: &mut GroupMembers, step: &MembershipStep) {
 
 /// Applies steps until `group` satisfies `plan`, transferring leadership when no other step is
 /// possible. Returns the minimum number of voters during the change.
-fn settle(plan: &Plan, group: &mut GroupMembers) -> usize {
+fn settle(plan: &MembershipPlan, group: &mut GroupMembers) -> usize {
     let mut leader = *group.voters.latest().first().unwrap();
     let mut min_voters = usize::MAX;
     for _ in 0..20 {

@@ -33,7 +33,7 @@ const PARENT_WEIGHT: i64 = 4;
 
 /// A node as input to placement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PlacementNode {
+pub struct ReplicaAssignmentNode {
     /// Node name, unique within the region.
     pub id: NodeId,
     /// The node's failure domain. A node without a zone is treated as a separate zone.
@@ -46,7 +46,7 @@ pub struct PlacementNode {
 pub fn place(
     layout: Layout,
     factor: ReplicationFactor,
-    nodes: &[PlacementNode],
+    nodes: &[ReplicaAssignmentNode],
 ) -> BTreeMap<GroupId, Vec<NodeId>> {
     let count = factor.get().min(nodes.len());
     let mut nodes = nodes.to_vec();
@@ -79,9 +79,9 @@ struct Candidate {
 type Ranking = Vec<Candidate>;
 
 /// Ranks the nodes for each group by zone-aware rendezvous hashing.
-fn rank(layout: Layout, nodes: &[PlacementNode]) -> Vec<Ranking> {
+fn rank(layout: Layout, nodes: &[ReplicaAssignmentNode]) -> Vec<Ranking> {
     let mut first_in_zone = BTreeMap::new();
-    let candidate = |(index, node): (usize, &PlacementNode)| Candidate {
+    let candidate = |(index, node): (usize, &ReplicaAssignmentNode)| Candidate {
         node: index,
         zone: node
             .zone
@@ -115,10 +115,10 @@ fn rank(layout: Layout, nodes: &[PlacementNode]) -> Vec<Ranking> {
 }
 
 /// Returns the rendezvous hash of each node for `group`.
-fn hash_nodes(group: GroupId, nodes: &[PlacementNode]) -> Vec<u32> {
+fn hash_nodes(group: GroupId, nodes: &[ReplicaAssignmentNode]) -> Vec<u32> {
     let id = [group.first.0.to_le_bytes(), group.last.0.to_le_bytes()];
     let key = blake3::derive_key(CONTEXT, id.as_flattened());
-    let hash = |node: &PlacementNode| {
+    let hash = |node: &ReplicaAssignmentNode| {
         let hash = blake3::keyed_hash(&key, node.id.as_str().as_bytes());
         u32::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"))
     };

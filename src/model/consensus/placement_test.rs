@@ -7,22 +7,22 @@ use crate::model::ids::PartitionCount;
 
 type Placement = BTreeMap<GroupId, Vec<NodeId>>;
 
-fn node(name: &str, zone: Option<&str>) -> PlacementNode {
-    PlacementNode {
+fn node(name: &str, zone: Option<&str>) -> ReplicaAssignmentNode {
+    ReplicaAssignmentNode {
         id: name.parse().unwrap(),
         zone: zone.map(|zone| zone.parse().unwrap()),
     }
 }
 
 /// Returns nodes without a zone, numbered from 1.
-fn numbered(prefix: &str, count: usize) -> Vec<PlacementNode> {
+fn numbered(prefix: &str, count: usize) -> Vec<ReplicaAssignmentNode> {
     (1..=count)
         .map(|number| node(&format!("{prefix}-{number}"), None))
         .collect()
 }
 
 /// Places 64 partitions at the split level for `nodes`.
-fn placed(replicas: i64, nodes: &[PlacementNode]) -> Placement {
+fn placed(replicas: i64, nodes: &[ReplicaAssignmentNode]) -> Placement {
     let layout = Layout::new(
         PartitionCount::new(64).unwrap(),
         SplitLevel::for_nodes(nodes.len()),
@@ -36,7 +36,7 @@ fn placed(replicas: i64, nodes: &[PlacementNode]) -> Placement {
 
 /// Returns the largest difference between two nodes in the number of data groups that list the node
 /// at `positions`.
-fn imbalance(placement: &Placement, nodes: &[PlacementNode], positions: Range<usize>) -> usize {
+fn imbalance(placement: &Placement, nodes: &[ReplicaAssignmentNode], positions: Range<usize>) -> usize {
     let selected = placement
         .values()
         .skip(1)
@@ -48,11 +48,11 @@ fn imbalance(placement: &Placement, nodes: &[PlacementNode], positions: Range<us
 }
 
 /// Generates nodes with arbitrary names and optional zones, and a valid replication factor.
-fn regions() -> impl Strategy<Value = (Vec<PlacementNode>, i64)> {
+fn regions() -> impl Strategy<Value = (Vec<ReplicaAssignmentNode>, i64)> {
     let zone = prop_oneof![Just(None), "[a-d]".prop_map(Some)];
     let nodes = prop::collection::btree_map("[a-z0-9]{1,6}", zone, 1..12);
     (nodes, prop::sample::select(vec![1_i64, 3, 5])).prop_map(|(nodes, replicas)| {
-        let nodes: Vec<PlacementNode> = nodes
+        let nodes: Vec<ReplicaAssignmentNode> = nodes
             .iter()
             .map(|(name, zone)| node(name, zone.as_deref()))
             .collect();
@@ -62,7 +62,7 @@ fn regions() -> impl Strategy<Value = (Vec<PlacementNode>, i64)> {
 }
 
 /// Counts the nodes of `selected` in each zone. Ignores nodes without a zone.
-fn by_zone(nodes: &[PlacementNode], selected: &[NodeId]) -> BTreeMap<Zone, usize> {
+fn by_zone(nodes: &[ReplicaAssignmentNode], selected: &[NodeId]) -> BTreeMap<Zone, usize> {
     let mut counts: BTreeMap<Zone, usize> = BTreeMap::new();
     for node in nodes {
         if let Some(zone) = node.zone {
@@ -74,7 +74,7 @@ fn by_zone(nodes: &[PlacementNode], selected: &[NodeId]) -> BTreeMap<Zone, usize
 
 #[test]
 fn placement_matches_golden_values() {
-    let text = |nodes: &[PlacementNode]| -> Vec<String> {
+    let text = |nodes: &[ReplicaAssignmentNode]| -> Vec<String> {
         let names = |order: &Vec<NodeId>| order.iter().map(NodeId::as_str).collect::<Vec<_>>().join(" ");
         placed(3, nodes).values().take(8).map(names).collect()
     };
@@ -193,7 +193,7 @@ proptest! {
             }
             // A node without a zone counts as its own zone, so it is skipped only if no zone has
             // more than one replica.
-            let apart = |node: &&PlacementNode| node.zone.is_none();
+            let apart = |node: &&ReplicaAssignmentNode| node.zone.is_none();
             let left_out = nodes.iter().filter(apart).any(|node| !order.contains(&node.id));
             prop_assert!(!left_out || most <= 1);
         }

@@ -9,7 +9,7 @@
 //!
 //! Each partition has at most one proposal in flight, so at most one is unresolved.
 
-use crate::model::consensus::member::Epoch;
+use crate::model::consensus::member::LeaderEpoch;
 
 /// Sequence number of a proposal, unique within one partition and one run of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,20 +17,20 @@ pub struct ProposalId(pub u64);
 
 /// The final outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Resolution {
+pub enum ProposalResolution {
     Applied,
     NeverApplied,
 }
 
 /// Returns whether an entry takes effect, which requires that it was proposed and logged in the
 /// same epoch.
-pub fn takes_effect(proposed_in: Epoch, logged_in: Epoch) -> bool {
+pub fn takes_effect(proposed_in: LeaderEpoch, logged_in: LeaderEpoch) -> bool {
     proposed_in == logged_in
 }
 
 /// The unresolved proposal of a partition, if any, with the proposer's associated state.
 #[derive(Debug)]
-pub struct OpenProposal<T>(Option<(ProposalId, Epoch, T)>);
+pub struct OpenProposal<T>(Option<(ProposalId, LeaderEpoch, T)>);
 
 impl<T> Default for OpenProposal<T> {
     fn default() -> Self {
@@ -44,7 +44,7 @@ impl<T> OpenProposal<T> {
     /// # Panics
     /// Panics if another proposal is unresolved, because the new proposal would be based on unknown
     /// state.
-    pub fn on_proposed(&mut self, id: ProposalId, epoch: Epoch, state: T) {
+    pub fn on_proposed(&mut self, id: ProposalId, epoch: LeaderEpoch, state: T) {
         assert!(
             self.0.is_none(),
             "at most one proposal is in flight per partition"
@@ -66,15 +66,15 @@ impl<T> OpenProposal<T> {
     /// and it took effect. Returns the proposal's state and outcome once it is resolved.
     pub fn on_applied(
         &mut self,
-        logged_in: Epoch,
+        logged_in: LeaderEpoch,
         applied_id: Option<ProposalId>,
-    ) -> Option<(T, Resolution)> {
+    ) -> Option<(T, ProposalResolution)> {
         let (id, epoch, _) = self.0.as_ref()?;
         let resolution = if applied_id == Some(*id) {
-            Resolution::Applied
+            ProposalResolution::Applied
         // `>`: the proposal can still be applied later in its own epoch.
         } else if logged_in > *epoch {
-            Resolution::NeverApplied
+            ProposalResolution::NeverApplied
         } else {
             return None;
         };

@@ -6,12 +6,12 @@ use super::*;
 use crate::model::consensus::member::MemberId;
 use crate::model::ids::Incarnation;
 
-fn epoch(term: u64) -> Epoch {
+fn epoch(term: u64) -> LeaderEpoch {
     let leader = MemberId {
         node: "n".parse().unwrap(),
         incarnation: Incarnation::FIRST,
     };
-    Epoch { term, leader }
+    LeaderEpoch { term, leader }
 }
 
 fn proposed(term: u64) -> OpenProposal<ProposalId> {
@@ -29,7 +29,7 @@ fn applying_entry_resolves_proposal() {
     assert_eq!(open.on_applied(epoch(5), None), None);
     assert_eq!(
         open.on_applied(epoch(5), Some(ID)),
-        Some((ID, Resolution::Applied))
+        Some((ID, ProposalResolution::Applied))
     );
     assert_eq!((open.is_open(), open.on_applied(epoch(6), None)), (false, None));
 }
@@ -44,7 +44,7 @@ fn later_epoch_resolves_proposal_as_never_applied() {
     );
     assert_eq!(
         open.on_applied(epoch(6), None),
-        Some((ID, Resolution::NeverApplied))
+        Some((ID, ProposalResolution::NeverApplied))
     );
 }
 
@@ -85,8 +85,8 @@ enum InjectedBug {
 
 #[derive(Debug, Clone, Copy)]
 struct Entry {
-    logged_in: Epoch,
-    proposed_in: Epoch,
+    logged_in: LeaderEpoch,
+    proposed_in: LeaderEpoch,
     id: Option<ProposalId>,
 }
 
@@ -145,9 +145,9 @@ fn differences(fates: &[(Fate, bool)], bug: InjectedBug) -> usize {
         }
         let is_applied = log.iter().any(|entry| entry.id == Some(id) && has_effect(entry));
         let expected = if is_applied {
-            Resolution::Applied
+            ProposalResolution::Applied
         } else {
-            Resolution::NeverApplied
+            ProposalResolution::NeverApplied
         };
         differences += usize::from(reported != Some((id, expected)));
     }

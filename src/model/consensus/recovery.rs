@@ -106,12 +106,12 @@ pub struct Rejoin {
 /// The Raft state that a recovering node has collected from the replicas of one group, including
 /// its own replica.
 #[derive(Debug)]
-pub struct Survey {
+pub struct RecoverySurvey {
     local: MemberId,
     reports: BTreeMap<MemberId, ReplicaReport>,
 }
 
-impl Survey {
+impl RecoverySurvey {
     /// Creates an empty survey for the recovering node `local`.
     #[must_use]
     pub fn new(local: MemberId) -> Self {
@@ -238,8 +238,8 @@ mod tests {
     }
 
     /// The survey of `a`, with reports from `recovered` and `recovering`.
-    fn survey(voters: &str, recovered: &[&str], recovering: &[&str]) -> Survey {
-        let mut survey = Survey::new(member("a"));
+    fn survey(voters: &str, recovered: &[&str], recovering: &[&str]) -> RecoverySurvey {
+        let mut survey = RecoverySurvey::new(member("a"));
         survey.insert(member("a"), report(voters, 3, false));
         for (names, is_recovered) in [(recovered, true), (recovering, false)] {
             for name in names {

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 
 use crate::model::consensus::layout::GroupId;
-use crate::model::consensus::member::{Epoch, MemberId};
+use crate::model::consensus::member::{LeaderEpoch, MemberId};
 use crate::model::consensus::voters::Voters;
 use crate::model::tick::Tick;
 
@@ -56,13 +56,13 @@ pub struct VoterLeases {
 #[derive(Debug, Clone, Copy, Default)]
 struct GroupLease {
     /// The latest epoch that this node has voted in or observed.
-    latest: Option<Epoch>,
+    latest: Option<LeaderEpoch>,
     /// The latest epoch in which this node acknowledged a leader's heartbeat.
-    acknowledged: Option<Epoch>,
+    acknowledged: Option<LeaderEpoch>,
     /// The leaseholder and the expiration time of its lease.
     lease: Option<(MemberId, Tick)>,
     /// The vote that is being persisted.
-    pending_vote: Option<Epoch>,
+    pending_vote: Option<LeaderEpoch>,
 }
 
 impl VoterLeases {
@@ -82,7 +82,7 @@ impl VoterLeases {
     /// A vote that never reached the disk is discarded. Keeping it would stop this node from ever
     /// acknowledging the current leader, even when the node itself leads. A lease that was already
     /// granted remains in effect.
-    pub fn start_group(&mut self, group: GroupId, stored: Option<Epoch>) {
+    pub fn start_group(&mut self, group: GroupId, stored: Option<LeaderEpoch>) {
         let group = self.groups.entry(group).or_default();
         group.latest = stored.max(group.acknowledged);
         group.pending_vote = None;
@@ -100,7 +100,7 @@ impl VoterLeases {
 
     /// Records that the group has reached `epoch`, as shown by a leader's entries or by a vote that
     /// is about to be persisted.
-    pub fn observe_epoch(&mut self, group: GroupId, epoch: Epoch) {
+    pub fn observe_epoch(&mut self, group: GroupId, epoch: LeaderEpoch) {
         let group = self.groups.entry(group).or_default();
         group.latest = group.latest.max(Some(epoch));
     }
@@ -119,7 +119,7 @@ impl VoterLeases {
     ) -> Vec<GroupId> {
         let mut excluded = Vec::new();
         for (id, term) in leads {
-            let epoch = Some(Epoch {
+            let epoch = Some(LeaderEpoch {
                 term: *term,
                 leader: sender,
             });
@@ -140,7 +140,7 @@ impl VoterLeases {
 
     /// Releases the lease of a leader that has stepped down. That leader must not rely on the lease
     /// again in `epoch`.
-    pub fn release(&mut self, group: GroupId, epoch: Epoch) {
+    pub fn release(&mut self, group: GroupId, epoch: LeaderEpoch) {
         let group = self.groups.entry(group).or_default();
         // A delayed message must not release a lease that the same leader obtained in a later
         // epoch.
@@ -153,7 +153,7 @@ impl VoterLeases {
     /// vote is pending until [`Self::finish_vote`] reports the outcome. Must be called before the
     /// request is passed to openraft.
     #[must_use]
-    pub fn try_start_vote(&mut self, now: Tick, group: GroupId, candidate: Epoch) -> bool {
+    pub fn try_start_vote(&mut self, now: Tick, group: GroupId, candidate: LeaderEpoch) -> bool {
         let group = self.groups.entry(group).or_default();
         // `<`: the expiration time is exclusive. The leader's lease is shorter by more than the
         // clock drift.

@@ -11,8 +11,8 @@ fn at(ms: u64) -> Tick {
     Tick::from_millis(10_000 + ms)
 }
 
-fn epoch(term: u64, leader: &str) -> Epoch {
-    Epoch {
+fn epoch(term: u64, leader: &str) -> LeaderEpoch {
+    LeaderEpoch {
         term,
         leader: member(leader),
     }
@@ -27,7 +27,7 @@ fn heartbeat(votes: &mut VoterLeases, now: Tick, leader: &str, term: u64) -> Vec
     votes.acknowledge(now, member(leader), &[(G, term)].into())
 }
 
-fn grant(votes: &mut VoterLeases, now: Tick, epoch: Epoch) -> bool {
+fn grant(votes: &mut VoterLeases, now: Tick, epoch: LeaderEpoch) -> bool {
     let is_allowed = votes.try_start_vote(now, G, epoch);
     if is_allowed {
         votes.finish_vote(G, true);

@@ -2,7 +2,7 @@
 
 use super::DurabilityState::{AtRisk, Complete, Lost, Reduced, Unavailable};
 use super::Elsewhere::{ColdStore, Nowhere, OtherRegion};
-use super::{Check, Elsewhere, Findings, Holders, Intent, Redundancy};
+use super::{Check, Elsewhere, DurabilityFindings, Holders, Intent, Redundancy};
 use crate::model::health::Subject;
 use crate::model::ids::NodeId;
 
@@ -66,7 +66,7 @@ fn state_and_tolerance_follow_the_confirmed_copies() {
         (also(OtherRegion, replicas("")), Reduced, None),
         (also(ColdStore, replicas("")), Complete, None),
     ] {
-        let mut findings = Findings::default();
+        let mut findings = DurabilityFindings::default();
         findings.add(&data);
         let tally = findings.tallies[&data.subject];
         assert_eq!((tally.state(), tally.tolerance), (state, tolerance), "{data:?}");

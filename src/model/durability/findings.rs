@@ -103,13 +103,13 @@ impl Tally {
 
 /// The totals for one engine in one region.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Findings {
+pub struct DurabilityFindings {
     pub tallies: BTreeMap<Subject, Tally>,
     /// Whether some partition has too few up-to-date voters to accept writes.
     pub has_lost_quorum: bool,
 }
 
-impl Findings {
+impl DurabilityFindings {
     pub fn add(&mut self, data: &Redundancy) {
         self.tallies.entry(data.subject).or_default().add(data);
         let quorum = data.quorum.as_ref();

@@ -1,6 +1,6 @@
 //! Computes how many more failures a region's data can survive (decision 0097).
 //!
-//! A survey describes each partition and each referenced chunk as a [`Redundancy`]. [`Findings`]
+//! A survey describes each partition and each referenced chunk as a [`Redundancy`]. [`DurabilityFindings`]
 //! sums them up for status reports, probes and metrics. A [`Check`] evaluates the same evidence
 //! without some nodes, for commands that stop or remove them.
 
@@ -11,5 +11,5 @@ mod findings;
 mod redundancy;
 
 pub use check::{Check, Intent};
-pub use findings::{DurabilityState, Findings, Tally};
+pub use findings::{DurabilityState, DurabilityFindings, Tally};
 pub use redundancy::{Elsewhere, Holders, Redundancy};

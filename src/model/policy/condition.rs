@@ -142,7 +142,7 @@ pub struct RequestContext {
 
 /// A policy condition: an operator, a condition key and the values to compare against.
 #[derive(Debug)]
-pub(super) struct Condition {
+pub(super) struct PolicyCondition {
     key: ConditionKey,
     quantifier: Quantifier,
     is_negated: bool,
@@ -180,7 +180,7 @@ enum Comparison {
     Network(Box<[IpNetwork]>),
 }
 
-impl Condition {
+impl PolicyCondition {
     /// Parses one condition.
     ///
     /// # Errors

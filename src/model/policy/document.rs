@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use crate::model::access::AccessKeyId;
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
-use crate::model::policy::condition::Condition;
+use crate::model::policy::condition::PolicyCondition;
 use crate::model::policy::pattern::Patterns;
 use crate::model::policy::permission::PermissionSet;
 use crate::model::policy::{Decision, LOG_SERVICE, Policy, PrincipalPattern, Principals, Statement};
@@ -153,7 +153,7 @@ fn parse_statement(document: &RawValue, bucket: Option<&Namespace>) -> Result<St
     let mut conditions = Vec::new();
     for (operator, compared) in &document.condition.0 {
         for (key, values) in &compared.0 {
-            conditions.push(Condition::parse(operator, key, &values.0)?);
+            conditions.push(PolicyCondition::parse(operator, key, &values.0)?);
         }
     }
     Ok(Statement {

@@ -27,7 +27,7 @@ use crate::model::bucket::{Bucket, RESTRICT_PUBLIC_BUCKETS};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, Tenant};
 
-use condition::Condition;
+use condition::PolicyCondition;
 use pattern::Patterns;
 use permission::PermissionSet;
 
@@ -53,7 +53,7 @@ struct Statement {
     resources: Patterns,
     /// Whether the statement applies to all resources except those listed (`NotResource`).
     excludes_resources: bool,
-    conditions: Box<[Condition]>,
+    conditions: Box<[PolicyCondition]>,
 }
 
 #[derive(Debug)]
@@ -358,14 +358,14 @@ impl Policy {
     #[must_use]
     pub fn checks_existing_tags(&self) -> bool {
         let mut conditions = self.statements.iter().flat_map(|statement| &statement.conditions);
-        conditions.any(Condition::checks_existing_tags)
+        conditions.any(PolicyCondition::checks_existing_tags)
     }
 
     /// Returns whether any condition tests the tags or ACL that a request sets on an object.
     #[must_use]
     pub fn checks_new_object(&self) -> bool {
         let mut conditions = self.statements.iter().flat_map(|statement| &statement.conditions);
-        conditions.any(Condition::checks_new_object)
+        conditions.any(PolicyCondition::checks_new_object)
     }
 
     /// Returns the tenants that the policy names as principals.
@@ -388,7 +388,7 @@ impl Policy {
             let principals = statement.principals.as_ref();
             statement.effect == Decision::Allow
                 && principals.is_some_and(|principals| principals.named.iter().any(is_wildcard))
-                && !statement.conditions.iter().any(Condition::restricts_clients)
+                && !statement.conditions.iter().any(PolicyCondition::restricts_clients)
         })
     }
 

@@ -11,7 +11,7 @@ use super::MemberState::{Active, Evicting, Joining, Leaving, Removed};
 use super::{Epoch, RegionList, RegionListError};
 use crate::model::ids::{PartitionCount, RegionId};
 use crate::model::placement::{
-    CopyId, PLACEMENTS_MAX, Placement, PlacementError, PlacementId, PlacementMember, PlacementName, Transit,
+    CopyId, PLACEMENTS_MAX, PlacementRecord, PlacementError, PlacementId, PlacementMember, PlacementName, Transit,
 };
 
 /// Number of obsolete copies that a list records, which adds at most 18 KB to a handshake. A node
@@ -23,12 +23,12 @@ type Transition = Result<RegionList, RegionListError>;
 impl RegionList {
     /// Returns the placements in order of creation. Empty in the list of a placement's engine.
     #[must_use]
-    pub fn placements(&self) -> &[Placement] {
+    pub fn placements(&self) -> &[PlacementRecord] {
         &self.placements
     }
 
     #[must_use]
-    pub fn placement(&self, name: &PlacementName) -> Option<&Placement> {
+    pub fn placement(&self, name: &PlacementName) -> Option<&PlacementRecord> {
         self.placements
             .iter()
             .find(|placement| placement.id.name == *name)
@@ -36,7 +36,7 @@ impl RegionList {
 
     /// Returns the definition of `id`, unless the placement was deleted or replaced.
     #[must_use]
-    pub fn definition(&self, id: PlacementId) -> Option<&Placement> {
+    pub fn definition(&self, id: PlacementId) -> Option<&PlacementRecord> {
         self.placements.iter().find(|placement| placement.id == id)
     }
 
@@ -72,7 +72,7 @@ impl RegionList {
             .iter()
             .map(|placement| placement.id.name)
             .collect();
-        let has_valid_members = |placement: &Placement| {
+        let has_valid_members = |placement: &PlacementRecord| {
             let regions: BTreeSet<_> = placement.members.iter().map(|member| member.region).collect();
             regions.len() == placement.members.len() && regions.iter().all(|id| self.entry(id).is_some())
         };
@@ -125,7 +125,7 @@ impl RegionList {
         }
         let mut next = self.advanced();
         let members = regions.iter().map(|region| self.new_member(name, *region));
-        next.placements.push(Placement {
+        next.placements.push(PlacementRecord {
             id: PlacementId {
                 name,
                 created: next.epoch,
@@ -276,7 +276,7 @@ impl RegionList {
     fn amend_placement(
         &self,
         name: PlacementName,
-        edit: impl FnOnce(&mut Placement) -> Result<(), PlacementError>,
+        edit: impl FnOnce(&mut PlacementRecord) -> Result<(), PlacementError>,
     ) -> Transition {
         let mut next = self.advanced();
         let placement = next
@@ -323,7 +323,7 @@ impl RegionList {
 
     /// Returns the members of `placement` after the changes that this list has completed, or `None`
     /// if the members are up to date.
-    fn progress(&self, placement: &Placement) -> Option<Vec<PlacementMember>> {
+    fn progress(&self, placement: &PlacementRecord) -> Option<Vec<PlacementMember>> {
         let update = |member: &PlacementMember| match (member.state, self.state(&member.region)) {
             (Joining, Some(Active)) => Some(PlacementMember {
                 state: Active,
@@ -341,7 +341,7 @@ impl RegionList {
 
 /// Marks `region` as leaving, or as evicted if the removal is forced or the region is a learner.
 fn withdraw(
-    placement: &mut Placement,
+    placement: &mut PlacementRecord,
     region: RegionId,
     is_forced: bool,
     epoch: Epoch,
@@ -372,7 +372,7 @@ fn withdraw(
     Ok(())
 }
 
-fn reactivate(placement: &mut Placement, region: RegionId, epoch: Epoch) {
+fn reactivate(placement: &mut PlacementRecord, region: RegionId, epoch: Epoch) {
     for member in &mut placement.members {
         if (member.region, member.state) == (region, Leaving) {
             (member.state, placement.revision) = (Active, epoch);

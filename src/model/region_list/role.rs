@@ -172,7 +172,7 @@ impl RegionList {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::region_list::Comparison;
+    use crate::model::region_list::RegionListComparison;
 
     #[test]
     fn transitions_keep_a_primary_and_create_no_chains() {
@@ -189,7 +189,7 @@ mod tests {
             (0, a)
         );
         let other = first.set_role(c, Some(of(a))).unwrap();
-        assert_eq!(list.compare(&other), Comparison::Conflicting);
+        assert_eq!(list.compare(&other), RegionListComparison::Conflicting);
 
         let leaving = list.decommission(a, b).unwrap();
         let single = list.set_role(a, Some(of(b))).unwrap();

@@ -18,7 +18,7 @@ use crate::model::change::EncodedCommit;
 use crate::model::frontier::Frontier;
 use crate::model::ids::{RegionId, ReplicaId, Seq};
 use crate::model::limits;
-use crate::model::partition::{CommitRejection, Delivery, delivery};
+use crate::model::partition::{CommitRejection, CommitOrder, delivery};
 use crate::model::tick::Tick;
 use crate::model::vector::{Dot, VersionVector};
 
@@ -122,9 +122,9 @@ impl Inbox {
     ) -> Result<OfferOutcome, CommitRejection> {
         let commit = &offered.commit;
         match delivery(vector, commit) {
-            Delivery::Duplicate => return Ok(OfferOutcome::Duplicate),
-            Delivery::Overlapping => return Err(CommitRejection::overlap(vector, commit)),
-            Delivery::Next | Delivery::Early => {}
+            CommitOrder::Duplicate => return Ok(OfferOutcome::Duplicate),
+            CommitOrder::Overlapping => return Err(CommitRejection::overlap(vector, commit)),
+            CommitOrder::Next | CommitOrder::Early => {}
         }
         let position = (commit.origin, commit.first_seq);
         if self.buffered.contains_key(&position) {
@@ -138,7 +138,7 @@ impl Inbox {
         let shares = self.peers.max(1) * if follows_gap { 2 } else { 1 };
         let is_full = load.commits + 1 > limits::HELD_COMMITS_MAX / shares
             || load.bytes + size_bytes > limits::HELD_BYTES_MAX / shares;
-        if is_full && delivery(vector, commit) != Delivery::Next {
+        if is_full && delivery(vector, commit) != CommitOrder::Next {
             return Ok(OfferOutcome::Full);
         }
         load.commits += 1;
@@ -163,19 +163,19 @@ impl Inbox {
         loop {
             let first = self.first_position(origin)?;
             match delivery(vector, &self.buffered[&first].offered.commit) {
-                Delivery::Duplicate => {
+                CommitOrder::Duplicate => {
                     self.remove(first);
                 }
-                Delivery::Overlapping => {
+                CommitOrder::Overlapping => {
                     let held = self.remove(first);
                     let rejection = CommitRejection::overlap(vector, &held.offered.commit);
                     return Some(Dequeued::Rejected(rejection, held.source));
                 }
-                Delivery::Next if !self.buffered[&first].is_blocked => {
+                CommitOrder::Next if !self.buffered[&first].is_blocked => {
                     let held = self.remove(first);
                     return Some(Dequeued::Next(held.offered, held.source));
                 }
-                Delivery::Next | Delivery::Early => {
+                CommitOrder::Next | CommitOrder::Early => {
                     // An origin's first commit blocks its later commits, so try the next origin.
                     let later = self.buffered.range((origin, Seq::MAX)..);
                     origin = later.map(|(key, _)| key.0).find(|other| *other != origin)?;

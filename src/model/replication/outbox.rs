@@ -32,7 +32,7 @@ struct InFlight {
 
 /// Reason that shipping of a partition to a peer is paused.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Hold {
+pub enum ShippingPause {
     /// The peer rejected a batch temporarily. Shipping resumes at this time.
     Until(Tick),
     /// The peer cannot apply an entry. Only this partition stops, until the link reconnects (lesson
@@ -95,7 +95,7 @@ struct PartitionOutbox {
     sent: VersionVector,
     in_flight: VecDeque<InFlight>,
     load: Load,
-    hold: Option<Hold>,
+    hold: Option<ShippingPause>,
     lane: LaneKind,
     /// Time until which a backlog uses the express lane.
     expedited_until: Option<Tick>,
@@ -119,7 +119,7 @@ impl PartitionOutbox {
     fn counts_as_pending(&self) -> bool {
         let waits_for_peer = matches!(
             self.hold,
-            Some(Hold::Stopped(_) | Hold::Resync | Hold::AwaitingReport | Hold::NotLeader)
+            Some(ShippingPause::Stopped(_) | ShippingPause::Resync | ShippingPause::AwaitingReport | ShippingPause::NotLeader)
         );
         !self.is_unrouted && !waits_for_peer && self.has_capacity()
     }
@@ -187,7 +187,7 @@ impl Outbox {
                 self.load.remove(&oldest);
             }
         }
-        if share.hold == Some(Hold::Resync) {
+        if share.hold == Some(ShippingPause::Resync) {
             // Another region may have supplied the truncated entries, so check again.
             share.hold = None;
         }
@@ -210,7 +210,7 @@ impl Outbox {
 
     /// Rewinds a partition to the peer's watermark. Resending starts once `hold`, if any, is
     /// lifted.
-    pub fn rewind(&mut self, partition: PartitionId, hold: Option<Hold>) {
+    pub fn rewind(&mut self, partition: PartitionId, hold: Option<ShippingPause>) {
         let Some(share) = self.shares.get_mut(usize::from(partition.0)) else {
             return;
         };
@@ -248,7 +248,7 @@ impl Outbox {
         let mut was_held = false;
         for share in &mut self.shares {
             share.has_report = true;
-            if matches!(share.hold, Some(Hold::NotLeader | Hold::AwaitingReport)) {
+            if matches!(share.hold, Some(ShippingPause::NotLeader | ShippingPause::AwaitingReport)) {
                 share.hold = None;
                 was_held = true;
             }
@@ -262,9 +262,9 @@ impl Outbox {
         let share = &mut self.shares[usize::from(partition.0)];
         let is_confirmed = share.has_report;
         share.hold = Some(if is_confirmed {
-            Hold::Resync
+            ShippingPause::Resync
         } else {
-            Hold::AwaitingReport
+            ShippingPause::AwaitingReport
         });
         let is_new = is_confirmed && !share.is_gap_confirmed;
         share.is_gap_confirmed |= is_confirmed;
@@ -387,7 +387,7 @@ impl Outbox {
     /// has expired.
     pub fn may_send(&mut self, partition: PartitionId, now: Tick) -> bool {
         let share = &mut self.shares[usize::from(partition.0)];
-        if matches!(&share.hold, Some(Hold::Until(at)) if *at <= now) {
+        if matches!(&share.hold, Some(ShippingPause::Until(at)) if *at <= now) {
             share.hold = None;
         }
         share.has_capacity() && self.is_shipping(partition)
@@ -408,7 +408,7 @@ impl Outbox {
     }
 
     /// Pauses shipping of a partition.
-    pub fn hold(&mut self, partition: PartitionId, hold: Hold) {
+    pub fn hold(&mut self, partition: PartitionId, hold: ShippingPause) {
         self.shares[usize::from(partition.0)].hold = Some(hold);
     }
 
@@ -419,7 +419,7 @@ impl Outbox {
     }
 
     /// Returns the reason for the pause of each partition whose shipping is paused.
-    pub fn holds(&self) -> impl Iterator<Item = &Hold> {
+    pub fn holds(&self) -> impl Iterator<Item = &ShippingPause> {
         self.shares.iter().filter_map(|share| share.hold.as_ref())
     }
 }
@@ -537,7 +537,7 @@ mod tests {
         let mut outbox = Outbox::new(2);
         outbox.acknowledge(P, &vector(5));
         outbox.sent(P, dot(6), 1, 10);
-        outbox.hold(P, Hold::Stopped("poison".into()));
+        outbox.hold(P, ShippingPause::Stopped("poison".into()));
         outbox.acknowledge(PartitionId(0), &vector(7));
         outbox.restart([(P, vector(4)), (OUT_OF_RANGE, vector(1))]);
         assert_eq!(outbox.watermark(P), &vector(4));
@@ -553,17 +553,17 @@ mod tests {
     #[test]
     fn timed_hold_expires_but_stop_does_not() {
         let mut outbox = Outbox::new(2);
-        outbox.rewind(P, Some(Hold::Until(Tick::from_millis(10))));
+        outbox.rewind(P, Some(ShippingPause::Until(Tick::from_millis(10))));
         assert!(!outbox.may_send(P, Tick::from_millis(9)));
         assert!(outbox.may_send(P, Tick::from_millis(10)));
-        outbox.rewind(P, Some(Hold::Stopped("poison".into())));
+        outbox.rewind(P, Some(ShippingPause::Stopped("poison".into())));
         assert!(!outbox.may_send(P, Tick::from_millis(1_000_000)));
     }
 
     #[test]
     fn resync_hold_lifts_when_watermark_advances() {
         let mut outbox = Outbox::new(2);
-        outbox.hold(P, Hold::Resync);
+        outbox.hold(P, ShippingPause::Resync);
         outbox.acknowledge(P, &VersionVector::new());
         assert!(!outbox.may_send(P, Tick::default()), "nothing has changed");
         outbox.acknowledge(P, &vector(3));
@@ -579,7 +579,7 @@ mod tests {
         outbox.route(P, false);
         outbox.route(P, true);
         assert!(!outbox.on_log_gap(P));
-        assert!(outbox.holds().all(|hold| *hold == Hold::AwaitingReport));
+        assert!(outbox.holds().all(|hold| *hold == ShippingPause::AwaitingReport));
         assert!(!outbox.may_send(P, Tick::default()));
         assert!(outbox.on_report());
         assert!(outbox.may_send(P, Tick::default()) && outbox.on_log_gap(P));
@@ -624,8 +624,8 @@ mod tests {
         let (local, now) = ("a".parse().unwrap(), Tick::from_millis(1_000_000));
         let mut outbox = Outbox::new(2);
         outbox.sent(P, dot(7), 7, 100);
-        outbox.rewind(P, Some(Hold::NotLeader));
-        outbox.hold(PartitionId(0), Hold::Stopped("poison".into()));
+        outbox.rewind(P, Some(ShippingPause::NotLeader));
+        outbox.hold(PartitionId(0), ShippingPause::Stopped("poison".into()));
         assert!(outbox.is_idle() && !outbox.may_send(P, now));
         assert_eq!(outbox.pending_changes(P, &[local], &vector(9)), 0);
         assert!(outbox.on_report() && !outbox.on_report());

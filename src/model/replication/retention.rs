@@ -63,14 +63,14 @@ pub struct LogTruncation {
 
 /// Retains log entries for consumers, unless that would exceed a size limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Hold {
+pub struct ConsumerHold {
     /// The first entry to retain.
     from: LogIndex,
     /// Bytes that may be truncated despite the hold.
     excess_bytes: u64,
 }
 
-impl Hold {
+impl ConsumerHold {
     /// Creates a hold on a log of `log_bytes`. All `count` logs of the node have `total_bytes` and
     /// share `limit_bytes`. A log within an equal share of the limit is never truncated, so a busy
     /// partition does not cost a quiet partition its history.
@@ -139,7 +139,7 @@ pub struct TruncationPlanner {
     covered: VersionVector,
     /// Bytes that must be removed even if a peer still needs them.
     excess_bytes: u64,
-    holds: Vec<Hold>,
+    holds: Vec<ConsumerHold>,
     truncation: LogTruncation,
 }
 
@@ -178,7 +178,7 @@ impl TruncationPlanner {
 
     /// Also retains the entries in `holds`.
     #[must_use]
-    pub fn with_holds(self, holds: Vec<Hold>) -> Self {
+    pub fn with_holds(self, holds: Vec<ConsumerHold>) -> Self {
         Self { holds, ..self }
     }
 
@@ -240,7 +240,7 @@ mod tests {
     #[test]
     fn size_limit_of_a_hold_spares_quiet_partitions() {
         let hold = |log_bytes| {
-            Hold::new(
+            ConsumerHold::new(
                 LogIndex(1),
                 (log_bytes, 2000),
                 1000,

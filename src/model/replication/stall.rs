@@ -11,14 +11,14 @@ use crate::model::vector::{Dot, VersionVector};
 
 /// Counts of the changes that originated at a peer, across all partitions that this node leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Totals {
+pub struct PeerChangeTotals {
     /// Changes applied locally.
     pub applied: u64,
     /// Changes advertised by the peer but not yet applied.
     pub missing: u64,
 }
 
-impl Totals {
+impl PeerChangeTotals {
     /// Adds one partition's applied and missing changes to the totals. The counts come from
     /// comparing the version vector advertised by `peer` with the locally applied version vector.
     pub fn add(&mut self, peer: RegionId, advertised: &VersionVector, applied: &VersionVector) {
@@ -36,7 +36,7 @@ struct Stall {
     since: Tick,
     /// The peer's changes that were applied when the stall started.
     seen: VersionVector,
-    /// The value that `Totals::applied` will reach once the backlog queued ahead of this
+    /// The value that `PeerChangeTotals::applied` will reach once the backlog queued ahead of this
     /// partition's missing changes has been applied.
     drained_at_count: u64,
 }
@@ -45,7 +45,7 @@ struct Stall {
 #[derive(Debug, Default)]
 pub struct StallDetector {
     partitions: BTreeMap<PartitionId, Stall>,
-    totals: Totals,
+    totals: PeerChangeTotals,
     /// Time at which any partition last received changes from the peer.
     last_progress_at: Tick,
 }
@@ -53,7 +53,7 @@ pub struct StallDetector {
 impl StallDetector {
     /// Records the latest counts of applied and missing changes from the peer. Call this before
     /// checking each partition with [`StallDetector::is_stuck`].
-    pub fn update(&mut self, totals: Totals, now: Tick) {
+    pub fn update(&mut self, totals: PeerChangeTotals, now: Tick) {
         if totals.applied < self.totals.applied {
             // This node leads fewer partitions than before, so the earlier counts are no longer
             // comparable.
@@ -144,7 +144,7 @@ mod tests {
             let now = Tick::from_micros(SECOND * 100 + step * SECOND / 2);
             let applied = step * rate;
             let missing = missing.saturating_sub(applied).max(5);
-            detector.update(Totals { applied, missing }, now);
+            detector.update(PeerChangeTotals { applied, missing }, now);
             detector.is_stuck(P, &[dot(5)], &VersionVector::new(), now)
         })
     }
@@ -175,7 +175,7 @@ mod tests {
         let mut detector = StallDetector::default();
         let found = (0..60).find(|step| {
             let now = Tick::from_micros(step * SECOND / 2);
-            let totals = Totals {
+            let totals = PeerChangeTotals {
                 applied: *step,
                 missing: 100_000,
             };
@@ -190,7 +190,7 @@ mod tests {
         let mut detector = StallDetector::default();
         for step in 0..20 {
             let now = Tick::from_micros(step * SECOND);
-            let totals = Totals {
+            let totals = PeerChangeTotals {
                 applied: step,
                 missing: 1,
             };
@@ -204,7 +204,7 @@ mod tests {
         let mut detector = StallDetector::default();
         let mut poll = |second: u64, applied| {
             let now = Tick::from_micros(second * SECOND);
-            detector.update(Totals { applied, missing: 10 }, now);
+            detector.update(PeerChangeTotals { applied, missing: 10 }, now);
             detector.is_stuck(P, &[dot(5)], &VersionVector::new(), now)
         };
         assert!(!poll(10, 1000));
@@ -215,12 +215,12 @@ mod tests {
 
     #[test]
     fn totals_count_only_changes_originating_at_peer() {
-        let mut totals = Totals::default();
+        let mut totals = PeerChangeTotals::default();
         totals.add("eu".parse().unwrap(), &vector(7), &vector(3));
         totals.add("us".parse().unwrap(), &vector(7), &vector(3));
         assert_eq!(
             totals,
-            Totals {
+            PeerChangeTotals {
                 applied: 3,
                 missing: 4
             }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use crate::model::change::{Change, Commit, Delta, EncodedCommit};
-use crate::model::digest::{Digest, DigestUpdate, RowHasher};
+use crate::model::digest::{DigestTree, DigestUpdate, RowHasher};
 use crate::model::hlc::{HybridClock, WallTime};
 use crate::model::ids::{PartitionId, RegionId, ReplicaId, SubKey};
 use crate::model::partition::PartitionState;
@@ -65,7 +65,7 @@ pub(super) struct Replica {
     pub(super) tables: Tables,
     pub(super) conflict_log: Vec<RowConflict>,
     pub(super) state: PartitionState,
-    pub(super) digest: Digest,
+    pub(super) digest: DigestTree,
     /// Applied commits, as indexes into [`World::commits`].
     pub(super) applied: BTreeSet<usize>,
     inbox: Inbox,
@@ -81,7 +81,7 @@ impl Replica {
             tables: Tables::default(),
             conflict_log: Vec::new(),
             state: PartitionState::new(PARTITION),
-            digest: Digest::default(),
+            digest: DigestTree::default(),
             applied: BTreeSet::new(),
             inbox: Inbox::default(),
             clock: HybridClock::default(),
@@ -95,8 +95,8 @@ impl Replica {
     }
 
     /// Recomputes the digest from a full scan.
-    pub(super) fn scanned_digest(&self) -> Digest {
-        let mut digest = Digest::default();
+    pub(super) fn scanned_digest(&self) -> DigestTree {
+        let mut digest = DigestTree::default();
         for (id, bytes) in &self.tables.rows {
             let key = RowKey::encode(PARTITION, id);
             let row = DigestUpdate {

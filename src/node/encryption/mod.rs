@@ -21,7 +21,7 @@ use crate::config::{ClusterConfig, DiskConfig, EncryptionConfig};
 use crate::coordinator::encryption::{EncryptionAdmin, EncryptionView};
 use crate::crypto::{Cipher, KeyBytes, random};
 use crate::model::ids::RegionId;
-use crate::node::metrics_page::Page;
+use crate::node::metrics_page::MetricsPage;
 use crate::node::options::NodeOptions;
 use crate::ports::error_chain;
 use crate::storage::{DATA_KEY_COPY, DATA_KEY_FILE, FileChunks, FileShards, is_encrypted};
@@ -110,7 +110,7 @@ pub async fn load_cipher(
 }
 
 /// The data key of a running node.
-pub(super) struct Encryption {
+pub(super) struct ActiveDataKey {
     pub(super) cipher: Arc<Cipher>,
     key: KeyBytes,
     path: PathBuf,
@@ -126,7 +126,7 @@ pub(super) struct Encryption {
     shards: Mutex<Vec<Weak<FileShards>>>,
 }
 
-impl Encryption {
+impl ActiveDataKey {
     /// Unwraps the node's data key or creates one, and starts the workers. Returns `None` if
     /// encryption is not configured.
     pub(super) async fn start(
@@ -280,7 +280,7 @@ impl Encryption {
 }
 
 #[async_trait]
-impl EncryptionAdmin for Encryption {
+impl EncryptionAdmin for ActiveDataKey {
     fn view(&self) -> EncryptionView {
         let (root_key, error) = self.state.lock().clone();
         EncryptionView {
@@ -299,7 +299,7 @@ impl EncryptionAdmin for Encryption {
     }
 }
 
-pub(super) fn render_encryption(page: &mut Page, view: Option<&EncryptionView>) {
+pub(super) fn render_encryption(page: &mut MetricsPage, view: Option<&EncryptionView>) {
     page.help("Whether the node encrypts its data at rest")
         .gauge("encryption_enabled", u8::from(view.is_some()));
     page.help("Whether the last check of the root key failed, so that the node might not restart")

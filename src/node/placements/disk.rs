@@ -15,7 +15,7 @@ use crate::config::ClusterConfig;
 use crate::model::hlc::WallTime;
 use crate::model::placement::CopyId;
 use crate::node::assemble::NodeHooks;
-use crate::node::encryption::Encryption;
+use crate::node::encryption::ActiveDataKey;
 use crate::node::metrics::NodeMetrics;
 use crate::node::open::{OpenedStore, SCRATCH_DIRECTORY, open_store, retire_incarnation};
 use crate::node::options::NodeOptions;
@@ -42,7 +42,7 @@ impl OpenCopy {
         config: &ClusterConfig,
         options: &NodeOptions,
         disks: Disks,
-        encryption: Option<&Encryption>,
+        encryption: Option<&ActiveDataKey>,
     ) -> Result<Self, StartError> {
         let opened = open_store(config, options, || Ok(disks), encryption).await?;
         for parent in options.data.ancestors().skip(1).take(2) {
@@ -77,7 +77,7 @@ pub(in crate::node) struct DiskStorage {
     /// Overrides [`NodeOptions::new_incarnation`], because a reload can set it.
     new_incarnation: AtomicBool,
     disks: Disks,
-    encryption: Option<Arc<Encryption>>,
+    encryption: Option<Arc<ActiveDataKey>>,
     copies: Mutex<BTreeMap<CopyId, CopyLock>>,
 }
 
@@ -85,7 +85,7 @@ impl DiskStorage {
     pub(in crate::node) fn new(
         options: &NodeOptions,
         disks: Disks,
-        encryption: Option<Arc<Encryption>>,
+        encryption: Option<Arc<ActiveDataKey>>,
     ) -> Self {
         Self {
             disks,

@@ -17,11 +17,11 @@ use crate::model::consensus::BootstrapState;
 use crate::model::ids::NodeId;
 use crate::model::partition_set::PartitionScope;
 use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::placement::{CopyId, Placement, PlacementId};
+use crate::model::placement::{CopyId, PlacementRecord, PlacementId};
 use crate::model::region_list::RegionList;
-use crate::node::assemble::Assembly;
+use crate::node::assemble::Engine;
 use crate::node::bootstrap::stored_bootstrap;
-use crate::node::fence::Fence;
+use crate::node::fence::CommitGate;
 use crate::node::ports::NodePorts;
 use crate::node::start_error::StartError;
 use crate::node::wiring::coordinator::Coordinator;
@@ -39,14 +39,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The components of a running placement engine.
-pub(crate) struct Engine {
+pub(crate) struct PlacementEngine {
     pub(crate) id: PlacementId,
     pub(crate) copy: CopyId,
     pub(crate) handles: Arc<Handles>,
     pub(crate) coordinator: Arc<Coordinator>,
 }
 
-impl Engine {
+impl PlacementEngine {
     /// Returns whether the engine can serve requests at every consistency level.
     pub(crate) fn is_ready(&self) -> bool {
         let EngineState {
@@ -73,7 +73,7 @@ impl Engine {
 struct Attempt {
     supervisor: Arc<Supervisor>,
     followers: Supervisor,
-    fence: Arc<Fence>,
+    fence: Arc<CommitGate>,
     network: Arc<PlacementNetwork>,
     is_replica_id_confirmed: Arc<AtomicBool>,
     /// Keeps the tree running if the storage retains no reference to the root.
@@ -94,8 +94,8 @@ pub(super) struct EngineSlot {
     pub(super) booted: CancellationToken,
     host: Arc<HostParts>,
     /// The running engine, or the reason why it is not running.
-    status: Mutex<Result<Arc<Engine>, String>>,
-    assembly: Mutex<Option<Box<Assembly>>>,
+    status: Mutex<Result<Arc<PlacementEngine>, String>>,
+    assembly: Mutex<Option<Box<Engine>>>,
     attempt: Mutex<Option<Arc<Attempt>>>,
 }
 
@@ -113,12 +113,12 @@ impl EngineSlot {
     }
 
     /// Returns the running engine, or the reason why it is not running.
-    pub(super) fn engine(&self) -> Result<Arc<Engine>, String> {
+    pub(super) fn engine(&self) -> Result<Arc<PlacementEngine>, String> {
         self.status.lock().clone()
     }
 
     /// Returns the current definition, or `None` if this engine should no longer run.
-    pub(super) fn definition(&self) -> Option<&Placement> {
+    pub(super) fn definition(&self) -> Option<&PlacementRecord> {
         let (list, local) = (self.host.handles.peers.list(), self.host.handles.identity.region);
         let placement = list.definition(self.id)?;
         (placement.is_linked(&local) && placement.copy_in(&local) == Some(self.copy)).then_some(placement)
@@ -149,13 +149,13 @@ impl EngineSlot {
         Ok(())
     }
 
-    fn set_status(&self, status: Result<Arc<Engine>, String>) {
+    fn set_status(&self, status: Result<Arc<PlacementEngine>, String>) {
         *self.status.lock() = status;
         self.booted.cancel();
     }
 
     /// Starts the engine, or returns without an engine if the attempt must be repeated.
-    async fn start(&self, placement: &Placement) -> Result<(), StartError> {
+    async fn start(&self, placement: &PlacementRecord) -> Result<(), StartError> {
         let host = &self.host;
         let (config, mut hooks) = (host.config.for_placement(placement), host.hooks.without_metrics());
         let storage = host.storage.open(self.copy, &config, &mut hooks).await?;
@@ -177,10 +177,10 @@ impl EngineSlot {
         let (attempt, ports) = self.prepare(&storage, &parent);
         let assembly = tokio::select! {
             biased;
-            started = Box::pin(Assembly::start(&config, &storage.identity, ports, hooks)) => Box::new(started?),
+            started = Box::pin(Engine::start(&config, &storage.identity, ports, hooks)) => Box::new(started?),
             changed = Box::pin(self.wait_for_other_nodes(store, &parent)) => return changed,
         };
-        let engine = Arc::new(Engine {
+        let engine = Arc::new(PlacementEngine {
             id: self.id,
             copy: self.copy,
             handles: Arc::clone(assembly.handles()),
@@ -203,7 +203,7 @@ impl EngineSlot {
 
     /// Returns whether `placement` is the latest definition. An only member starts without a
     /// resync, so an outdated definition would make a wiped region serve an empty copy.
-    async fn confirm(&self, placement: &Placement) -> bool {
+    async fn confirm(&self, placement: &PlacementRecord) -> bool {
         self.set_status(Err(
             "a new copy needs a majority of the cluster's regions".to_owned()
         ));
@@ -255,7 +255,7 @@ impl EngineSlot {
         let attempt = Arc::new(Attempt {
             followers: supervisor.subtree("coordinator"),
             supervisor,
-            fence: Fence::new(Arc::clone(&storage.committer)),
+            fence: CommitGate::new(Arc::clone(&storage.committer)),
             network: self.host.networks.open(self.id),
             is_replica_id_confirmed: Arc::clone(&storage.is_replica_id_confirmed),
             _root: Arc::clone(&storage.supervisor),
@@ -265,7 +265,7 @@ impl EngineSlot {
         let ports = NodePorts {
             supervisor: Arc::clone(&attempt.supervisor),
             store: attempt.fence.store(Arc::clone(&storage.store)),
-            committer: Arc::<Fence>::clone(&attempt.fence),
+            committer: Arc::<CommitGate>::clone(&attempt.fence),
             chunks: Arc::clone(&storage.chunks),
             shards: Arc::clone(&storage.shards),
             cold: self

@@ -8,13 +8,13 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::engine::{Engine, EngineSlot};
+use super::engine::{PlacementEngine, EngineSlot};
 use super::storage::PlacementStorage;
 use crate::api::ApiService;
 use crate::backup::Sites;
 use crate::config::ClusterConfig;
 use crate::model::health::{Condition, Severity, Subject};
-use crate::model::placement::{Placement, PlacementName};
+use crate::model::placement::{PlacementRecord, PlacementName};
 use crate::node::assemble::NodeHooks;
 use crate::node::ports::NodePorts;
 use crate::node::wiring::coordinator::Coordinator;
@@ -43,7 +43,7 @@ impl Engines {
     }
 
     /// Returns the running engines, sorted by name.
-    pub(crate) fn running(&self) -> Vec<Arc<Engine>> {
+    pub(crate) fn running(&self) -> Vec<Arc<PlacementEngine>> {
         self.slots()
             .iter()
             .filter_map(|slot| slot.engine().ok())
@@ -173,7 +173,7 @@ impl Hosted {
             let table = &self.parts.coordinator.membership.region_table;
             let list = table.durable_list().await.map_err(external)?;
             let is_in_use = self.slots.lock().values().any(|(slot, _)| slot.copy == copy);
-            let is_defined = |placement: &Placement| placement.copy_in(&identity.region) == Some(copy);
+            let is_defined = |placement: &PlacementRecord| placement.copy_in(&identity.region) == Some(copy);
             if list.is_obsolete(&identity.region, copy) && !is_in_use {
                 if let Some(cold) = &self.parts.ports.cold {
                     let cleared = cold.for_placement(copy).clear().await;

@@ -1,6 +1,6 @@
 //! Runs one engine for each placement that includes this node's region (decision 0085).
 //!
-//! An engine is an [`Assembly`](crate::node::Assembly) with its own store, partitions and region
+//! An engine is an [`Engine`](crate::node::Engine) with its own store, partitions and region
 //! list. The global engine owns the [`PlacementHost`], which starts and stops the other engines as
 //! the definitions in the cluster's region list change.
 
@@ -25,7 +25,7 @@ use crate::node::wiring::coordinator::Coordinator;
 use crate::node::wiring::handles::Handles;
 
 pub(super) use disk::DiskStorage;
-pub(crate) use engine::Engine;
+pub(crate) use engine::PlacementEngine;
 pub(crate) use host::{Engines, HostParts, PlacementHost};
 pub use storage::{EngineStorage, PlacementStorage};
 

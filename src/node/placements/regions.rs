@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Engine, ParentEngine};
-use crate::model::errors::RegionError;
+use super::{PlacementEngine, ParentEngine};
+use crate::model::errors::RequestError;
 use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::placement::Placement;
+use crate::model::placement::PlacementRecord;
 use crate::model::region_list::{RegionList, RegionListError};
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use crate::topology::signal::Subscription;
@@ -20,7 +20,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for one attempt to commit a step.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn start(parent: &Arc<ParentEngine>, engine: &Arc<Engine>, supervisor: &Supervisor) {
+pub(super) fn start(parent: &Arc<ParentEngine>, engine: &Arc<PlacementEngine>, supervisor: &Supervisor) {
     let (parent, engine) = (Arc::clone(parent), Arc::clone(engine));
     supervisor.spawn_worker(
         Spec::new("follow-regions"),
@@ -36,7 +36,7 @@ pub(super) fn start(parent: &Arc<ParentEngine>, engine: &Arc<Engine>, supervisor
 
 struct RegionFollower {
     parent: Arc<ParentEngine>,
-    engine: Arc<Engine>,
+    engine: Arc<PlacementEngine>,
     cluster_lists: Subscription,
     engine_lists: Subscription,
 }
@@ -74,7 +74,7 @@ impl Worker for RegionFollower {
         };
         match result {
             // A conflict means that another member committed the step first.
-            Ok(()) | Err(RegionError::Conflict(_)) => Ok(Next::Scheduled),
+            Ok(()) | Err(RequestError::Conflict(_)) => Ok(Next::Scheduled),
             Err(error) => Err(external(format!(
                 "failed to change the regions of placement {}: {error}",
                 id.name
@@ -97,9 +97,9 @@ impl RegionFollower {
     async fn follow(
         &self,
         cluster: &RegionList,
-        placement: &Placement,
+        placement: &PlacementRecord,
         deadline: Instant,
-    ) -> Result<(), RegionError> {
+    ) -> Result<(), RequestError> {
         let step = |list: &RegionList| {
             list.follow(cluster, placement.id)
                 .ok_or(RegionListError::Superseded)

@@ -19,7 +19,7 @@ use crate::model::hlc::WallTime;
 use crate::model::hubs::routes::PeerNode;
 use crate::model::ids::{Key, NodeId, PartitionId, ReplicaId};
 use crate::model::partitioning::partition_of;
-use crate::node::{Assembly, Fence, NodePorts, kit, wiring};
+use crate::node::{Engine, CommitGate, NodePorts, kit, wiring};
 use crate::objects::Objects;
 use crate::ports::clock::Clock as _;
 use crate::ports::link::Connection;
@@ -29,7 +29,7 @@ use crate::storage::NodeChunks;
 use crate::topology::partition_table::PartitionView;
 use crate::wire::requests::{PeerRequest, decode_response};
 
-/// A running node. Dereferences to its [`Assembly`].
+/// A running node. Dereferences to its [`Engine`].
 ///
 /// The request methods take a `target` that consists of the HTTP method, a space and the path.
 pub(crate) struct ClusterNode {
@@ -39,15 +39,15 @@ pub(crate) struct ClusterNode {
     pub(crate) objects: Objects,
     /// The nodes that started the cluster together and may still be in their initial resync.
     pub(super) resyncing_founders: Arc<Mutex<Vec<Arc<Replicas>>>>,
-    assembly: Assembly,
+    assembly: Engine,
     /// Prevents leftover tasks from writing to the disk after the node has stopped.
-    fence: Arc<Fence>,
+    fence: Arc<CommitGate>,
 }
 
 impl Deref for ClusterNode {
-    type Target = Assembly;
+    type Target = Engine;
 
-    fn deref(&self) -> &Assembly {
+    fn deref(&self) -> &Engine {
         &self.assembly
     }
 }
@@ -59,8 +59,8 @@ impl ClusterNode {
             disk: disk.clone(),
             clock: Arc::clone(&ports.clock),
         }));
-        let fence = Fence::new(ports.committer);
-        ports.committer = Arc::<Fence>::clone(&fence);
+        let fence = CommitGate::new(ports.committer);
+        ports.committer = Arc::<CommitGate>::clone(&fence);
         ports.store = fence.store(ports.store);
         let assembly = Box::pin(kit::start(config, id.as_str(), ports, kit::surface())).await;
         Self {

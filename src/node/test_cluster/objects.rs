@@ -11,7 +11,7 @@ use super::{ClusterBuilder, ClusterNode, DEADLINE, TestCluster, until};
 use crate::config::ObjectsOptions;
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, BucketChange, ObjectQuery};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
 use crate::model::namespace::NamespaceChange;
@@ -19,8 +19,8 @@ use crate::model::object::ObjectVersion;
 use crate::model::request::{Action, Operation, Precondition, Query, Request, Transaction, WriteRequest};
 use crate::model::results::QueryResult;
 use crate::model::session::Consistency;
-use crate::node::{Assembly, wiring};
-use crate::objects::{Destination, Stored, UploadKind};
+use crate::node::{Engine, wiring};
+use crate::objects::{UploadDestination, Stored, UploadKind};
 
 pub(crate) fn photos() -> Namespace {
     Namespace::bucket(None, "photos").unwrap()
@@ -30,8 +30,8 @@ pub(crate) fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
-pub(crate) fn destination<'a>(bucket: &'a Namespace, key: &'a Key) -> Destination<'a> {
-    Destination {
+pub(crate) fn destination<'a>(bucket: &'a Namespace, key: &'a Key) -> UploadDestination<'a> {
+    UploadDestination {
         bucket,
         key,
         writer: None,
@@ -59,7 +59,7 @@ pub(crate) fn version_of(stored: &Stored) -> ObjectVersion {
 }
 
 /// Runs the hourly lifecycle pass as if the time were `now`.
-pub(crate) async fn expire_all(node: &Assembly, now: WallTime) {
+pub(crate) async fn expire_all(node: &Engine, now: WallTime) {
     let lifecycle = wiring::objects::lifecycle(node.handles(), node.coordinator(), ObjectsOptions::default());
     let buckets = node.handles().namespaces.configured();
     // A pass may fail during a network partition or an election. Callers check its effects.
@@ -86,7 +86,7 @@ impl ClusterNode {
         &self,
         level: Consistency,
         action: Action,
-    ) -> Result<QueryResult, RegionError> {
+    ) -> Result<QueryResult, RequestError> {
         let request = Request {
             consistency: Some(level),
             timeout: DEADLINE,
@@ -104,7 +104,7 @@ impl ClusterNode {
         stored: &Stored,
         level: Consistency,
         precondition: Precondition,
-    ) -> Result<bool, RegionError> {
+    ) -> Result<bool, RequestError> {
         let operation = Operation::PutObject {
             version: Arc::new(version_of(stored)),
             keeps_versions: false,
@@ -136,7 +136,7 @@ impl ClusterNode {
         name: &str,
         version: &ObjectVersion,
         range: Range<usize>,
-    ) -> Result<Vec<u8>, RegionError> {
+    ) -> Result<Vec<u8>, RequestError> {
         let range = range.start as u64..range.end as u64;
         let (bucket, key) = (photos(), key(name));
         let admission = self.coordinator().admitter.admit(0, None)?;

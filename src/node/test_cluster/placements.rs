@@ -11,7 +11,7 @@ use super::{ClusterNode, Disk, TestCluster, check, wait_until};
 use crate::config::ClusterConfig;
 use crate::model::ids::NodeId;
 use crate::model::placement::CopyId;
-use crate::node::placements::Engine;
+use crate::node::placements::PlacementEngine;
 use crate::node::{EngineStorage, NodeHooks, PlacementStorage, StartError};
 use crate::ports::clock::Clock;
 use crate::ports::store::{Family, Store as _};
@@ -87,7 +87,7 @@ impl Disk {
 
 impl ClusterNode {
     /// Returns the engine of a placement if it is running on this node.
-    pub(crate) fn engine(&self, name: &str) -> Option<Arc<Engine>> {
+    pub(crate) fn engine(&self, name: &str) -> Option<Arc<PlacementEngine>> {
         self.handles()
             .engines
             .running()

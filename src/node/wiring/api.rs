@@ -13,7 +13,7 @@ use crate::api::{ApiService, DOCUMENT, NativeApi, RenderMetrics, RequestObserver
 use crate::catalog::key_usage::RateLimiter;
 use crate::config::ClusterConfig;
 use crate::coordinator::lookups::RemoteLookups;
-use crate::erasure::Erasures;
+use crate::erasure::ErasureService;
 use crate::model::lifecycle::Day;
 use crate::model::limits;
 use crate::node::wiring::consumers::LogConsumers;
@@ -27,7 +27,7 @@ pub(crate) fn build(
     node: &Handles,
     coordinator: &Coordinator,
     objects: Objects,
-    (erasures, consumers): (Arc<Erasures>, &LogConsumers),
+    (erasures, consumers): (Arc<ErasureService>, &LogConsumers),
     observer: Arc<dyn RequestObserver>,
     render_metrics: RenderMetrics,
 ) -> ApiService {

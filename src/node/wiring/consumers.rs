@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::backup::{Backups, Jobs, OwnedColdStore, Sites};
+use crate::backup::{BackupService, Jobs, OwnedColdStore, Sites};
 use crate::config::ClusterConfig;
 use crate::feeds::Feeds;
 use crate::node::ports::NodePorts;
@@ -12,13 +12,13 @@ use crate::node::wiring::handles::Handles;
 use crate::node::wiring::replication::row_fetcher;
 use crate::objects::Objects;
 use crate::region::RaftHandles;
-use crate::sinks::Sinks;
+use crate::sinks::SinkService;
 use crate::supervision::Supervisor;
 
 pub(crate) struct LogConsumers {
     pub(crate) feeds: Arc<Feeds>,
-    pub(crate) sinks: Arc<Sinks>,
-    pub(crate) backups: Arc<Backups>,
+    pub(crate) sinks: Arc<SinkService>,
+    pub(crate) backups: Arc<BackupService>,
 }
 
 pub(crate) fn build(
@@ -53,7 +53,7 @@ pub(crate) fn build(
     if node.scope.placement.is_none() && cluster.backups.iter().any(|backup| backup.restore_required) {
         node.namespaces.restore.require();
     }
-    let backups = Backups {
+    let backups = BackupService {
         scope: node.scope.clone(),
         placements: Arc::clone(&coordinator.placements),
         global_database: node.parent.as_ref().map(|parent| parent.handles.database.clone()),
@@ -80,13 +80,13 @@ pub(crate) fn build(
     };
     Ok(LogConsumers {
         feeds: component!(Feeds: node.{access, scope, namespaces, consumers, health}, log, iam, retention, frontier, placement),
-        sinks: component!(Sinks: node.{namespaces, consumers, counters}, configs, log, iam, admitter, objects, placement),
+        sinks: component!(SinkService: node.{namespaces, consumers, counters}, configs, log, iam, admitter, objects, placement),
         backups: Arc::new(backups),
     })
 }
 
 /// Starts the workers that maintain the ownership of external targets, if any region writes to one.
-pub(crate) fn start_sites(cluster: &ClusterConfig, backups: &Backups, supervisor: &Supervisor) {
+pub(crate) fn start_sites(cluster: &ClusterConfig, backups: &BackupService, supervisor: &Supervisor) {
     let has_targets = cluster.backups.iter().any(|backup| backup.region.is_some())
         || cluster.regions().iter().any(|region| region.cold.is_some());
     if has_targets && backups.scope.placement.is_none() {

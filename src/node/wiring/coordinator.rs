@@ -3,23 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::coordinator::access_keys::AccessKeys;
+use crate::coordinator::access_keys::AccessKeyAdmin;
 use crate::coordinator::admitter::Admitter;
 use crate::coordinator::agreement::Agreement;
-use crate::coordinator::audit_head::AuditHeads;
-use crate::coordinator::bandwidth::Bandwidth;
+use crate::coordinator::audit_head::AuditHeadPublisher;
+use crate::coordinator::bandwidth::BandwidthAllocator;
 use crate::coordinator::barriers::{Barriers, inactive_condition};
 use crate::coordinator::bindings::Bindings;
 use crate::coordinator::buckets::Buckets;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
-use crate::coordinator::configuration::Configuration;
+use crate::coordinator::configuration::ConfigProvider;
 use crate::coordinator::confirmations::Confirmations;
 use crate::coordinator::consistency::Guarantees;
 use crate::coordinator::departure_survey::DepartureSurvey;
 use crate::coordinator::departures::Departures;
 use crate::coordinator::dropped_data::DroppedData;
-use crate::coordinator::durability::{DurabilityMonitor, Inventory, Surveyor};
-use crate::coordinator::elections::Elections;
+use crate::coordinator::durability::{DurabilityMonitor, Inventory, DurabilitySurveyor};
+use crate::coordinator::elections::ArbiterElections;
 use crate::coordinator::encryption::EncryptionAdmin;
 use crate::coordinator::escrow::{Escrow, Rebalancer};
 use crate::coordinator::executor::Executor;
@@ -34,7 +34,7 @@ use crate::coordinator::iam::IamRecords;
 use crate::coordinator::inspector::Inspector;
 use crate::coordinator::kms_keys::KmsKeys;
 use crate::coordinator::local_chunks::LocalChunks;
-use crate::coordinator::membership::Membership;
+use crate::coordinator::membership::RegionListManager;
 use crate::coordinator::merge_handlers::MergeHandlers;
 use crate::coordinator::missed_bindings::MissedBindings;
 use crate::coordinator::node_admin::NodeAdmin;
@@ -45,7 +45,7 @@ use crate::coordinator::placements::PlacementRouter;
 use crate::coordinator::reader::Reader;
 use crate::coordinator::region_admin::RegionAdmin;
 use crate::coordinator::region_log::RegionLog;
-use crate::coordinator::regions::Regions;
+use crate::coordinator::regions::ClusterRegions;
 use crate::coordinator::relay::RelayRouter;
 use crate::coordinator::release_gate::ReleaseGate;
 use crate::coordinator::replicas::Replicas;
@@ -101,7 +101,7 @@ pub(crate) struct CoordinatorParts {
     pub(crate) request_totals: RequestTotalsFn,
     pub(crate) local_peers: PeerConnections,
     pub(crate) placement_listeners: Arc<PlacementListeners>,
-    pub(crate) configuration: Arc<dyn Configuration>,
+    pub(crate) configuration: Arc<dyn ConfigProvider>,
     pub(crate) encryption: Option<Arc<dyn EncryptionAdmin>>,
 }
 
@@ -112,7 +112,7 @@ pub(crate) struct Coordinator {
     pub(crate) failed_uploads: Arc<FailedUploads>,
     pub(crate) placements: Arc<PlacementRouter>,
     pub(crate) admitter: Arc<Admitter>,
-    pub(crate) regions: Arc<Regions>,
+    pub(crate) regions: Arc<ClusterRegions>,
     pub(crate) relay_router: Arc<RelayRouter>,
     pub(crate) relay_handler: Arc<RequestHandlerSlot>,
     pub(crate) replicas: Arc<Replicas>,
@@ -122,22 +122,22 @@ pub(crate) struct Coordinator {
     pub(crate) rollback_survey: Arc<RollbackSurvey>,
     pub(crate) local_chunks: Arc<LocalChunks>,
     pub(crate) chunk_replicator: Arc<ChunkReplicator>,
-    pub(crate) access_keys: Arc<AccessKeys>,
+    pub(crate) access_keys: Arc<AccessKeyAdmin>,
     pub(crate) iam: Arc<IamRecords>,
     pub(crate) merge_handlers: Arc<MergeHandlers>,
     pub(crate) kms_keys: Arc<KmsKeys>,
     pub(crate) region_log: Arc<RegionLog>,
-    pub(crate) audit_heads: Arc<AuditHeads>,
+    pub(crate) audit_heads: Arc<AuditHeadPublisher>,
     pub(crate) departures: Arc<Departures>,
     pub(crate) departure_survey: Arc<DepartureSurvey>,
     pub(crate) inspector: Arc<Inspector>,
-    pub(crate) membership: Arc<Membership>,
+    pub(crate) membership: Arc<RegionListManager>,
     pub(crate) placement_admin: Arc<PlacementAdmin>,
     pub(crate) region_admin: Arc<RegionAdmin>,
     pub(crate) upgrades: Arc<Upgrades>,
     pub(crate) node_admin: Arc<NodeAdmin>,
     pub(crate) replication_admin: Arc<ReplicationAdmin>,
-    pub(crate) bandwidth: Arc<Bandwidth>,
+    pub(crate) bandwidth: Arc<BandwidthAllocator>,
     rollback_check: Arc<RollbackCheck>,
     handovers: Arc<Handovers>,
     usage_refresher: Arc<UsageRefresher>,
@@ -158,7 +158,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let leader_writes = raft.as_ref().map(|raft| Arc::clone(&raft.writes));
 
     let admitter = component!(Admitter: node.{clock, groups, admissions, health});
-    let regions = component!(Regions: node.{identity, peers});
+    let regions = component!(ClusterRegions: node.{identity, peers});
     let tokens = Arc::new(TokenCodec::new(node.identity.cluster));
     let forwarded_writes = Arc::default();
     let replicas = component!(Replicas:
@@ -206,7 +206,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         leader_writes, admitter, writer, settings_store);
     let agreement = component!(Agreement:
         node.{identity, entropy, peers, local_replica}, admitter, settings_store, global_quorum);
-    let elections = component!(Elections:
+    let elections = component!(ArbiterElections:
         node.{identity, clock, peers, partitions, namespaces}, regions, settings_store, agreement);
     let bindings = component!(Bindings:
         node.{identity, clock, partitions, namespaces, placements},
@@ -237,9 +237,9 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{database, clock, namespaces, access, conditions, counters},
         regions, settings_store, confirmations, executor, create_lock);
     let iam = component!(IamRecords: node.{clock}, executor);
-    let access_keys = component!(AccessKeys:
+    let access_keys = component!(AccessKeyAdmin:
         node.{identity, clock, peers, groups, access, authorizer, conditions}, replicas, sessions, iam);
-    let audit_heads = component!(AuditHeads: node.{identity, clock, database}, replicas, iam);
+    let audit_heads = component!(AuditHeadPublisher: node.{identity, clock, database}, replicas, iam);
     // Only the global engine stores merge handlers, KMS keys, access keys and audit log heads.
     let (merge_handlers, kms_keys, access_keys, audit_heads) = match &node.parent {
         Some(parent) => (
@@ -272,11 +272,11 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
     let surveyors = Arc::clone(&node.operations.surveyors);
     let surveyor =
-        component!(Surveyor: node.{namespaces}, inventory, chunk_replicator, departure_survey, surveyors);
+        component!(DurabilitySurveyor: node.{namespaces}, inventory, chunk_replicator, departure_survey, surveyors);
     let engines = Arc::clone(&node.operations.node_admins);
     let node_admin = component!(NodeAdmin:
         node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs, surveyor);
-    let membership = component!(Membership:
+    let membership = component!(RegionListManager:
         node.{identity, clock, peers, nodes, groups},
         region_table, raft, replicas, agreement, executor);
     let region_admin = component!(RegionAdmin:
@@ -291,7 +291,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, peers, namespaces}, membership, global_quorum, placement_listeners);
     let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub}, iam);
     let shares = Arc::default();
-    let bandwidth = component!(Bandwidth: node.{identity, peers, namespaces}, raft, shares);
+    let bandwidth = component!(BandwidthAllocator: node.{identity, peers, namespaces}, raft, shares);
     let departures = component!(Departures:
         node.{identity, clock, local_replica, peers, groups, partitions},
         membership, handovers, executor, departure_survey, surveyor);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::erasure::{self, Deleter, ErasureRecords, Erasures, Purger, Repeater};
+use crate::erasure::{self, Deleter, ErasureRecords, ErasureService, ErasurePurger, Repeater};
 use crate::maintenance::redaction::Redactor;
 use crate::model::vector::VersionVector;
 use crate::node::wiring::coordinator::Coordinator;
@@ -24,9 +24,9 @@ fn records(node: &Handles, coordinator: &Coordinator, raft: Option<&RaftHandles>
 }
 
 /// Builds the service that starts and lists erasures.
-pub(crate) fn build(node: &Handles, coordinator: &Coordinator, raft: Option<&RaftHandles>) -> Arc<Erasures> {
+pub(crate) fn build(node: &Handles, coordinator: &Coordinator, raft: Option<&RaftHandles>) -> Arc<ErasureService> {
     let parent = node.parent.as_ref();
-    Arc::new(Erasures {
+    Arc::new(ErasureService {
         records: Arc::new(records(node, coordinator, raft)),
         engine: node.scope.clone(),
         global_records: parent.map(|parent| records(&parent.handles, &parent.coordinator, None)),
@@ -42,7 +42,7 @@ pub(crate) fn build(node: &Handles, coordinator: &Coordinator, raft: Option<&Raf
 
 /// The dependencies of the workers, other than the node's handles and the coordinator.
 pub(crate) struct ErasureParts {
-    pub(crate) erasures: Arc<Erasures>,
+    pub(crate) erasures: Arc<ErasureService>,
     pub(crate) redactor: Arc<Redactor>,
     pub(crate) sweeper: Arc<Sweeper>,
     pub(crate) compactor: Compactor,
@@ -59,7 +59,7 @@ pub(crate) fn start(node: &Handles, coordinator: &Coordinator, parts: ErasurePar
         admitter: Arc::clone(&coordinator.admitter),
         handles: Arc::clone(&parts.handles),
     };
-    let purger = Purger {
+    let purger = ErasurePurger {
         records: Arc::clone(&parts.erasures.records),
         groups: Arc::clone(&node.groups),
         namespaces: Arc::clone(&node.namespaces),

@@ -7,7 +7,7 @@ use parking_lot::RwLock;
 use crate::coordinator::placements::PlacementRouter;
 use crate::health::engine_state::{EngineState, EngineStateParts};
 use crate::node::placements::{Engines, ParentEngine};
-use crate::node::wiring::operations::Operations;
+use crate::node::wiring::operations::AdminComponents;
 use crate::packs::StorageStats;
 use crate::storage::partition::ReadError;
 
@@ -22,7 +22,7 @@ pub struct Handles {
     /// The placement engines that this engine hosts. Always empty in a placement's engine.
     pub(crate) engines: Arc<Engines>,
     pub storage_stats: Arc<StorageStats>,
-    pub(crate) operations: Arc<Operations>,
+    pub(crate) operations: Arc<AdminComponents>,
 }
 
 impl std::ops::Deref for Handles {

@@ -10,7 +10,7 @@ use crate::maintenance::holds::Holds;
 use crate::maintenance::redaction::Redactor;
 use crate::maintenance::watch::{self, LagObserver};
 use crate::maintenance::{
-    Comparer, ConflictLogTrimmer, LogAllowances, Purger, ReplicaFinder, Retention, Scrubber, SearchIndexer,
+    Comparer, ConflictLogTrimmer, LogAllowances, Purger, ReplicaFinder, RetentionPlanner, Scrubber, SearchIndexer,
     SearchMeter, Verifier,
 };
 use crate::node::wiring::handles::Handles;
@@ -34,7 +34,7 @@ pub(crate) fn start_retention(
         Arc::clone(&node.namespaces),
         storage.conflict_log_retention,
     );
-    let retention = Retention {
+    let retention = RetentionPlanner {
         identity: node.identity,
         clock: Arc::clone(&node.clock),
         database: node.database.clone(),

@@ -5,10 +5,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::api::RenderMetrics;
-use crate::coordinator::durability::Surveyor;
+use crate::coordinator::durability::DurabilitySurveyor;
 use crate::coordinator::node_admin::NodeAdmin;
 use crate::node::wiring::handles::Handles;
-use crate::region::Membership;
+use crate::region::NodeMembership;
 use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
 use crate::topology::counterparts::Counterparts;
 use crate::topology::pauses::PauseTable;
@@ -18,11 +18,11 @@ const MEMBERS: Schedule = Schedule::every(Duration::from_millis(500));
 
 /// The global engine's registry of administrative components.
 #[derive(Default)]
-pub(crate) struct Operations {
+pub(crate) struct AdminComponents {
     /// The global engine's membership. Unset in a single-node region.
-    membership: OnceLock<Weak<Membership>>,
+    membership: OnceLock<Weak<NodeMembership>>,
     pub(super) node_admins: Arc<Counterparts<NodeAdmin>>,
-    pub(super) surveyors: Arc<Counterparts<Surveyor>>,
+    pub(super) surveyors: Arc<Counterparts<DurabilitySurveyor>>,
     pub(super) metrics: Counterparts<RenderMetrics>,
 }
 
@@ -57,6 +57,6 @@ async fn follow_pauses([engine, global]: [Arc<PauseTable>; 2], _: Activity) -> R
     Ok(())
 }
 
-async fn follow_nodes([engine, global]: [Arc<Membership>; 2], _: Activity) -> Result<(), Failure> {
+async fn follow_nodes([engine, global]: [Arc<NodeMembership>; 2], _: Activity) -> Result<(), Failure> {
     Box::pin(engine.follow(&global)).await.map_err(external)
 }

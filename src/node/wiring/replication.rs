@@ -9,7 +9,7 @@ use crate::peers::Peers;
 use crate::peers::fencing::Fencing;
 use crate::peers::fetch_rows::RowFetcher;
 use crate::replication::shipper::{ShipperShared, Shippers};
-use crate::replication::{LinkManager, Links, ReplicaIdCheck, Resyncer, RowImporter, Surveyor};
+use crate::replication::{LinkManager, LinkService, ReplicaIdCheck, Resyncer, RowImporter, PeerSurveyor};
 use crate::supervision::Supervisor;
 use crate::topology::fenced_nodes::FencedNodes;
 
@@ -22,7 +22,7 @@ pub(crate) async fn connect_regions(
     shippers: Arc<Shippers>,
     supervisor: &Supervisor,
 ) -> Result<(), StartError> {
-    let service = Fencing::wrap(Arc::new(Links::new(node, handles, Arc::clone(&shippers))), fenced);
+    let service = Fencing::wrap(Arc::new(LinkService::new(node, handles, Arc::clone(&shippers))), fenced);
     let (dialers, dialer_tree) = peers.remote_dialers();
     let manager = LinkManager {
         shared: ShipperShared::new(node, handles),
@@ -46,7 +46,7 @@ pub(crate) fn resyncer(node: &Handles, handles: &Arc<[PartitionHandle]>, start_e
         partitions: Arc::clone(&node.partitions),
         salvage: Arc::clone(&node.salvage),
         resync_progress: Arc::clone(&node.resync_progress),
-        surveyor: Surveyor {
+        surveyor: PeerSurveyor {
             clock: Arc::clone(&node.clock),
             peers: Arc::clone(&node.peers),
             violations: Arc::clone(&node.violations),

@@ -29,8 +29,8 @@ use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Wo
 use crate::wire::keys::exposure::Unconfirmed;
 use crate::wire::keys::row::RowKey;
 pub(super) use losses::find_losses;
-use pass::{Pass, Queue};
-use prober::{Budget, Prober};
+use pass::{Pass, ExposureQueue};
+use prober::{ProbeBudget, Prober};
 use records::RecordMeter;
 use scans::{RowCursors, read_markers, read_versions};
 
@@ -62,7 +62,7 @@ pub(crate) struct ExposureMeter {
     records: RecordMeter,
     /// The rows that remain to be compared with the other regions.
     unverified: RowCursors,
-    waiting: BTreeMap<(PartitionId, Queue), WaitingTime>,
+    waiting: BTreeMap<(PartitionId, ExposureQueue), WaitingTime>,
     /// The partitions that the previous pass covered.
     covered: Vec<PartitionId>,
     /// The inputs of the previous pass, if that pass found no work.
@@ -163,7 +163,7 @@ impl ExposureMeter {
             if inputs.is_enabled {
                 markers.retain(|marker| pass.covers(marker.partition));
                 let pending = pass
-                    .find_pending(&markers, &mut self.prober, Budget::Limited)
+                    .find_pending(&markers, &mut self.prober, ProbeBudget::Limited)
                     .await?;
                 // A replica that was reinstalled in the meantime has new markers with the same keys.
                 markers.retain(|marker| {
@@ -233,7 +233,7 @@ impl ExposureMeter {
         let cursors = self.unverified.clone();
         let (mut versions, remaining) = database.run(move |store| read_versions(store, cursors)).await??;
         let pending = pass
-            .find_pending(&versions, &mut self.prober, Budget::Unlimited)
+            .find_pending(&versions, &mut self.prober, ProbeBudget::Unlimited)
             .await?;
         // The scan of the markers counts these versions.
         pass.queues.clear();
@@ -278,8 +278,8 @@ impl ExposureMeter {
             );
             match queue {
                 _ if !pass.led.contains(&partition) => {}
-                Queue::Records(_) | Queue::Outgoing(_) => report.outgoing.include(contents.bytes, age_ms),
-                Queue::Incoming(origin) => {
+                ExposureQueue::Records(_) | ExposureQueue::Outgoing(_) => report.outgoing.include(contents.bytes, age_ms),
+                ExposureQueue::Incoming(origin) => {
                     report.incoming.include(contents.bytes, age_ms);
                     report.raise_lag(origin.region, age_ms);
                 }

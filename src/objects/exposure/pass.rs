@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::prober::{Budget, Prober};
+use super::prober::{ProbeBudget, Prober};
 use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
 use crate::model::hlc::Hlc;
 use crate::model::ids::{PartitionId, ReplicaId};
@@ -19,13 +19,13 @@ use crate::wire::manifest;
 
 /// A kind of waiting data from one origin.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Queue {
+pub(super) enum ExposureQueue {
     Records(ReplicaId),
     Outgoing(ReplicaId),
     Incoming(ReplicaId),
 }
 
-/// The data in a [`Queue`], which the changes `first..=last` wrote.
+/// The data in a [`ExposureQueue`], which the changes `first..=last` wrote.
 pub(super) struct QueueContents {
     pub(super) bytes: u64,
     pub(super) first: u64,
@@ -51,7 +51,7 @@ pub(super) struct Pass {
     generations: BTreeMap<PartitionId, u64>,
     pub(super) led: BTreeSet<PartitionId>,
     pub(super) is_resyncing: bool,
-    pub(super) queues: BTreeMap<(PartitionId, Queue), QueueContents>,
+    pub(super) queues: BTreeMap<(PartitionId, ExposureQueue), QueueContents>,
     /// The versions in the current page that need a marker.
     pending: BTreeSet<(PartitionId, Dot)>,
     pub(super) chunks: u32,
@@ -99,7 +99,7 @@ impl Pass {
         &mut self,
         versions: &[Unconfirmed],
         prober: &mut Prober,
-        budget: Budget,
+        budget: ProbeBudget,
     ) -> Result<BTreeSet<(PartitionId, Dot)>, Failure> {
         if versions.is_empty() {
             return Ok(BTreeSet::new());
@@ -154,7 +154,7 @@ impl Pass {
         Ok(std::mem::take(&mut self.pending))
     }
 
-    async fn locate(&mut self, pieces: &[Piece], prober: &mut Prober, budget: Budget) -> Result<(), Failure> {
+    async fn locate(&mut self, pieces: &[Piece], prober: &mut Prober, budget: ProbeBudget) -> Result<(), Failure> {
         for pieces in pieces.chunks(limits::CHUNK_PAGE_MAX) {
             let ids: Vec<ChunkId> = pieces.iter().map(|piece| piece.id).collect();
             let missing = self.replicator.local_chunks.chunks.missing(ids).await?;
@@ -176,9 +176,9 @@ impl Pass {
             for piece in pieces {
                 self.chunks = self.chunks.saturating_add(1);
                 if missing.contains(&piece.id) {
-                    self.enqueue(Queue::Incoming(piece.dot.replica), piece);
+                    self.enqueue(ExposureQueue::Incoming(piece.dot.replica), piece);
                 } else if exposed.contains(&piece.id) || piece.is_unread_manifest {
-                    self.enqueue(Queue::Outgoing(piece.dot.replica), piece);
+                    self.enqueue(ExposureQueue::Outgoing(piece.dot.replica), piece);
                 }
             }
         }
@@ -208,7 +208,7 @@ impl Pass {
         }
     }
 
-    fn enqueue(&mut self, queue: Queue, piece: &Piece) {
+    fn enqueue(&mut self, queue: ExposureQueue, piece: &Piece) {
         self.pending.insert((piece.partition, piece.dot));
         let contents = self
             .queues

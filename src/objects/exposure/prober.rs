@@ -28,7 +28,7 @@ const NEAREST_REGIONS: usize = 2;
 
 /// Whether probes may be postponed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Budget {
+pub(super) enum ProbeBudget {
     Limited,
     /// For the verification of rows, which probes each chunk once.
     Unlimited,
@@ -109,7 +109,7 @@ impl Prober {
         &mut self,
         mut pieces: Vec<&Piece>,
         led: &BTreeSet<PartitionId>,
-        budget: Budget,
+        budget: ProbeBudget,
     ) -> BTreeSet<ChunkId> {
         self.take_received();
         for piece in &pieces {
@@ -125,7 +125,7 @@ impl Prober {
         if mutation::is_on(Mutation::ConfirmChunksWithRow) {
             return BTreeSet::new();
         }
-        if budget == Budget::Unlimited {
+        if budget == ProbeBudget::Unlimited {
             let found = self.probe(&pieces).await.unwrap_or_default();
             return &exposed - &found;
         }

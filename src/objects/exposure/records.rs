@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use super::pass::{Pass, Queue, QueueContents};
+use super::pass::{Pass, ExposureQueue, QueueContents};
 use super::write_lazily;
 use crate::coordinator::chunk_replicator::ChunkReplicator;
 use crate::model::hlc::{Hlc, WallTime};
@@ -216,7 +216,7 @@ impl RecordMeter {
                 self.reported.push((gap, contents.bytes));
             }
             pass.queues
-                .insert((gap.partition, Queue::Records(gap.last.replica)), contents);
+                .insert((gap.partition, ExposureQueue::Records(gap.last.replica)), contents);
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use crate::peers::streams::{next, unexpected};
 use crate::ports::clock::Clock;
 use crate::ports::link::{FrameReceiver, FrameSender};
 use crate::topology::link::Link;
-use crate::topology::routing::NodeReport;
+use crate::topology::routing::HeartbeatReport;
 use crate::wire::messages::{Heartbeat, Message, Ping};
 
 /// Minimum interval between heartbeats in one tunnel. A busy node sends 100 per second, which a hub
@@ -106,7 +106,7 @@ impl Copier {
         self.current.filter(|(sent, _)| sent.tick < tick)?.1
     }
 
-    fn heartbeat(&mut self, report: &NodeReport, now: Tick) -> Heartbeat {
+    fn heartbeat(&mut self, report: &HeartbeatReport, now: Tick) -> Heartbeat {
         let mut heartbeat = report.heartbeat.clone();
         self.count = self.count.wrapping_add(1);
         let is_full = self.count.is_multiple_of(HEARTBEATS_PER_FULL);

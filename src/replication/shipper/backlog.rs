@@ -10,7 +10,7 @@ use crate::model::replication::outbox::{LaneKind, Outbox};
 use crate::model::vector::Dot;
 use crate::ports::store::Store;
 use crate::replication::shipper::batches::{self, BatchBudget, Frame, PartitionSpans, ReadOutcome, ReadPart};
-use crate::wire::batch::Packer;
+use crate::wire::batch::BatchEncoder;
 use crate::wire::messages::Commits;
 
 /// Maximum number of batches per read. On a busy machine, each thread handoff takes milliseconds.
@@ -48,7 +48,7 @@ pub(super) fn prepare(
     store: &dyn Store,
     parts: Vec<PartitionSpans>,
     budget: BatchBudget,
-    packer: &mut Packer,
+    packer: &mut BatchEncoder,
     count: usize,
 ) -> Vec<PreparedBatch> {
     let mut unread = VecDeque::from(parts);

@@ -12,14 +12,14 @@ use bytes::Bytes;
 
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
-use crate::model::replication::outbox::{Hold, Outbox};
+use crate::model::replication::outbox::{ShippingPause, Outbox};
 use crate::model::tick::Tick;
 use crate::model::vector::Dot;
 use crate::ports::blocking::BlockingTaskError;
 use crate::ports::store::Store;
 use crate::replication::shipper::ShipperShared;
 use crate::storage::partition::{LogEntry, ReadError, commits_from};
-use crate::wire::batch::Packer;
+use crate::wire::batch::BatchEncoder;
 use crate::wire::messages::{Commits, Message, TracedCommit};
 
 /// Maximum number of changes to read directly on the async task. Reading this many takes a few
@@ -78,7 +78,7 @@ pub(super) struct Frame {
 }
 
 impl Frame {
-    pub(super) fn pack(packer: &mut Packer, commits: Commits) -> Self {
+    pub(super) fn pack(packer: &mut BatchEncoder, commits: Commits) -> Self {
         let batch = packer.pack(commits);
         let plain_bytes = batch.plain_bytes();
         let bytes = Message::Batch(batch).encode();
@@ -249,7 +249,7 @@ pub(super) fn assemble_batch(
                 }
             }
             Err(error) => {
-                outbox.hold(partition, Hold::Until(retry_at));
+                outbox.hold(partition, ShippingPause::Until(retry_at));
                 collected.failures.push((partition, error));
             }
         }

@@ -11,7 +11,7 @@ use crate::model::feature_level::FeatureLevel;
 use crate::model::hubs::routes::Announcement;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::raft::Term;
-use crate::model::replication::outbox::{Hold, LaneKind, Outbox};
+use crate::model::replication::outbox::{ShippingPause, LaneKind, Outbox};
 use crate::model::replication::pace::{BatchPacer, ShipTiming};
 use crate::model::tick::Tick;
 use crate::ports::blocking::BlockingTaskError;
@@ -21,11 +21,11 @@ use crate::replication::shipper::backlog::{self, PreparedBatch};
 use crate::replication::shipper::batches::{self, BatchBudget, Collected, Frame, PartitionSpans};
 use crate::replication::shipper::heartbeat::{ControlStream, HeartbeatSender};
 use crate::replication::shipper::receipts::{RETRY_DELAY, ReceiptHandler};
-use crate::replication::shipper::session::{Session, send_batch};
+use crate::replication::shipper::session::{ShipperSession, send_batch};
 use crate::replication::shipper::{Connected, ShipperMessage, ShipperShared};
 use crate::topology::link::Link;
 use crate::topology::peer_region::PeerRegion;
-use crate::wire::batch::Packer;
+use crate::wire::batch::BatchEncoder;
 use crate::wire::messages::PartitionVector;
 
 /// Maximum number of batches shipped per actor message, which keeps the actor responsive.
@@ -53,10 +53,10 @@ pub(super) struct Shipper {
     routes: Option<Announcement>,
     /// Encodes and compresses batches. Shared because large batches are compressed on another
     /// thread.
-    packer: Arc<Mutex<Packer>>,
+    packer: Arc<Mutex<BatchEncoder>>,
     /// Partitions that this node led at the last routing update. Only used in multi-node regions.
     led: BTreeMap<PartitionId, Term>,
-    session: Option<Session>,
+    session: Option<ShipperSession>,
     /// Time at which the earliest scheduled `Pump` message will trigger shipping.
     pump_due: Option<Tick>,
     pace: BatchPacer,
@@ -83,7 +83,7 @@ impl Shipper {
     ) -> Self {
         let outbox = Outbox::new(usize::from(shared.identity.partitions.get()));
         let replication = &shared.replication;
-        let packer = Arc::new(Mutex::new(Packer::new(replication.compression_level)));
+        let packer = Arc::new(Mutex::new(BatchEncoder::new(replication.compression_level)));
         let pace = BatchPacer::new(
             replication.batch_delay,
             replication.lanes.into(),
@@ -177,7 +177,7 @@ impl Shipper {
         } = connected;
         let count = self.shared.identity.partitions.get();
         let control = ControlStream::new(control, !self.shared.peers.routing.layout.is_mesh());
-        self.session = Some(Session::new(control, lanes));
+        self.session = Some(ShipperSession::new(control, lanes));
         self.receipts.check_for_lost_changes(&vectors);
         // Record the peer's version vectors before its first heartbeat, so that a node that just
         // started can detect missing changes.
@@ -375,8 +375,8 @@ impl Shipper {
         let mut earliest: Option<Tick> = None;
         for hold in self.outbox.holds() {
             match hold {
-                Hold::Until(at) => earliest = Some(earliest.map_or(*at, |other| other.min(*at))),
-                Hold::Resync | Hold::AwaitingReport | Hold::Stopped(_) | Hold::NotLeader => {}
+                ShippingPause::Until(at) => earliest = Some(earliest.map_or(*at, |other| other.min(*at))),
+                ShippingPause::Resync | ShippingPause::AwaitingReport | ShippingPause::Stopped(_) | ShippingPause::NotLeader => {}
             }
         }
         self.publish_needs_resync();
@@ -390,7 +390,7 @@ impl Shipper {
     /// state again when it reconnects. `retention` separately reports the truncation of
     /// unacknowledged commits.
     fn publish_needs_resync(&self) {
-        let needs_resync = self.outbox.holds().any(|hold| *hold == Hold::Resync);
+        let needs_resync = self.outbox.holds().any(|hold| *hold == ShippingPause::Resync);
         self.link.set_needs_resync(self.session.is_some() && needs_resync);
     }
 
@@ -421,7 +421,7 @@ impl Shipper {
     }
 
     /// Returns the partitions that currently use `lane`, in the order in which they are read.
-    fn partitions_of(&self, session: &Session, lane: u16) -> Vec<PartitionId> {
+    fn partitions_of(&self, session: &ShipperSession, lane: u16) -> Vec<PartitionId> {
         let count = self.shared.identity.partitions;
         let kind = session.kind_of(lane);
         let uses_lane = |partition: &PartitionId| self.outbox.lane(*partition) == kind;
@@ -501,7 +501,7 @@ impl Shipper {
         let store = Arc::clone(&self.shared.database.store);
         let budget = BatchBudget::new(&self.shared);
         let level = self.shared.replication.compression_level;
-        let prepare = move || backlog::prepare(store.as_ref(), parts, budget, &mut Packer::new(level), count);
+        let prepare = move || backlog::prepare(store.as_ref(), parts, budget, &mut BatchEncoder::new(level), count);
         let blocking = self.shared.database.blocking;
         let myself = self.myself.clone();
         tokio::spawn(async move {
@@ -584,7 +584,7 @@ impl Shipper {
     }
 
     fn heartbeat(&mut self) {
-        let Some(Session { control, .. }) = &mut self.session else {
+        let Some(ShipperSession { control, .. }) = &mut self.session else {
             return;
         };
         if self.is_tunneled {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::mutation::{self, Mutation};
-use crate::model::replication::outbox::{Hold, LaneKind, Outbox};
+use crate::model::replication::outbox::{ShippingPause, LaneKind, Outbox};
 use crate::model::vector::{Dot, VersionVector};
 use crate::partition::PartitionMessage;
 use crate::ports::clock::Clock as _;
@@ -110,8 +110,8 @@ impl ReceiptHandler {
         let peer = self.link.peer().region;
         self.record_vectors(outbox, origins, &[(partition, vector)]);
         let hold = match reason {
-            RewindReason::Full => Hold::Until(now.plus(self.shared.replication.batch_delay)),
-            RewindReason::Storage => Hold::Until(now.plus(RETRY_DELAY)),
+            RewindReason::Full => ShippingPause::Until(now.plus(self.shared.replication.batch_delay)),
+            RewindReason::Storage => ShippingPause::Until(now.plus(RETRY_DELAY)),
             RewindReason::Clock => {
                 if !self.link.is_quarantined(now) {
                     tracing::warn!(own = %self.shared.identity.region, %peer, %partition, %detail, "link quarantined: the peer rejects this region's timestamps");
@@ -120,11 +120,11 @@ impl ReceiptHandler {
                     now.plus(QUARANTINE),
                     format!("{peer} rejects this region's commits: {detail}"),
                 );
-                Hold::Until(now.plus(RETRY_DELAY))
+                ShippingPause::Until(now.plus(RETRY_DELAY))
             }
             RewindReason::NotLeader => {
                 tracing::debug!(own = %self.shared.identity.region, %peer, node = %self.link.peer().node, %partition, %detail, "the node does not lead the partition");
-                Hold::NotLeader
+                ShippingPause::NotLeader
             }
             RewindReason::Poison => {
                 tracing::error!(own = %self.shared.identity.region, %peer, %partition, %detail, "the peer failed to apply a commit: replication of this partition stops; \
@@ -133,7 +133,7 @@ impl ReceiptHandler {
                     format!("{peer} has stopped partition {partition}: {detail}"),
                     false,
                 );
-                Hold::Stopped(detail)
+                ShippingPause::Stopped(detail)
             }
         };
         outbox.rewind(partition, Some(hold));

@@ -19,14 +19,14 @@ use crate::wire::messages::Message;
 const EXPEDITE_INTERVAL_MIN: Duration = Duration::from_millis(limits::EXPEDITE_MS / 8);
 
 /// The channels of an established connection. Dropping them closes the connection.
-pub(super) struct Session {
+pub(super) struct ShipperSession {
     pub(super) control: ControlStream,
     pub(super) lanes: Vec<mpsc::Sender<Bytes>>,
     /// Earliest time of the next `Expedite` message for each partition and origin.
     next_expedite: BTreeMap<(PartitionId, RegionId), Tick>,
 }
 
-impl Session {
+impl ShipperSession {
     pub(super) fn new(control: ControlStream, lanes: Vec<mpsc::Sender<Bytes>>) -> Self {
         Self {
             control,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::reader::Reader;
+use super::reader::SegmentReader;
 use super::recovery;
 use crate::crypto::Cipher;
 use crate::model::hlc::WallTime;
@@ -26,7 +26,7 @@ pub(in crate::storage) fn check_chunks(
     cipher: Option<Arc<Cipher>>,
     mut visit: impl FnMut(ChunkId, WallTime, Result<Option<Bytes>, ChunkError>) -> Result<(), StoreError>,
 ) -> Result<Vec<String>, StoreError> {
-    let reader = Reader::new(recovery::open(disks, store, cipher)?.index);
+    let reader = SegmentReader::new(recovery::open(disks, store, cipher)?.index);
     // Chunk count and total bytes per segment.
     let mut found: BTreeMap<SegmentNumber, (u64, u64)> = BTreeMap::new();
     let mut after = None;

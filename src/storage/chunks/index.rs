@@ -19,7 +19,7 @@ use crate::model::chunk::ChunkOwner;
 use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
-use crate::storage::disks::{CHUNKS_DIRECTORY, Disk, Disks};
+use crate::storage::disks::{CHUNKS_DIRECTORY, DataDisk, Disks};
 use crate::wire::chunks::{
     ChunkLocation, RecordHeader, SegmentNumber, SegmentUsage, decode_owner_bytes, encode_owner_bytes,
 };
@@ -31,7 +31,7 @@ use crate::wire::keys::row::KeyRange;
 pub(super) struct Index {
     pub(super) disks: Disks,
     /// The disk of each segment whose file has been found.
-    homes: Mutex<BTreeMap<SegmentNumber, Arc<Disk>>>,
+    homes: Mutex<BTreeMap<SegmentNumber, Arc<DataDisk>>>,
     store: Arc<dyn Store>,
     /// Encrypts new segments.
     pub(super) cipher: Option<Arc<Cipher>>,
@@ -73,12 +73,12 @@ impl Index {
     }
 
     /// Returns the directory for the segments on a disk.
-    pub(super) fn directory(&self, disk: &Disk) -> PathBuf {
+    pub(super) fn directory(&self, disk: &DataDisk) -> PathBuf {
         self.disks.root(disk).join(CHUNKS_DIRECTORY)
     }
 
     /// Returns the disk of a segment, or `None` if the file is missing or the disk has failed.
-    pub(super) fn disk_of(&self, number: SegmentNumber) -> Option<Arc<Disk>> {
+    pub(super) fn disk_of(&self, number: SegmentNumber) -> Option<Arc<DataDisk>> {
         self.homes
             .lock()
             .get(&number)
@@ -90,11 +90,11 @@ impl Index {
         Some(segment::path(&self.directory(&*self.disk_of(number)?), number))
     }
 
-    pub(super) fn set_disks(&self, homes: BTreeMap<SegmentNumber, Arc<Disk>>) {
+    pub(super) fn set_disks(&self, homes: BTreeMap<SegmentNumber, Arc<DataDisk>>) {
         *self.homes.lock() = homes;
     }
 
-    pub(super) fn set_disk(&self, number: SegmentNumber, disk: Arc<Disk>) {
+    pub(super) fn set_disk(&self, number: SegmentNumber, disk: Arc<DataDisk>) {
         self.homes.lock().insert(number, disk);
     }
 

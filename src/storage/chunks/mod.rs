@@ -37,10 +37,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
 use self::put_clock::PutClock;
-use self::queue::{Put, Queue};
-use self::reader::Reader;
+use self::queue::{Put, ChunkWriteQueue};
+use self::reader::SegmentReader;
 use self::stalls::DiskOperations;
-use self::writer::Writer;
+use self::writer::SegmentWriter;
 use crate::crypto::Cipher;
 use crate::model::chunk::{Chunk, ChunkOwner};
 use crate::model::limits;
@@ -74,8 +74,8 @@ type Located = (ChunkId, ChunkLocation);
 
 /// File-backed chunk store of one engine. Flushes queued writes on drop.
 pub struct FileChunks {
-    reader: Arc<Reader>,
-    queue: Arc<Queue>,
+    reader: Arc<SegmentReader>,
+    queue: Arc<ChunkWriteQueue>,
     pins: Arc<ChunkPins>,
     /// Remaining capacity of the write queue, in bytes.
     queue_capacity: Arc<Semaphore>,
@@ -114,10 +114,10 @@ impl FileChunks {
         // Read the generation before the index, so that any later reopen is detected.
         let generation = store.generation();
         let opened = recovery::open(disks, store, cipher)?;
-        let reader = Arc::new(Reader::new(opened.index));
-        let (queue, pins) = (Arc::new(Queue::new()), Arc::<ChunkPins>::default());
+        let reader = Arc::new(SegmentReader::new(opened.index));
+        let (queue, pins) = (Arc::new(ChunkWriteQueue::new()), Arc::<ChunkPins>::default());
         let operations = Arc::<DiskOperations>::default();
-        let mut writer = Writer {
+        let mut writer = SegmentWriter {
             operations: Arc::clone(&operations),
             reader: Arc::clone(&reader),
             pins: Arc::clone(&pins),
@@ -232,7 +232,7 @@ impl FileChunks {
     /// for as long as it waits for that client.
     async fn read<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Reader) -> Result<T, ChunkError> + Send + 'static,
+        work: impl FnOnce(&SegmentReader) -> Result<T, ChunkError> + Send + 'static,
     ) -> Result<T, ChunkError> {
         let (reads, reader) = (Arc::clone(&self.reads), Arc::clone(&self.reader));
         let (_caller, canceled) = oneshot::channel::<()>();
@@ -291,10 +291,10 @@ impl FileChunks {
     /// Runs `task` on the writer thread between batches.
     async fn run<T: Send + 'static>(
         &self,
-        task: impl FnOnce(&mut Writer) -> Result<T, StoreError> + Send + 'static,
+        task: impl FnOnce(&mut SegmentWriter) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, ChunkError> {
         let (done, result) = oneshot::channel();
-        self.queue.run(Box::new(move |writer: &mut Writer| {
+        self.queue.run(Box::new(move |writer: &mut SegmentWriter| {
             // The caller may have stopped waiting.
             let _ = done.send(task(writer));
         }))?;
@@ -471,7 +471,7 @@ impl ChunkStore for FileChunks {
         let mut segments = self.reader.index.mostly_unused(&corrupt);
         // Compact the open segment last, because on a full disk that needs the space freed from the
         // other segments.
-        if segments.is_empty() && self.run(Writer::seal_segment_if_mostly_unused).await? {
+        if segments.is_empty() && self.run(SegmentWriter::seal_segment_if_mostly_unused).await? {
             segments = self.reader.index.mostly_unused(&corrupt);
         }
         self.compact_segments(segments).await
@@ -497,7 +497,7 @@ impl ChunkStore for FileChunks {
     }
 
     async fn shred(&self) -> Result<(), ChunkError> {
-        let segments = self.run(Writer::seal_segments_with_garbage).await?;
+        let segments = self.run(SegmentWriter::seal_segments_with_garbage).await?;
         for batch in segments.chunks(REWRITTEN_SEGMENTS_MAX) {
             self.compact_segments(batch.to_vec()).await?;
         }
@@ -528,7 +528,7 @@ impl ChunkStore for FileChunks {
     }
 
     async fn reconcile_disks(&self) -> Result<DiskChanges, ChunkError> {
-        let has_lost_chunks = self.run(Writer::rescan).await?;
+        let has_lost_chunks = self.run(SegmentWriter::rescan).await?;
         // A loss is reported first, because moving chunks may fail.
         let is_moving = !has_lost_chunks && self.drain_some().await?;
         Ok(DiskChanges {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::writer::Writer;
+use super::writer::SegmentWriter;
 use crate::model::limits;
 use crate::model::object::ChunkId;
 use crate::ports::store::StoreError;
@@ -38,7 +38,7 @@ pub(super) struct Put {
 }
 
 /// An operation that must run on the writer thread.
-pub(super) type Task = Box<dyn FnOnce(&mut Writer) + Send>;
+pub(super) type Task = Box<dyn FnOnce(&mut SegmentWriter) + Send>;
 
 /// Next unit of work for the writer thread.
 pub(super) enum WorkItem {
@@ -84,12 +84,12 @@ impl QueueState {
     }
 }
 
-pub(super) struct Queue {
+pub(super) struct ChunkWriteQueue {
     state: Mutex<QueueState>,
     arrived: Condvar,
 }
 
-impl Queue {
+impl ChunkWriteQueue {
     pub(super) fn new() -> Self {
         Self {
             state: Mutex::new(QueueState {
@@ -193,7 +193,7 @@ mod tests {
 
     use super::*;
 
-    fn put(queue: &Queue, len: usize) {
+    fn put(queue: &ChunkWriteQueue, len: usize) {
         let semaphore = Arc::new(Semaphore::new(1));
         let added = queue.put(Put {
             id: ChunkId::in_default_scope(b""),
@@ -206,7 +206,7 @@ mod tests {
         added.unwrap();
     }
 
-    fn next(queue: &Queue) -> usize {
+    fn next(queue: &ChunkWriteQueue) -> usize {
         match queue.wait() {
             Some(WorkItem::Puts(puts)) => puts.len(),
             Some(WorkItem::Task(_)) => panic!("no task was queued"),
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn batches_respect_limits_and_are_never_empty() {
-        let queue = Queue::new();
+        let queue = ChunkWriteQueue::new();
         for _ in 0..limits::CHUNK_BATCH_MAX + 1 {
             put(&queue, 1);
         }
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn next_batch_waits_briefly_for_returning_writers() {
-        let queue = Queue::new();
+        let queue = ChunkWriteQueue::new();
         put(&queue, 1);
         // No puts are expected yet.
         assert!(!queue.state.lock().is_gathering());
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn unsuccessful_wait_suspends_gathering() {
-        let queue = Queue::new();
+        let queue = ChunkWriteQueue::new();
         queue.on_batch_written(4, Duration::ZERO);
         put(&queue, 1);
         assert_eq!(next(&queue), 1, "the deadline has passed");

@@ -19,13 +19,13 @@ use crate::ports::store::StoreError;
 use crate::storage::disks::store_error;
 use crate::wire::chunks::{ChunkLocation, SegmentNumber};
 
-pub(super) struct Reader {
+pub(super) struct SegmentReader {
     pub(super) index: Index,
     /// Segment and offset of each record found to be corrupt.
     corrupt: Mutex<BTreeSet<(SegmentNumber, u64)>>,
 }
 
-impl Reader {
+impl SegmentReader {
     pub(super) fn new(index: Index) -> Self {
         Self {
             index,

@@ -17,7 +17,7 @@ use crate::crypto::Cipher;
 use crate::model::limits;
 use crate::ports::store::{Durability, Store, StoreError};
 use crate::storage::chunk_references::manifest_references;
-use crate::storage::disks::{Disk, Disks, store_error};
+use crate::storage::disks::{DataDisk, Disks, store_error};
 use crate::wire::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
 
 /// Upper bound on the size of a record, and thus on the distance between two record headers.
@@ -65,7 +65,7 @@ pub(super) fn open(
 /// Records the disk of each segment, and indexes the unindexed records of newly found segments.
 /// Returns the highest segment number in use. Must not run concurrently with a write.
 pub(super) fn scan(index: &Index) -> Result<SegmentNumber, StoreError> {
-    let size = |disk: &Disk, number| {
+    let size = |disk: &DataDisk, number| {
         fs::metadata(segment::path(&index.directory(disk), number)).map_or(0, |file| file.len())
     };
     let known = index.segments();
@@ -129,8 +129,8 @@ pub(super) fn scan(index: &Index) -> Result<SegmentNumber, StoreError> {
 }
 
 /// Returns the disks that have a file for each segment number.
-fn list_files(index: &Index) -> BTreeMap<SegmentNumber, Vec<Arc<Disk>>> {
-    let mut files: BTreeMap<SegmentNumber, Vec<Arc<Disk>>> = BTreeMap::new();
+fn list_files(index: &Index) -> BTreeMap<SegmentNumber, Vec<Arc<DataDisk>>> {
+    let mut files: BTreeMap<SegmentNumber, Vec<Arc<DataDisk>>> = BTreeMap::new();
     for disk in index.disks.readable() {
         let directory = index.directory(&disk);
         let numbers = segment::numbers(&directory).unwrap_or_else(|error| {

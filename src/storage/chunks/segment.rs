@@ -14,7 +14,7 @@ use rustix::io::{pread, retry_on_intr};
 
 use crate::crypto::Cipher;
 use crate::storage::compression::decompress;
-use crate::storage::disks::Disk;
+use crate::storage::disks::DataDisk;
 use crate::wire::chunks::{RecordHeader, SEALED_OVERHEAD_BYTES, SegmentHeader, SegmentNumber};
 
 const EXTENSION: &str = "segment";
@@ -48,7 +48,7 @@ pub(super) fn numbers(dir: &Path) -> io::Result<BTreeSet<SegmentNumber>> {
 }
 
 /// Durably copies a segment file to the directory `dir` of `disk`. Never overwrites a file.
-pub(super) fn copy(from: &Path, disk: &Disk, dir: &Path, number: SegmentNumber) -> io::Result<()> {
+pub(super) fn copy(from: &Path, disk: &DataDisk, dir: &Path, number: SegmentNumber) -> io::Result<()> {
     disk.check_mounted()?;
     fs::create_dir_all(dir)?;
     let mut source = File::open(from)?;
@@ -66,7 +66,7 @@ pub(super) fn copy(from: &Path, disk: &Disk, dir: &Path, number: SegmentNumber) 
 /// The segment that new chunks are appended to.
 pub(super) struct OpenSegment {
     pub(super) number: SegmentNumber,
-    pub(super) disk: Arc<Disk>,
+    pub(super) disk: Arc<DataDisk>,
     file: File,
     /// End offset of the durable data.
     end: u64,
@@ -76,7 +76,7 @@ pub(super) struct OpenSegment {
 
 impl OpenSegment {
     /// Creates a segment, and the directory if necessary. `number` must not be in use.
-    pub(super) fn create(disk: Arc<Disk>, dir: &Path, number: SegmentNumber) -> io::Result<Self> {
+    pub(super) fn create(disk: Arc<DataDisk>, dir: &Path, number: SegmentNumber) -> io::Result<Self> {
         disk.check_mounted()?;
         fs::create_dir_all(dir)?;
         // Overwrite any file left by a failed attempt.
@@ -97,7 +97,7 @@ impl OpenSegment {
 
     /// Opens a segment for appending at `end`. The next append truncates any data after that
     /// offset.
-    pub(super) fn open(disk: Arc<Disk>, dir: &Path, number: SegmentNumber, end: u64) -> io::Result<Self> {
+    pub(super) fn open(disk: Arc<DataDisk>, dir: &Path, number: SegmentNumber, end: u64) -> io::Result<Self> {
         Ok(Self {
             number,
             disk,

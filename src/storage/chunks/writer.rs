@@ -16,8 +16,8 @@ use bytes::Bytes;
 use super::Located;
 use super::index::IndexBatch;
 use super::put_clock::PutClock;
-use super::queue::{Put, Queue, WorkItem};
-use super::reader::Reader;
+use super::queue::{Put, ChunkWriteQueue, WorkItem};
+use super::reader::SegmentReader;
 use super::recovery;
 use super::segment::{self, OpenSegment};
 use super::stalls::DiskOperations;
@@ -27,7 +27,7 @@ use crate::model::object::ChunkId;
 use crate::model::storage_class::Tier;
 use crate::ports::chunks::{ChunkPins, IsUsed};
 use crate::ports::store::{Durability, Store, StoreError};
-use crate::storage::disks::{Disk, store_error};
+use crate::storage::disks::{DataDisk, store_error};
 use crate::wire::chunks::{ChunkLocation, ChunkSize, RecordHeader, SegmentHeader, SegmentNumber};
 
 /// Sets the threshold for sealing the newest segment before it is full. Compacting the segment must
@@ -37,10 +37,10 @@ const EARLY_SEAL_DIVISOR: u64 = 16;
 /// Minimum garbage for which a nearly empty segment is sealed.
 const NEARLY_EMPTY_BYTES_MIN: u64 = 1024 * 1024;
 
-pub(super) struct Writer {
-    pub(super) reader: Arc<Reader>,
+pub(super) struct SegmentWriter {
+    pub(super) reader: Arc<SegmentReader>,
     pub(super) pins: Arc<ChunkPins>,
-    pub(super) queue: Arc<Queue>,
+    pub(super) queue: Arc<ChunkWriteQueue>,
     pub(super) operations: Arc<DiskOperations>,
     pub(super) clock: PutClock,
     /// The segment being appended to. `None` until the first append.
@@ -61,14 +61,14 @@ pub(super) struct Writer {
     pub(super) scanned: Vec<(PathBuf, Option<SystemTime>)>,
 }
 
-impl Drop for Writer {
+impl Drop for SegmentWriter {
     /// Closes the queue and fails all queued work when the writer thread exits.
     fn drop(&mut self) {
         self.queue.abandon();
     }
 }
 
-impl Writer {
+impl SegmentWriter {
     /// Runs until the queue is closed. After a panic, reloads the index, scans the disks and starts a
     /// new segment.
     pub(super) fn run(&mut self) {
@@ -123,7 +123,7 @@ impl Writer {
         }
         // Only the index entries are written to the data directory.
         self.store().check_writable(1)?;
-        let has_room = |disk: &Disk| disk.is_writable() && disk.check_space(bytes).is_ok();
+        let has_room = |disk: &DataDisk| disk.is_writable() && disk.check_space(bytes).is_ok();
         if !self
             .segment
             .as_ref()
@@ -471,7 +471,7 @@ impl Writer {
 fn header_for(
     put: &Put,
     changes: &IndexBatch<'_>,
-    reader: &Reader,
+    reader: &SegmentReader,
     now: WallTime,
 ) -> Result<Option<RecordHeader>, StoreError> {
     let size = ChunkSize {

@@ -206,7 +206,7 @@ impl Marker {
     fn original_directory(&self, disk: &Path) -> Option<PathBuf> {
         self.verify(disk).ok()?;
         let previous = PathBuf::from(owner_line(disk, 2)?);
-        let registry = Registry::load(&previous).ok()?;
+        let registry = DiskRegistry::load(&previous).ok()?;
         let is_copy = registry.id == self.owner && !is_same_directory(&previous, &self.data);
         let markers = registry.markers();
         let lists_disk = markers.iter().any(|(path, _)| is_same_directory(path, disk));
@@ -268,7 +268,7 @@ fn mount_point(path: &Path) -> Option<PathBuf> {
 
 /// The contents of `disks.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Registry {
+pub(crate) struct DiskRegistry {
     id: String,
     /// The configured disks, each with its [`Marker::volume`].
     disks: BTreeMap<PathBuf, Option<PathBuf>>,
@@ -279,7 +279,7 @@ pub(crate) struct Registry {
     node: Option<DiskOwner>,
 }
 
-impl Registry {
+impl DiskRegistry {
     pub(super) fn load(data: &Path) -> Result<Self, DiskError> {
         let path = data.join(REGISTRY_FILE);
         let registry = match fs::read(&path) {
@@ -456,7 +456,7 @@ mod tests {
             class: Tier::Hot,
             is_draining: false,
         };
-        for (path, marker) in Registry::load(data)?.update(&[config], Some(owner))? {
+        for (path, marker) in DiskRegistry::load(data)?.update(&[config], Some(owner))? {
             marker.label(&path).unwrap();
         }
         Ok(())

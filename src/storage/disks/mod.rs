@@ -21,7 +21,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 pub use self::marker::{DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner, permit_adoption};
-use self::marker::{Marker, Registry};
+use self::marker::{Marker, DiskRegistry};
 use crate::config::DiskConfig;
 use crate::model::limits;
 use crate::model::placement::CopyId;
@@ -75,7 +75,7 @@ struct Status {
 }
 
 /// A directory for object data, normally the root of a file system.
-pub(super) struct Disk {
+pub(super) struct DataDisk {
     pub(super) path: PathBuf,
     /// `None` for the data directory, whose failures the key-value store reports.
     marker: Option<Marker>,
@@ -85,7 +85,7 @@ pub(super) struct Disk {
     checks: Mutex<u64>,
 }
 
-impl Disk {
+impl DataDisk {
     fn new(path: PathBuf, marker: Option<Marker>, reserve_bytes: u64) -> Arc<Self> {
         Arc::new(Self {
             path,
@@ -275,7 +275,7 @@ fn has_object_data(root: &Path) -> bool {
 #[derive(Clone)]
 pub struct Disks {
     /// The data directory comes first.
-    disks: Arc<RwLock<Vec<Arc<Disk>>>>,
+    disks: Arc<RwLock<Vec<Arc<DataDisk>>>>,
     /// The engine's directory, relative to each disk.
     engine: PathBuf,
     owner: Option<DiskOwner>,
@@ -285,7 +285,7 @@ impl Disks {
     /// Returns a set that consists of the data directory.
     #[must_use]
     pub fn new(data: &Path, reserve_bytes: u64) -> Self {
-        let disk = Disk::new(data.to_owned(), None, reserve_bytes);
+        let disk = DataDisk::new(data.to_owned(), None, reserve_bytes);
         disk.check();
         Self {
             disks: Arc::new(RwLock::new(vec![disk])),
@@ -309,8 +309,8 @@ impl Disks {
     /// Fails if the list of disks in the data directory is unreadable.
     pub fn of_stopped_node(data: &Path) -> Result<Self, DiskError> {
         let disks = Self::new(data, 0);
-        for (path, marker) in Registry::load(data)?.markers() {
-            let disk = Disk::new(path, Some(marker), 0);
+        for (path, marker) in DiskRegistry::load(data)?.markers() {
+            let disk = DataDisk::new(path, Some(marker), 0);
             // A failure is recorded in the disk's status.
             let _ = disk.check_mounted();
             disks.disks.write().push(disk);
@@ -343,11 +343,11 @@ impl Disks {
                 marker::lock(&path).map_err(|reason| DiskError::Unusable { path, reason })?;
             }
         }
-        let markers = Registry::load(&data.path)?.update(configured, self.owner.clone())?;
+        let markers = DiskRegistry::load(&data.path)?.update(configured, self.owner.clone())?;
         let mut disks = vec![Arc::clone(data)];
         for (config, (path, marker)) in configured.iter().zip(markers) {
             let known = previous[1..].iter().find(|disk| disk.path == path);
-            let disk = known.map_or_else(|| Disk::new(path, Some(marker), data.reserve_bytes), Arc::clone);
+            let disk = known.map_or_else(|| DataDisk::new(path, Some(marker), data.reserve_bytes), Arc::clone);
             let mut status = disk.status.lock();
             (status.class, status.is_draining) = (config.class, config.is_draining);
             drop(status);
@@ -419,11 +419,11 @@ impl Disks {
         Ok(())
     }
 
-    fn all(&self) -> Vec<Arc<Disk>> {
+    fn all(&self) -> Vec<Arc<DataDisk>> {
         self.disks.read().clone()
     }
 
-    pub(super) fn readable(&self) -> Vec<Arc<Disk>> {
+    pub(super) fn readable(&self) -> Vec<Arc<DataDisk>> {
         let mut disks = self.all();
         disks.retain(|disk| disk.is_readable());
         disks
@@ -435,7 +435,7 @@ impl Disks {
     }
 
     /// Returns the engine's directory on a disk.
-    pub(super) fn root(&self, disk: &Disk) -> PathBuf {
+    pub(super) fn root(&self, disk: &DataDisk) -> PathBuf {
         disk.path.join(&self.engine)
     }
 
@@ -446,8 +446,8 @@ impl Disks {
 
     /// Returns the readable disks in a pseudorandom order that depends on `key` and is weighted by
     /// free space. Free space changes slowly, so a file is usually on one of the first disks.
-    pub(super) fn ranked(&self, key: u64) -> Vec<Arc<Disk>> {
-        let score = |disk: &Disk| {
+    pub(super) fn ranked(&self, key: u64) -> Vec<Arc<DataDisk>> {
+        let score = |disk: &DataDisk| {
             weighted_score(
                 key,
                 disk.path.as_os_str().as_encoded_bytes(),
@@ -465,7 +465,7 @@ impl Disks {
 
     /// Selects a disk with room for `bytes`. Prefers the disks of `tier`, but uses any other disk
     /// rather than fail.
-    pub(super) fn select(&self, tier: Tier, bytes: u64, key: u64) -> Result<Arc<Disk>, StoreError> {
+    pub(super) fn select(&self, tier: Tier, bytes: u64, key: u64) -> Result<Arc<DataDisk>, StoreError> {
         let (mut disks, mut full) = (self.ranked(key), None);
         disks.sort_by_key(|disk| disk.class() != tier);
         for disk in disks.into_iter().filter(|disk| disk.is_writable()) {
@@ -478,7 +478,7 @@ impl Disks {
     }
 
     /// Returns the writable disk with the most free space, for writes that may use the reserve.
-    pub(super) fn emptiest(&self) -> Result<Arc<Disk>, StoreError> {
+    pub(super) fn emptiest(&self) -> Result<Arc<DataDisk>, StoreError> {
         let writable = self.all().into_iter().filter(|disk| disk.is_writable());
         let emptiest = writable.max_by_key(|disk| disk.available_bytes());
         emptiest.ok_or_else(|| self.no_writable_disk())
@@ -490,7 +490,7 @@ impl Disks {
         tier: Tier,
         bytes: u64,
         key: u64,
-    ) -> Result<Arc<Disk>, StoreError> {
+    ) -> Result<Arc<DataDisk>, StoreError> {
         self.select(tier, bytes, key).or_else(|error| {
             let disk = self.emptiest()?;
             let floor = ReserveShare::Admitted.floor(disk.reserve_bytes);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::model::change::{CommitTrailer, EncodedCommit};
-use crate::model::digest::{Digest, RowHasher};
+use crate::model::digest::{DigestTree, RowHasher};
 use crate::model::entry::{AgedOutcome, Entry, Redaction, ResyncStep};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::hlc::{Hlc, WallTime};
@@ -686,7 +686,7 @@ impl<'a> EntryBuilder<'a> {
     /// Fails if a search index cannot be read. `digest` is then unchanged.
     pub fn finish(
         mut self,
-        digest: &mut Digest,
+        digest: &mut DigestTree,
         hasher: &RowHasher,
         now: WallTime,
         usage: &NamespaceUsage,

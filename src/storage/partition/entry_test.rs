@@ -31,7 +31,7 @@ const HOUR: u64 = 3600 * 1_000_000;
 struct Node {
     store: Arc<MemoryStore>,
     state: PartitionState,
-    digest: Digest,
+    digest: DigestTree,
     usage: NamespaceUsage,
     replica: ReplicaId,
 }
@@ -54,7 +54,7 @@ impl Node {
         Self {
             store: Arc::new(MemoryStore::new()),
             state: PartitionState::new(PARTITION),
-            digest: Digest::default(),
+            digest: DigestTree::default(),
             usage: NamespaceUsage::new(),
             replica: ReplicaId {
                 region: region.parse::<RegionId>().unwrap(),

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use crate::model::consensus::GroupId;
 use crate::model::entry::AgedOutcome;
-use crate::model::erasure::Scope;
+use crate::model::erasure::ErasureScope;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Namespace, PartitionId};
 use crate::model::limits;
@@ -39,7 +39,7 @@ const STEP_BYTES: usize = 256 * 1024;
 pub fn erasable_rows(
     store: &dyn Store,
     range: &KeyRange,
-    scope: &Scope,
+    scope: &ErasureScope,
     filter: impl Fn(&RowId, &Row) -> bool,
 ) -> Result<(Vec<RowId>, Option<KeyRange>), ReadError> {
     let (mut found, mut keys, mut bytes, mut next) = (Vec::<RowId>::new(), 0, 0, None);
@@ -78,7 +78,7 @@ pub fn erasable_rows(
 pub fn erasable_conflicts(
     store: &dyn Store,
     range: &KeyRange,
-    scope: &Scope,
+    scope: &ErasureScope,
     until: Option<WallTime>,
 ) -> Result<(WriteSet, Option<KeyRange>), ReadError> {
     let (mut set, mut keys, mut deletions, mut next) = (WriteSet::new(), 0, 0, None);

@@ -34,7 +34,7 @@ use crate::storage::partition::outcomes::Outcomes;
 use crate::storage::partition::rows::{Pages, ReadError, StoredRows, read_value};
 use crate::storage::partition::search_index::SearchIndex;
 use crate::storage::partition::snapshot_stream::{
-    PartitionPlacement, SnapshotInconsistency, SnapshotValidator,
+    PartitionSlot, SnapshotInconsistency, SnapshotValidator,
 };
 use crate::storage::partition::staged::{ReceivedChunks, SnapshotError, StagedRecords, remove_staged};
 use crate::wire::codec::DecodeError;
@@ -44,7 +44,7 @@ use crate::wire::keys::raft;
 use crate::wire::keys::row::RowKey;
 use crate::wire::keys::staging::{self, ChunkKey, Staged};
 use crate::wire::snapshot::{
-    ChunkContent, Record, RecordReader, Section, SnapshotId, StoredJoin, decode_chunk, decode_join,
+    ChunkContent, SnapshotRecord, SnapshotRecordReader, Section, SnapshotId, PendingRowMerge, decode_chunk, decode_join,
     encode_join,
 };
 use crate::wire::values;
@@ -71,7 +71,7 @@ impl From<EntryError> for SnapshotError {
 #[derive(Debug)]
 pub struct IncomingRows {
     received: ReceivedChunks,
-    reader: RecordReader,
+    reader: SnapshotRecordReader,
     validator: SnapshotValidator,
     /// The source region's rows, reconstructed for a comparison. Starts as a copy of the local rows
     /// and is patched with the differences that the source sends. `None` for a full transfer.
@@ -79,10 +79,10 @@ pub struct IncomingRows {
 }
 
 impl IncomingRows {
-    pub fn new(placement: PartitionPlacement, snapshot: SnapshotId, compared: Option<RowsByHash>) -> Self {
+    pub fn new(placement: PartitionSlot, snapshot: SnapshotId, compared: Option<RowsByHash>) -> Self {
         Self {
             received: ReceivedChunks::new(placement.partition, snapshot),
-            reader: RecordReader::default(),
+            reader: SnapshotRecordReader::default(),
             validator: SnapshotValidator::new(placement),
             compared,
         }
@@ -109,7 +109,7 @@ impl IncomingRows {
                 let compared = self.compared.iter().flat_map(RowsByHash::values);
                 for (key, value) in compared.cloned() {
                     let section = Section::Row;
-                    self.validator.validate(&Record { section, key, value })?;
+                    self.validator.validate(&SnapshotRecord { section, key, value })?;
                 }
                 self.validator.finish(end)?;
             }
@@ -117,12 +117,12 @@ impl IncomingRows {
         Ok(self.is_complete())
     }
 
-    fn validate(&mut self, record: Record) -> Result<(), SnapshotInconsistency> {
+    fn validate(&mut self, record: SnapshotRecord) -> Result<(), SnapshotInconsistency> {
         let compared = self.compared.as_mut();
         let Some(rows) = compared.filter(|_| record.section == Section::Row) else {
             return self.validator.validate(&record);
         };
-        let Record { key, value, .. } = record;
+        let SnapshotRecord { key, value, .. } = record;
         match <[u8; 8]>::try_from(&key[..]) {
             // The key is the hash of a local row that the source does not have.
             Ok(hash) if value.is_empty() => drop(rows.remove(&u64::from_be_bytes(hash))),
@@ -179,7 +179,7 @@ type RowPair = (Bytes, Option<Bytes>, Option<Bytes>);
 /// The caller must have exclusive access to the partition and must reload its in-memory state
 /// afterward. After an error, the partition must not be read until the next [`load`](super::load())
 /// has completed the join.
-pub fn join_rows(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> Result<(), SnapshotError> {
+pub fn join_rows(store: &dyn Store, partition: PartitionId, join: &PendingRowMerge) -> Result<(), SnapshotError> {
     let mut set = WriteSet::new();
     set.put(Family::Staging, &staging::joining(partition), &encode_join(join));
     // No fsync is needed: a crash preserves a prefix of the writes, so no joined row survives
@@ -211,7 +211,7 @@ pub(super) fn finish_join(store: &dyn Store, partition: PartitionId) -> Result<(
     join_staged(store, partition, &join)
 }
 
-fn join_staged(store: &dyn Store, partition: PartitionId, join: &StoredJoin) -> Result<(), SnapshotError> {
+fn join_staged(store: &dyn Store, partition: PartitionId, join: &PendingRowMerge) -> Result<(), SnapshotError> {
     let (hasher, rows) = (RowHasher::default(), StoredRows { store, partition });
     let mut state = read_state(store, partition)?;
     state.releases = read_releases(store, partition)?;
@@ -303,7 +303,7 @@ fn join_outcomes(rows: &StoredRows<'_>) -> Result<(), SnapshotError> {
 
 /// Adds the final writes of a join, which store the merged state, mark the partition as synced and
 /// delete the staged rows.
-fn finish(set: &mut WriteSet, state: &PartitionState, join: &StoredJoin) {
+fn finish(set: &mut WriteSet, state: &PartitionState, join: &PendingRowMerge) {
     let partition = state.partition;
     put_state(set, state, &Lineage::default());
     put_releases(set, state, &Arc::default());

@@ -53,7 +53,7 @@ fn join(source: &Arc<dyn Store>, target: &Arc<dyn Store>) -> Result<(), Snapshot
         put_step(&mut set, PARTITION, &ResyncStep::Stage { number, chunk });
         target.write(&[set], Durability::Deferred)?;
     }
-    let join = StoredJoin {
+    let join = PendingRowMerge {
         at: NOW,
         applied: None,
         region: "eu".parse().unwrap(),

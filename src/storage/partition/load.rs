@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use crate::model::change::EncodedCommit;
-use crate::model::digest::{Digest, RowHasher};
+use crate::model::digest::{DigestTree, RowHasher};
 use crate::model::hlc::WallTime;
 use crate::model::ids::{LogIndex, PartitionId};
 use crate::model::partition::PartitionState;
@@ -40,7 +40,7 @@ pub enum LoadError {
 #[derive(Debug)]
 pub struct LoadedPartition {
     pub state: PartitionState,
-    pub digest: Digest,
+    pub digest: DigestTree,
     pub usage: NamespaceUsage,
     /// Number of log entries applied to the rows during loading.
     pub replayed_entries: u64,
@@ -58,7 +58,7 @@ pub fn load(
 ) -> Result<LoadedPartition, LoadError> {
     let mut loaded = LoadedPartition {
         state: PartitionState::new(partition),
-        digest: Digest::default(),
+        digest: DigestTree::default(),
         usage: NamespaceUsage::new(),
         replayed_entries: 0,
     };

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::model::consensus::GroupId;
-use crate::model::digest::Digest;
+use crate::model::digest::DigestTree;
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::lineage::Lineage;
 use crate::model::partition::PartitionState;
@@ -103,8 +103,8 @@ pub fn read_position(store: &dyn Store, partition: PartitionId) -> Result<Partit
     })
 }
 
-pub fn read_digest(store: &dyn Store, partition: PartitionId) -> Result<Digest, ReadError> {
-    let mut digest = Digest::default();
+pub fn read_digest(store: &dyn Store, partition: PartitionId) -> Result<DigestTree, ReadError> {
+    let mut digest = DigestTree::default();
     let range = DigestKey::partition_range(partition);
     scan(store, Family::Meta, &range, |key, sum| {
         digest.restore_leaf(DigestKey::decode(key)?.leaf, decode_sum(sum)?);

@@ -18,13 +18,13 @@ use crate::storage::partition::rows::{ReadError, StoredRows};
 const READ_ATTEMPTS_MAX: usize = 8;
 
 /// Reads the rows of one object.
-pub struct ObjectReader<'a> {
+pub struct ObjectRowReader<'a> {
     rows: &'a StoredRows<'a>,
     record: &'a RecordId,
     pending: Option<&'a Overlay>,
 }
 
-impl<'a> ObjectReader<'a> {
+impl<'a> ObjectRowReader<'a> {
     pub fn new(rows: &'a StoredRows<'a>, record: &'a RecordId) -> Self {
         Self {
             rows,

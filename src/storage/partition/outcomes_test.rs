@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::model::change::ConflictPolicy;
-use crate::model::digest::{Digest, RowHasher};
+use crate::model::digest::{DigestTree, RowHasher};
 use crate::model::hlc::Hlc;
 use crate::model::idempotency::{
     Fingerprint, Idempotency, IdempotencyKey, TransactionRejection, WriteResult,
@@ -48,7 +48,7 @@ impl Partition {
         populate(&mut builder);
         let built = builder
             .finish(
-                &mut Digest::default(),
+                &mut DigestTree::default(),
                 &RowHasher::default(),
                 now,
                 &Default::default(),

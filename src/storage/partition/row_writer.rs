@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::digest::{Digest, DigestSum, DigestUpdate, RowHasher};
+use crate::model::digest::{DigestTree, DigestSum, DigestUpdate, RowHasher};
 use crate::model::ids::PartitionId;
 use crate::model::object::ChunkId;
 use crate::model::record::{RecordId, RowId};
@@ -58,7 +58,7 @@ impl<'a> RowWriter<'a> {
         &mut self,
         rows: &BTreeMap<RowId, OverlayEntry<Row>>,
         repairs: &Repairs,
-        digest: &mut Digest,
+        digest: &mut DigestTree,
         hasher: &RowHasher,
     ) -> (Vec<RecordId>, Vec<ChunkId>) {
         let partition = self.partition;

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{PartitionId, SubKey};
 use crate::model::limits;
 use crate::model::record::{RecordId, RowId};
@@ -25,7 +25,7 @@ pub enum ReadError {
     Decode(#[from] DecodeError),
 }
 
-impl From<ReadError> for RegionError {
+impl From<ReadError> for RequestError {
     fn from(error: ReadError) -> Self {
         Self::Unreadable(error_chain(&error))
     }

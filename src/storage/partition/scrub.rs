@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::model::digest::{Digest, DigestSum, LeafId, RowHasher};
+use crate::model::digest::{DigestTree, DigestSum, LeafId, RowHasher};
 use crate::model::ids::PartitionId;
 use crate::model::record::RecordType;
 use crate::model::repair::{EncodedRows, LeafCorruption};
@@ -23,26 +23,26 @@ use crate::wire::keys::row::RowKey;
 use crate::wire::values;
 
 /// An in-progress scrub of one partition.
-pub struct Scrub {
+pub struct PartitionScrubber {
     view: Box<dyn StoreView>,
     partition: PartitionId,
     /// The version vector of the rows.
     pub vector: VersionVector,
     hasher: RowHasher,
     /// The stored digest, which was updated as rows were written.
-    pub digest: Digest,
-    computed: Digest,
+    pub digest: DigestTree,
+    computed: DigestTree,
     pages: Pages,
     /// Number of rows read so far.
     pub rows: u64,
 }
 
-impl Scrub {
+impl PartitionScrubber {
     /// Starts a scrub of the partition's current contents.
     pub fn open(store: &dyn Store, partition: PartitionId) -> Result<Self, ReadError> {
         let view = store.view()?;
         let vector = view_state(view.as_ref(), partition)?.vector;
-        let mut digest = Digest::default();
+        let mut digest = DigestTree::default();
         let mut leaves = Pages::new(DigestKey::partition_range(partition));
         while let Some(page) = leaves.next_from_view(view.as_ref(), Family::Meta)? {
             for (key, sum) in page {
@@ -55,7 +55,7 @@ impl Scrub {
             vector,
             hasher: RowHasher::default(),
             digest,
-            computed: Digest::default(),
+            computed: DigestTree::default(),
             pages: Pages::new(RowKey::partition_range(partition)),
             rows: 0,
         })

@@ -30,13 +30,13 @@ fn regions() -> [Arc<dyn Store>; 2] {
     stores
 }
 
-fn scrub(store: &dyn Store) -> Scrub {
-    let mut scrub = Scrub::open(store, PARTITION).unwrap();
+fn scrub(store: &dyn Store) -> PartitionScrubber {
+    let mut scrub = PartitionScrubber::open(store, PARTITION).unwrap();
     while scrub.read_page().unwrap() {}
     scrub
 }
 
-fn all_rows(scrub: &Scrub) -> EncodedRows {
+fn all_rows(scrub: &PartitionScrubber) -> EncodedRows {
     scrub.rows_in(&(0..1024).map(LeafId).collect()).unwrap()
 }
 
@@ -185,7 +185,7 @@ fn large_partition(has_divergent_row: bool) -> Arc<dyn Store> {
 fn one_divergent_row_in_a_million_costs_three_round_trips_and_2_kib() {
     let (local_store, remote_store) = (large_partition(true), large_partition(false));
     let [local, remote] =
-        [&local_store, &remote_store].map(|store| Scrub::open(store.as_ref(), PARTITION).unwrap());
+        [&local_store, &remote_store].map(|store| PartitionScrubber::open(store.as_ref(), PARTITION).unwrap());
     let (partition, mut bytes) = (PARTITION, 0);
     let mut leaves: BTreeSet<LeafId> = (0..1024).map(LeafId).collect();
     for has_differed in [false, true] {

@@ -12,7 +12,7 @@ use crate::model::record::{RecordId, RecordType, RowId};
 use crate::model::search::{IndexState, SearchIndexes};
 use crate::model::workspace::Overlay;
 use crate::ports::store::{Family, WriteSet};
-use crate::storage::partition::object_reader::ObjectReader;
+use crate::storage::partition::object_reader::ObjectRowReader;
 use crate::storage::partition::rows::{ReadError, StoredRows, scan};
 use crate::wire::keys::row::{KeyRange, RowKey};
 use crate::wire::keys::search::{self, Terms};
@@ -183,7 +183,7 @@ impl SearchIndex<'_> {
     }
 
     fn derive_terms(&self, object: &RecordId, overlay: &Overlay) -> Result<Terms, ReadError> {
-        let found = ObjectReader::new(self.0, object)
+        let found = ObjectRowReader::new(self.0, object)
             .with_pending(overlay)
             .searchable()?;
         Ok(found

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::partition::snapshot_install::{finish_install, install};
 use crate::storage::partition::snapshot_stream::{
-    PartitionPlacement, SnapshotInconsistency, SnapshotValidator,
+    PartitionSlot, SnapshotInconsistency, SnapshotValidator,
 };
 use crate::storage::partition::staged::{
     ReceivedChunks, SnapshotError, StagedRecords, read_progress, remove_staged,
@@ -23,7 +23,7 @@ use crate::wire::snapshot::{SnapshotEnd, SnapshotId, StoredProgress, decode_chun
 
 pub struct SnapshotReceiver {
     store: Arc<dyn Store>,
-    placement: PartitionPlacement,
+    placement: PartitionSlot,
     received: ReceivedChunks,
 }
 
@@ -32,7 +32,7 @@ impl SnapshotReceiver {
     /// completes any interrupted installation and discards staged chunks of other snapshots.
     pub fn start(
         store: Arc<dyn Store>,
-        placement: PartitionPlacement,
+        placement: PartitionSlot,
         snapshot: SnapshotId,
     ) -> Result<Self, SnapshotError> {
         let partition = placement.partition;

@@ -10,14 +10,14 @@ use crate::storage::partition::snapshot_test_kit::{
 };
 use crate::storage::partition::{SnapshotError, SnapshotInconsistency, SnapshotSource};
 use crate::wire::snapshot::{
-    Chain, Chunk, ChunkContent, Record, RecordReader, Section, SnapshotEnd, decode_chunk, encode_chunk,
+    Chain, SnapshotChunk, ChunkContent, SnapshotRecord, SnapshotRecordReader, Section, SnapshotEnd, decode_chunk, encode_chunk,
     push_record,
 };
 
 /// Applies `change` to a partition's snapshot records and re-encodes them as chunks with a valid
 /// hash chain.
-fn forged(store: &dyn Store, change: impl FnOnce(&mut Vec<Record>, &mut SnapshotEnd)) -> Vec<Bytes> {
-    let (mut reader, mut records, mut end) = (RecordReader::default(), Vec::new(), None);
+fn forged(store: &dyn Store, change: impl FnOnce(&mut Vec<SnapshotRecord>, &mut SnapshotEnd)) -> Vec<Bytes> {
+    let (mut reader, mut records, mut end) = (SnapshotRecordReader::default(), Vec::new(), None);
     for chunk in snapshot_chunks(store) {
         match decode_chunk(&chunk).unwrap().content {
             ChunkContent::Records(piece) => reader.feed(&piece),
@@ -42,7 +42,7 @@ fn chained(stream: Bytes, end: SnapshotEnd) -> Vec<Bytes> {
     let mut chain = Chain::start(PARTITION, SNAPSHOT);
     let chunks = (0..).zip(contents).map(|(number, content)| {
         chain = chain.after(number, &content);
-        let chunk = Chunk {
+        let chunk = SnapshotChunk {
             snapshot: SNAPSHOT,
             partition: PARTITION,
             number,
@@ -54,14 +54,14 @@ fn chained(stream: Bytes, end: SnapshotEnd) -> Vec<Bytes> {
     chunks.collect()
 }
 
-fn position(records: &[Record], section: Section) -> usize {
+fn position(records: &[SnapshotRecord], section: Section) -> usize {
     records
         .iter()
         .position(|record| record.section == section)
         .unwrap()
 }
 
-fn rejection_for(change: impl FnOnce(&mut Vec<Record>, &mut SnapshotEnd)) -> SnapshotInconsistency {
+fn rejection_for(change: impl FnOnce(&mut Vec<SnapshotRecord>, &mut SnapshotEnd)) -> SnapshotInconsistency {
     let source = sample_store("n1", &[100, 200]);
     let chunks = forged(source.as_ref(), change);
     let target = sample_store("n2", &[10]);
@@ -161,7 +161,7 @@ fn foreign_partition_keys_are_rejected_in_every_section() {
     let neighbor = sample_store("n1", &[100, 200]);
     let foreign = {
         let mut source = SnapshotSource::open(neighbor.as_ref(), NEIGHBORS[0], SNAPSHOT).unwrap();
-        let (mut reader, mut records) = (RecordReader::default(), Vec::new());
+        let (mut reader, mut records) = (SnapshotRecordReader::default(), Vec::new());
         for chunk in all_chunks(&mut source) {
             if let ChunkContent::Records(piece) = decode_chunk(&chunk).unwrap().content {
                 reader.feed(&piece);
@@ -202,7 +202,7 @@ fn foreign_partition_keys_are_rejected_in_every_section() {
     });
     assert_eq!(rejection, SnapshotInconsistency::Misplaced { section });
     let rejection = rejection_for(|records, _| {
-        let outcome = Record {
+        let outcome = SnapshotRecord {
             section: Section::Outcome,
             key: vec![0, 2, 3].into(),
             value: Bytes::new(),

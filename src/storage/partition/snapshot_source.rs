@@ -32,7 +32,7 @@ use crate::wire::keys::row::RowKey;
 use crate::wire::keys::{raft, staging};
 use crate::wire::raft::{StoredApplied, decode_applied};
 use crate::wire::snapshot::{
-    Chain, Chunk, ChunkContent, Section, SnapshotEnd, SnapshotId, decode_progress, encode_chunk, push_record,
+    Chain, SnapshotChunk, ChunkContent, Section, SnapshotEnd, SnapshotId, decode_progress, encode_chunk, push_record,
 };
 use crate::wire::values::{decode_partition_state, encode_partition_state};
 
@@ -264,7 +264,7 @@ impl SnapshotSource {
         let number = progress.number;
         progress.chain = progress.chain.after(number, &content);
         progress.number += 1;
-        let chunk = Chunk {
+        let chunk = SnapshotChunk {
             snapshot: self.id,
             partition: self.partition,
             number,

@@ -6,7 +6,7 @@
 //! other partitions' entries and ensures that every listing entry is reachable from a row. The
 //! conflict log is scanned in full and filtered by partition.
 
-use crate::model::digest::{Digest, DigestSum, RowHasher};
+use crate::model::digest::{DigestTree, DigestSum, RowHasher};
 use crate::model::ids::{PartitionCount, PartitionId};
 use crate::model::partition::PartitionState;
 use crate::model::partitioning::{SYSTEM_PARTITION, partition_of};
@@ -22,11 +22,11 @@ use crate::wire::keys::staging::{ChunkKey, Staged};
 use crate::wire::keys::usage::UsageKey;
 use crate::wire::keys::{idempotency, meta, packs, raft};
 use crate::wire::raft::decode_applied;
-use crate::wire::snapshot::{Record, Section, SnapshotEnd};
+use crate::wire::snapshot::{SnapshotRecord, Section, SnapshotEnd};
 use crate::wire::values::{self, decode_partition_state};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PartitionPlacement {
+pub struct PartitionSlot {
     pub partition: PartitionId,
     pub count: PartitionCount,
 }
@@ -102,12 +102,12 @@ pub enum SnapshotInconsistency {
 /// Validates all records of a snapshot before any of them becomes visible.
 #[derive(Debug)]
 pub(super) struct SnapshotValidator {
-    placement: PartitionPlacement,
+    placement: PartitionSlot,
     hasher: RowHasher,
     /// The expected digest, built from the digest leaves that the sender included in the snapshot.
-    declared: Digest,
+    declared: DigestTree,
     /// The digest computed from the rows.
-    computed: Digest,
+    computed: DigestTree,
     /// The record that the previous row belongs to.
     record: Option<RecordId>,
     records: u64,
@@ -116,21 +116,21 @@ pub(super) struct SnapshotValidator {
 }
 
 impl SnapshotValidator {
-    pub(super) fn new(placement: PartitionPlacement) -> Self {
+    pub(super) fn new(placement: PartitionSlot) -> Self {
         Self {
             placement,
             hasher: RowHasher::default(),
-            declared: Digest::default(),
-            computed: Digest::default(),
+            declared: DigestTree::default(),
+            computed: DigestTree::default(),
             record: None,
             records: 0,
             state: PartitionState::new(placement.partition),
         }
     }
 
-    pub(super) fn validate(&mut self, record: &Record) -> Result<(), SnapshotInconsistency> {
+    pub(super) fn validate(&mut self, record: &SnapshotRecord) -> Result<(), SnapshotInconsistency> {
         self.records += 1;
-        let Record { section, key, value } = record;
+        let SnapshotRecord { section, key, value } = record;
         let partition = self.placement.partition;
         let is_in_partition = match section {
             Section::State => {

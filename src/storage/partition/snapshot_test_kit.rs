@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use crate::model::change::{ConflictPolicy, Content, EncodedCommit};
 use crate::model::consensus::GroupId;
-use crate::model::digest::{Digest, RowHasher};
+use crate::model::digest::{DigestTree, RowHasher};
 use crate::model::hlc::{Hlc, WallTime};
 use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use crate::model::ids::{
@@ -26,7 +26,7 @@ use crate::model::usage::{Growth, NamespaceUsage, UsageChanges};
 use crate::ports::store::{Durability, Family, Store, WriteSet};
 use crate::storage::MemoryStore;
 use crate::storage::partition::{
-    EntryBuilder, PartitionPlacement, SnapshotError, SnapshotReceiver, SnapshotSource, StoredRows, set_synced,
+    EntryBuilder, PartitionSlot, SnapshotError, SnapshotReceiver, SnapshotSource, StoredRows, set_synced,
 };
 use crate::wire::keys::conflict_log::ConflictLogKey;
 use crate::wire::keys::names::NameKey;
@@ -42,8 +42,8 @@ pub(super) const PARTITION: PartitionId = PartitionId(3);
 pub(super) const NEIGHBORS: [PartitionId; 2] = [PartitionId(2), PartitionId(0)];
 pub(super) const SNAPSHOT: SnapshotId = SnapshotId(7);
 
-pub(super) fn test_partition() -> PartitionPlacement {
-    PartitionPlacement {
+pub(super) fn test_partition() -> PartitionSlot {
+    PartitionSlot {
         partition: PARTITION,
         count: PartitionCount::new(4).unwrap(),
     }
@@ -163,7 +163,7 @@ pub(super) struct Writer {
     store: Arc<dyn Store>,
     partition: PartitionId,
     state: PartitionState,
-    digest: Digest,
+    digest: DigestTree,
     usage: NamespaceUsage,
     replica: ReplicaId,
     now: u64,
@@ -175,7 +175,7 @@ impl Writer {
             store,
             partition,
             state: PartitionState::new(partition),
-            digest: Digest::default(),
+            digest: DigestTree::default(),
             usage: NamespaceUsage::new(),
             replica: ReplicaId {
                 region: region.parse().unwrap(),

@@ -9,7 +9,7 @@ use crate::storage::partition::snapshot_stream::SnapshotInconsistency;
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::staging::{self, ChunkKey, Staged};
 use crate::wire::snapshot::{
-    Chain, Chunk, ChunkContent, Record, RecordReader, SnapshotEnd, SnapshotId, StoredProgress, decode_chunk,
+    Chain, SnapshotChunk, ChunkContent, SnapshotRecord, SnapshotRecordReader, SnapshotEnd, SnapshotId, StoredProgress, decode_chunk,
     decode_progress,
 };
 
@@ -64,7 +64,7 @@ impl ReceivedChunks {
 
     /// Returns `true` for the next expected chunk and `false` for a duplicate. Fails for any other
     /// chunk.
-    pub(super) fn is_next(&self, chunk: &Chunk) -> Result<bool, SnapshotError> {
+    pub(super) fn is_next(&self, chunk: &SnapshotChunk) -> Result<bool, SnapshotError> {
         if (chunk.snapshot, chunk.partition) != (self.snapshot, self.partition) {
             return Err(SnapshotError::WrongSnapshot {
                 found: chunk.snapshot,
@@ -88,7 +88,7 @@ impl ReceivedChunks {
         Ok(true)
     }
 
-    pub(super) fn record(&mut self, chunk: &Chunk) {
+    pub(super) fn record(&mut self, chunk: &SnapshotChunk) {
         self.next = chunk.number + 1;
         self.chain = chunk.chain;
         if let ChunkContent::End(end) = &chunk.content {
@@ -115,7 +115,7 @@ pub(super) fn remove_staged(set: &mut WriteSet, partition: PartitionId, staged: 
 pub(super) struct StagedRecords<'a> {
     store: &'a dyn Store,
     next: ChunkKey,
-    reader: RecordReader,
+    reader: SnapshotRecordReader,
 }
 
 impl<'a> StagedRecords<'a> {
@@ -127,11 +127,11 @@ impl<'a> StagedRecords<'a> {
                 staged,
                 number: 0,
             },
-            reader: RecordReader::default(),
+            reader: SnapshotRecordReader::default(),
         }
     }
 
-    pub(super) fn next_record(&mut self) -> Result<Option<Record>, SnapshotError> {
+    pub(super) fn next_record(&mut self) -> Result<Option<SnapshotRecord>, SnapshotError> {
         loop {
             if let Some(record) = self.reader.next_record()? {
                 return Ok(Some(record));

@@ -39,7 +39,7 @@ use crate::model::storage_class::Tier;
 use crate::model::storage_report::DiskReport;
 use crate::ports::shards::{ShardError, ShardStore};
 use crate::ports::store::{Store, StoreError};
-use crate::storage::disks::{CHECK_TIMEOUT, Disk, Disks, SHARD_DIRECTORIES, store_error};
+use crate::storage::disks::{CHECK_TIMEOUT, DataDisk, Disks, SHARD_DIRECTORIES, store_error};
 use crate::storage::pack_catalog::PackCatalog;
 use crate::storage::partition::ReadError;
 use crate::wire::chunks::SEALED_OVERHEAD_BYTES;
@@ -60,7 +60,7 @@ pub fn crc64(parts: &[&[u8]]) -> u64 {
 
 /// A disk, and one of its two shard directories.
 struct Location {
-    disk: Arc<Disk>,
+    disk: Arc<DataDisk>,
     is_encrypted: bool,
 }
 
@@ -270,7 +270,7 @@ impl Files {
         let len = len
             .or_else(|| self.data_bytes(id))
             .ok_or(ShardError::Missing(id))?;
-        let is_better = |disk: Arc<Disk>| disk.class() == tier;
+        let is_better = |disk: Arc<DataDisk>| disk.class() == tier;
         let is_misplaced = |location: &Location| {
             location.disk.is_draining()
                 || location.is_encrypted != self.cipher.is_some()
@@ -346,7 +346,7 @@ fn open_block(context: &[u8], stored: &[u8], cipher: Option<&Cipher>, plain: &mu
 }
 
 /// Creates a file atomically and durably.
-fn write_file(disk: &Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write_file(disk: &DataDisk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory = path.parent().expect("a shard is in a directory");
     if !directory.is_dir() {
         fs::create_dir_all(directory)?;

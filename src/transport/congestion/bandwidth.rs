@@ -25,7 +25,7 @@ struct Progress {
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Bandwidth {
+pub(super) struct BandwidthEstimator {
     progress: Progress,
     /// Send time of each tracked packet, with the progress at that time.
     tracked: VecDeque<(Instant, Progress)>,
@@ -33,7 +33,7 @@ pub(super) struct Bandwidth {
     history: [f64; HISTORY_ROUNDS],
 }
 
-impl Bandwidth {
+impl BandwidthEstimator {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             progress: Progress {

@@ -16,7 +16,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::bandwidth::Bandwidth;
+use super::bandwidth::BandwidthEstimator;
 use super::ceiling::{Ceiling, QUEUE_MIN};
 use super::loss::Loss;
 
@@ -131,7 +131,7 @@ pub(super) struct Window {
     gain: f64,
     /// Amount subtracted from `gain` between probes.
     trim: f64,
-    bandwidth: Bandwidth,
+    bandwidth: BandwidthEstimator,
     /// Lowest round-trip time since the start of the last completed drain.
     base_rtt: Duration,
     /// Lowest round-trip time of the path.
@@ -172,7 +172,7 @@ impl Window {
             target_bytes: INITIAL_BYTES,
             gain: STARTUP_GAIN,
             trim: 0.0,
-            bandwidth: Bandwidth::new(now),
+            bandwidth: BandwidthEstimator::new(now),
             base_rtt: Duration::MAX,
             lowest_rtt: Duration::MAX,
             loaded_rtt: Duration::ZERO,

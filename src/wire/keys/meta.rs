@@ -8,7 +8,7 @@ use crate::model::erasure::ErasureId;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, PartitionId, RegionId};
 use crate::model::pack::PackId;
-use crate::model::steady_time::Checkpoint;
+use crate::model::steady_time::SteadyTimeCheckpoint;
 use crate::wire::codec::DecodeError;
 use crate::wire::keys::KeyReader;
 
@@ -100,7 +100,7 @@ pub fn steady_time() -> [u8; 1] {
 
 /// Encodes the value of [`steady_time`].
 #[must_use]
-pub fn encode_steady_time(checkpoint: Checkpoint) -> Vec<u8> {
+pub fn encode_steady_time(checkpoint: SteadyTimeCheckpoint) -> Vec<u8> {
     [checkpoint.time.as_micros(), checkpoint.waited.as_secs()]
         .map(u64::to_be_bytes)
         .concat()
@@ -110,11 +110,11 @@ pub fn encode_steady_time(checkpoint: Checkpoint) -> Vec<u8> {
 ///
 /// # Errors
 /// [`DecodeError`] if the input is too short.
-pub fn decode_steady_time(bytes: &[u8]) -> Result<Checkpoint, DecodeError> {
+pub fn decode_steady_time(bytes: &[u8]) -> Result<SteadyTimeCheckpoint, DecodeError> {
     let mut reader = KeyReader::new("the steady time", bytes);
     let time = WallTime::from_micros(u64::from_be_bytes(reader.array()?));
     let waited = Duration::from_secs(u64::from_be_bytes(reader.array()?));
-    Ok(Checkpoint { time, waited })
+    Ok(SteadyTimeCheckpoint { time, waited })
 }
 
 const COLD_SCRUB_TAG: u8 = 0x28;

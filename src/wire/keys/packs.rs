@@ -1,6 +1,6 @@
 //! Keys of the pack catalog.
 
-use crate::model::pack::{CatalogTotals, Contents, Extent, Pack, PackId};
+use crate::model::pack::{CatalogTotals, PackContents, Extent, Pack, PackId};
 use crate::wire::keys::chunks::CHUNK_TAG;
 use crate::wire::keys::row::KeyRange;
 use crate::wire::packs::decode;
@@ -62,7 +62,7 @@ pub fn is_corrupt(key: &[u8], value: &[u8]) -> bool {
     match key.first().copied() {
         Some(DELETIONS_TAG) => decode::<Vec<PackId>>(value).is_err(),
         Some(CHUNK_TAG) => decode::<(PackId, Extent)>(value).is_err(),
-        Some(CONTENTS_TAG) => decode::<Contents>(value).is_err(),
+        Some(CONTENTS_TAG) => decode::<PackContents>(value).is_err(),
         Some(PACK_TAG) => decode::<Pack>(value).is_err(),
         _ => key == TOTALS && decode::<CatalogTotals>(value).is_err(),
     }

@@ -15,7 +15,7 @@ use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::limits;
 use crate::model::record::{RecordId, RecordType};
-use crate::model::search::{Attribute, Comparison, Condition, FoundObject, IndexState};
+use crate::model::search::{Attribute, Comparison, SearchCondition, FoundObject, IndexState};
 use crate::wire::codec::{self, DecodeError};
 use crate::wire::keys::row::KeyRange;
 use crate::wire::keys::{KeyReader, end_of_prefix, push_namespace};
@@ -199,7 +199,7 @@ pub fn term_range(bucket: &Namespace, term: &[u8], prefix: &str, after: Option<&
 
 /// Returns the range of the postings that satisfy a condition.
 #[must_use]
-pub fn condition_range(bucket: &Namespace, condition: &Condition) -> KeyRange {
+pub fn condition_range(bucket: &Namespace, condition: &SearchCondition) -> KeyRange {
     let start = |value: &[u8]| posting_key(bucket, &term(&condition.attribute, value), "");
     let end_of_extensions = |start: &[u8]| end_of_prefix(&start[..start.len() - 1]);
     let (first, equal) = (start(&[]), start(&condition.operand));
@@ -234,7 +234,7 @@ mod tests {
         for comparison in [Equal, StartsWith, Less, AtMost, Greater, AtLeast] {
             for operand in &values {
                 let (attribute, operand) = (Attribute::Tag("a".to_owned()), operand.clone());
-                let condition = Condition {
+                let condition = SearchCondition {
                     attribute,
                     comparison,
                     operand,

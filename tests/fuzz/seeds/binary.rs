@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use atoll::fuzzing;
-use atoll::model::access::{AccessKey, Grant, KeySecret, Role, SealedSecret};
+use atoll::model::access::{AccessKeyRecord, Grant, KeySecret, Role, SealedSecret};
 use atoll::model::consensus::{BootstrapRecord, BootstrapState, MemberId};
 use atoll::model::digest::{DigestSum, LeafId};
 use atoll::model::entry::{Entry, ResyncStep};
@@ -38,7 +38,7 @@ use atoll::wire::keys::row::RowKey;
 use atoll::wire::keys::staging::{ChunkKey, Staged};
 use atoll::wire::keys::usage::UsageKey;
 use atoll::wire::namespace::{self, StoredHome, StoredSetting};
-use atoll::wire::snapshot::{self, Chain, Chunk, ChunkContent, Section, SnapshotEnd, SnapshotId};
+use atoll::wire::snapshot::{self, Chain, SnapshotChunk, ChunkContent, Section, SnapshotEnd, SnapshotId};
 use atoll::wire::values::{self, ConflictLogEntry};
 use bytes::{Bytes, BytesMut};
 use rustls::pki_types::pem::PemObject as _;
@@ -64,7 +64,7 @@ pub(super) fn bootstrap_record() -> BootstrapRecord {
 
 /// Returns an encoded access key record with a dummy signature.
 fn access_key_record(is_revoked: bool) -> Vec<u8> {
-    let mut key = AccessKey {
+    let mut key = AccessKeyRecord {
         name: "web".to_owned(),
         grant: Grant {
             role: Role::Writer,
@@ -290,7 +290,7 @@ pub(super) fn snapshots() -> Vec<Seed> {
     }
     let chunk = |number, content: ChunkContent| {
         let chain = Chain::start(partition, snapshot).after(number, &content);
-        snapshot::encode_chunk(&Chunk {
+        snapshot::encode_chunk(&SnapshotChunk {
             snapshot,
             partition,
             number,

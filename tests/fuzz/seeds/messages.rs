@@ -8,10 +8,10 @@ use atoll::model::hubs::routes::{Announcement, PeerNode};
 use atoll::model::ids::{Incarnation, PartitionCount, PartitionId};
 use atoll::model::raft::Term;
 use atoll::model::replication::leadership::LeadershipClaim;
-use atoll::wire::batch::Packer;
+use atoll::wire::batch::BatchEncoder;
 use atoll::wire::heartbeat::{Acknowledgement, HeartbeatNumber, NodeHeartbeat};
 use atoll::wire::messages::{
-    AppliedReport, Batch, CallId, CallRequest, CallResponse, Commits, Heartbeat, Introduction, Message,
+    AppliedReport, ReplicationBatch, CallId, CallRequest, CallResponse, Commits, Heartbeat, Introduction, Message,
     PartitionVector, Ping, Rewind, RewindReason,
 };
 use atoll::wire::values;
@@ -140,8 +140,8 @@ fn cross_region_messages() -> Vec<Message> {
             sums: vec![(partition, 7), (partition, u64::MAX)],
         },
         Message::OpenLane { lane: 2 },
-        Message::Batch(Batch::Plain(commits())),
-        Message::Batch(Packer::new(1).pack(commits())),
+        Message::Batch(ReplicationBatch::Plain(commits())),
+        Message::Batch(BatchEncoder::new(1).pack(commits())),
         Message::Acknowledge(vectors()),
         Message::Rewind(Rewind {
             partition,
@@ -155,7 +155,7 @@ fn cross_region_messages() -> Vec<Message> {
             first_seq: 7,
             last_seq: 300,
         },
-        Message::Fetched(Packer::new(1).pack(commits())),
+        Message::Fetched(BatchEncoder::new(1).pack(commits())),
         Message::FetchEnd { complete: true },
     ]
 }
@@ -194,7 +194,7 @@ fn hub_messages() -> Vec<Message> {
 pub(super) fn messages() -> Vec<Seed> {
     let all = [intra_region_messages(), cross_region_messages(), hub_messages()].concat();
     let mut seeds = valid("message", all.iter().map(|message| message.encode().to_vec()));
-    let Batch::Zstd { plain_bytes, bytes } = Packer::new(1).pack(commits()) else {
+    let ReplicationBatch::Zstd { plain_bytes, bytes } = BatchEncoder::new(1).pack(commits()) else {
         panic!("expected a compressed batch")
     };
     let with_length = |plain_bytes: u32| [plain_bytes.to_le_bytes().as_slice(), &bytes].concat();

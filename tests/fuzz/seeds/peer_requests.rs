@@ -10,7 +10,7 @@ use atoll::model::bucket::{
 use atoll::model::change::ConflictPolicy;
 use atoll::model::chunk::ChunkScope;
 use atoll::model::digest::DigestSum;
-use atoll::model::errors::{Committed, RegionError, Shedding};
+use atoll::model::errors::{Committed, RequestError, Shedding};
 use atoll::model::health::RegionState;
 use atoll::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope, WriteResult};
 use atoll::model::ids::{Key, Namespace, PartitionId, SubKey};
@@ -33,7 +33,7 @@ use atoll::model::results::{
 };
 use atoll::model::rows::ObjectSummary;
 use atoll::model::rows::bounded::BoundedOperation;
-use atoll::model::search::{Attribute, Comparison, Condition, Search, SearchPage};
+use atoll::model::search::{Attribute, Comparison, SearchCondition, Search, SearchPage};
 use atoll::model::session::{Consistency, SessionToken};
 use atoll::model::storage_class::StorageClass;
 use atoll::model::trace::{SpanId, TraceContext, TraceId};
@@ -203,7 +203,7 @@ fn queries() -> Vec<Query> {
         })),
         Query::Objects(ObjectQuery::Search(Search {
             bucket: "shop".parse().unwrap(),
-            conditions: vec![Condition {
+            conditions: vec![SearchCondition {
                 attribute: Attribute::Tag("env".to_owned()),
                 comparison: Comparison::AtLeast,
                 operand: vec![7],
@@ -367,22 +367,22 @@ fn objects() -> ObjectPage {
     }
 }
 
-fn errors() -> Vec<RegionError> {
+fn errors() -> Vec<RequestError> {
     let reason = || "why".to_owned();
-    let timed_out = |committed| RegionError::TimedOut {
+    let timed_out = |committed| RequestError::TimedOut {
         reason: reason(),
         committed,
     };
     vec![
-        RegionError::Invalid(reason()),
-        RegionError::NotFound(reason()),
-        RegionError::Conflict(reason()),
-        RegionError::Overloaded(reason()),
-        RegionError::Shed(Shedding {
+        RequestError::Invalid(reason()),
+        RequestError::NotFound(reason()),
+        RequestError::Conflict(reason()),
+        RequestError::Overloaded(reason()),
+        RequestError::Shed(Shedding {
             state: RegionState::Degraded,
             retry_after_seconds: 1,
         }),
-        RegionError::Unavailable {
+        RequestError::Unavailable {
             reason: reason(),
             outcome_unknown: true,
         },
@@ -392,17 +392,17 @@ fn errors() -> Vec<RegionError> {
             version: Some(samples::version()),
             session: "AQ".to_owned(),
         }),
-        RegionError::NotLeader {
+        RequestError::NotLeader {
             leader: Some("us-east-2".parse().unwrap()),
         },
-        RegionError::NotHeld(Box::new([PartitionId(3)].into_iter().collect())),
-        RegionError::NotHome(reason()),
-        RegionError::Internal(reason()),
-        RegionError::NotAllowed(reason()),
-        RegionError::QuotaExceeded(reason()),
-        RegionError::KeyRequired(reason()),
-        RegionError::BucketChanged,
-        RegionError::Unreadable(reason()),
+        RequestError::NotHeld(Box::new([PartitionId(3)].into_iter().collect())),
+        RequestError::NotHome(reason()),
+        RequestError::Internal(reason()),
+        RequestError::NotAllowed(reason()),
+        RequestError::QuotaExceeded(reason()),
+        RequestError::KeyRequired(reason()),
+        RequestError::BucketChanged,
+        RequestError::Unreadable(reason()),
     ]
 }
 
@@ -512,7 +512,7 @@ pub(super) fn all() -> Vec<Seed> {
     let results = results.chain(errors().into_iter().map(Err));
     seeds.extend(valid(
         "peer-answer",
-        results.map(|result: Result<QueryResult, RegionError>| encode_response(&result).to_vec()),
+        results.map(|result: Result<QueryResult, RequestError>| encode_response(&result).to_vec()),
     ));
     seeds
 }

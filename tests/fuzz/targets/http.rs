@@ -8,7 +8,7 @@ use atoll::model::change::EncodedCommit;
 use atoll::model::feature_level::FeatureLevel;
 use atoll::model::ids::PartitionId;
 use atoll::model::request::Operation;
-use atoll::node::Assembly;
+use atoll::node::Engine;
 use atoll::ports::store::Family;
 use atoll::wire::keys::log::LogKey;
 use axum::body::Body;
@@ -162,7 +162,7 @@ thread_local! {
 
 /// A node and the number of requests that it has served.
 struct Server {
-    node: Assembly,
+    node: Engine,
     runtime: Runtime,
     requests: usize,
 }
@@ -194,7 +194,7 @@ impl Server {
     }
 }
 
-async fn send(node: &Assembly, request: Request<Body>) -> (Parts, Bytes) {
+async fn send(node: &Engine, request: Request<Body>) -> (Parts, Bytes) {
     let response = node.surface().oneshot(request).await;
     let (parts, body) = response.expect("the HTTP service is infallible").into_parts();
     (

@@ -1,13 +1,13 @@
 //! Targets for peer frames and the batches and requests that they contain.
 
-use atoll::model::errors::RegionError;
+use atoll::model::errors::RequestError;
 use atoll::model::ids::PartitionCount;
 use atoll::model::limits;
 use atoll::model::request::{Action, Precondition};
 use atoll::model::results::QueryResult;
 use atoll::model::vector::VersionVector;
-use atoll::wire::batch::{self, Packer};
-use atoll::wire::messages::{AppliedReport, Batch, Heartbeat, Message, PartitionVector};
+use atoll::wire::batch::{self, BatchEncoder};
+use atoll::wire::messages::{AppliedReport, ReplicationBatch, Heartbeat, Message, PartitionVector};
 use atoll::wire::requests::{PeerRequest, decode_response, encode_response};
 
 use super::Verdict;
@@ -55,7 +55,7 @@ pub(super) fn peer_request(input: &[u8]) -> Verdict {
 
 /// Checks that a decoded peer response has a stable encoding.
 pub(super) fn peer_response(input: &[u8]) -> Verdict {
-    let decode = decode_response::<Result<QueryResult, RegionError>>;
+    let decode = decode_response::<Result<QueryResult, RequestError>>;
     let Ok(response) = decode(input) else {
         return Verdict::Rejected;
     };
@@ -85,17 +85,17 @@ pub(super) fn batch(input: &[u8]) -> Verdict {
     let Some((declared, compressed)) = input.split_first_chunk::<4>() else {
         return Verdict::Rejected;
     };
-    Verdict::accepted_if(unpack(Batch::Zstd {
+    Verdict::accepted_if(unpack(ReplicationBatch::Zstd {
         plain_bytes: u32::from_le_bytes(*declared),
         bytes: bytes::Bytes::copy_from_slice(compressed),
     }))
 }
 
 /// Unpacks a batch and checks that the result round-trips and does not exceed the declared size.
-fn unpack(batch: Batch) -> bool {
+fn unpack(batch: ReplicationBatch) -> bool {
     let declared_bytes = match &batch {
-        Batch::Plain(_) => 0,
-        Batch::Zstd { plain_bytes, bytes } => {
+        ReplicationBatch::Plain(_) => 0,
+        ReplicationBatch::Zstd { plain_bytes, bytes } => {
             let declared = usize::try_from(*plain_bytes).unwrap();
             if declared <= limits::FRAME_BYTES_MAX {
                 // Count the decompressed bytes as input for the budget, since they may be valid.
@@ -105,7 +105,7 @@ fn unpack(batch: Batch) -> bool {
             declared
         }
     };
-    let is_compressed = matches!(batch, Batch::Zstd { .. });
+    let is_compressed = matches!(batch, ReplicationBatch::Zstd { .. });
     let Ok(commits) = batch::unpack(batch) else {
         return false;
     };
@@ -116,6 +116,6 @@ fn unpack(batch: Batch) -> bool {
         .map(bytes::Bytes::len)
         .sum();
     assert!(!is_compressed || bytes <= declared_bytes);
-    assert_eq!(batch::unpack(Packer::new(1).pack(commits.clone())), Ok(commits));
+    assert_eq!(batch::unpack(BatchEncoder::new(1).pack(commits.clone())), Ok(commits));
     true
 }

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::fmt::Debug;
 
 use atoll::fuzzing;
-use atoll::model::access::AccessKey;
+use atoll::model::access::AccessKeyRecord;
 use atoll::model::change::Commit;
 use atoll::model::hlc::WallTime;
 use atoll::model::ids::SubKey;
@@ -18,7 +18,7 @@ use atoll::model::vector::VersionVector;
 use atoll::model::workspace::{RowSource, Workspace};
 use atoll::wire::access_key::{self, SignedKey};
 use atoll::wire::codec::DecodeError;
-use atoll::wire::snapshot::{self, Record, RecordReader};
+use atoll::wire::snapshot::{self, SnapshotRecord, SnapshotRecordReader};
 use atoll::wire::{bootstrap, group, idempotency, namespace, raft, values};
 
 use bytes::BytesMut;
@@ -274,8 +274,8 @@ pub(super) fn snapshot_records(input: &[u8]) -> Verdict {
 
 /// Decodes `input` in pieces of the given size. Returns the records and the number of unconsumed
 /// bytes.
-fn decode_records(input: &[u8], piece: usize) -> Option<(Vec<Record>, usize)> {
-    let (mut reader, mut records, mut consumed) = (RecordReader::default(), Vec::new(), 0);
+fn decode_records(input: &[u8], piece: usize) -> Option<(Vec<SnapshotRecord>, usize)> {
+    let (mut reader, mut records, mut consumed) = (SnapshotRecordReader::default(), Vec::new(), 0);
     for piece in input.chunks(piece) {
         reader.feed(piece);
         while let Some(record) = reader.next_record().ok()? {
@@ -300,7 +300,7 @@ pub(super) fn access_key(input: &[u8]) -> Verdict {
     let Some(key) = round_trip(&signed.key, access_key::decode, access_key::encode) else {
         return Verdict::Rejected;
     };
-    let merged = AccessKey::merge_versions([key.clone(), key.clone()]);
+    let merged = AccessKeyRecord::merge_versions([key.clone(), key.clone()]);
     assert!(merged.is_some_and(|merged| merged.may_replace(&key)));
     Verdict::Accepted
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::api::s3::access_log::configuration::{Source, Target};
+use crate::api::s3::access_log::configuration::{Source, AccessLogTarget};
 use crate::config::ObjectsOptions;
 use crate::model::ids::Tenant;
 use crate::telemetry::counts::{AccessLogCounts, NodeCounters};
@@ -25,8 +25,8 @@ const ROUND_BATCHES_MAX: usize = 8;
 
 /// Identifies the records that can share a log object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Stream {
-    pub(super) target: Target,
+pub(super) struct AccessLogStream {
+    pub(super) target: AccessLogTarget,
     /// `OWNER/REGION/BUCKET/` for partitioned keys.
     pub(super) partition: Option<String>,
     /// The date of the requests as `YYYY-MM-DD`, if keys are partitioned by event time.
@@ -34,8 +34,8 @@ pub(super) struct Stream {
 }
 
 /// The records of a future log object.
-pub(super) struct Batch {
-    pub(super) stream: Stream,
+pub(super) struct AccessLogBatch {
+    pub(super) stream: AccessLogStream,
     /// Lines by source bucket. The target's policy can accept some sources and reject others.
     pub(super) lines: BTreeMap<Source, String>,
     pub(super) records: u64,
@@ -47,9 +47,9 @@ pub(super) struct Batch {
 
 #[derive(Default)]
 struct TenantBatches {
-    open: BTreeMap<Stream, Batch>,
+    open: BTreeMap<AccessLogStream, AccessLogBatch>,
     /// Complete batches, each with the time of its next delivery attempt.
-    sealed: Vec<(Instant, Arc<Batch>)>,
+    sealed: Vec<(Instant, Arc<AccessLogBatch>)>,
     bytes: usize,
 }
 
@@ -88,7 +88,7 @@ impl AccessLogBuffer {
     }
 
     /// Appends a line, or drops it if the tenant's buffer is full.
-    pub(super) fn push(&self, stream: &Stream, source: Source, line: &str) {
+    pub(super) fn push(&self, stream: &AccessLogStream, source: Source, line: &str) {
         let State { tenants, bytes } = &mut *self.state.lock();
         let tenant = tenants.entry(source.bucket.tenant()).or_default();
         let limit = match *bytes < SHARED_BYTES_MAX {
@@ -103,7 +103,7 @@ impl AccessLogBuffer {
         tenant.bytes += line.len();
         let batch = tenant.open.entry(stream.clone()).or_insert_with(|| {
             self.changed.notify_one();
-            Batch {
+            AccessLogBatch {
                 stream: stream.clone(),
                 lines: BTreeMap::new(),
                 records: 0,
@@ -125,7 +125,7 @@ impl AccessLogBuffer {
 
     /// Returns the due batches for one round. With `is_flush`, every batch is due. The batches stay
     /// in the buffer until [`Self::finish`], so a canceled round loses nothing.
-    pub(super) fn round(&self, is_flush: bool) -> Vec<Arc<Batch>> {
+    pub(super) fn round(&self, is_flush: bool) -> Vec<Arc<AccessLogBatch>> {
         let (now, mut round) = (Instant::now(), Vec::new());
         for TenantBatches { open, sealed, .. } in self.state.lock().tenants.values_mut() {
             for (stream, batch) in std::mem::take(open) {
@@ -143,7 +143,7 @@ impl AccessLogBuffer {
     }
 
     /// Ends a delivery attempt. Removes the batch unless `retry_at` is set.
-    pub(super) fn finish(&self, batch: &Arc<Batch>, retry_at: Option<Instant>) {
+    pub(super) fn finish(&self, batch: &Arc<AccessLogBatch>, retry_at: Option<Instant>) {
         let State { tenants, bytes } = &mut *self.state.lock();
         let name = batch.stream.target.bucket.tenant();
         let Some(tenant) = tenants.get_mut(&name) else {
@@ -179,12 +179,12 @@ mod tests {
 
     fn push(buffer: &AccessLogBuffer, tenant: &str, line: &str) {
         let bucket = Namespace::bucket(Some(tenant.parse().unwrap()), "logs").unwrap();
-        let target = Target {
+        let target = AccessLogTarget {
             bucket: bucket.clone(),
             owner: String::new(),
             prefix: String::new(),
         };
-        let stream = Stream {
+        let stream = AccessLogStream {
             target,
             partition: None,
             date: None,

@@ -20,7 +20,7 @@ use crate::model::ids::{Key, Namespace};
 use crate::model::policy::{LOG_SERVICE, RequestContext};
 use crate::ports::clock::Clock as _;
 
-/// Name of the bucket document that holds the [`Logging`] configuration as JSON.
+/// Name of the bucket document that holds the [`AccessLogConfig`] configuration as JSON.
 const DOCUMENT: &str = "logging";
 /// Maximum length of a target prefix. Leaves room for the generated part of a key.
 const PREFIX_BYTES_MAX: usize = 512;
@@ -37,8 +37,8 @@ pub(super) enum KeyFormat {
 
 /// The logging configuration of a source bucket.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Logging {
-    pub(super) target: Target,
+pub(crate) struct AccessLogConfig {
+    pub(super) target: AccessLogTarget,
     /// `None` acts as [`KeyFormat::Simple`]. The two are distinct because Terraform compares the
     /// configuration that it reads back.
     pub(super) format: Option<KeyFormat>,
@@ -46,7 +46,7 @@ pub(crate) struct Logging {
 
 /// The location to which logs are delivered.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Target {
+pub(super) struct AccessLogTarget {
     pub(super) bucket: Namespace,
     /// The bucket's owner when logging was enabled. Another owner of the name receives no logs.
     pub(super) owner: String,
@@ -60,13 +60,13 @@ pub(super) struct Source {
     pub(super) owner: String,
 }
 
-impl Logging {
+impl AccessLogConfig {
     pub(super) fn of(bucket: &Bucket) -> Option<Self> {
         serde_json::from_str(bucket.documents.get(DOCUMENT)?).ok()
     }
 }
 
-impl Target {
+impl AccessLogTarget {
     /// Returns the bucket's current settings, or `None` if the bucket can no longer receive logs.
     pub(super) fn settings(&self, api: &S3Api) -> Option<Arc<Bucket>> {
         let settings = api.namespaces.read(&self.bucket, |config| config.bucket.clone());
@@ -90,7 +90,7 @@ pub(in crate::api::s3) async fn get(call: &Call) -> S3Result<S3Response<GetBucke
         simple_prefix: None,
     };
     let bucket = call.bucket().await?;
-    let logging_enabled = Logging::of(&bucket.settings).map(|logging| LoggingEnabled {
+    let logging_enabled = AccessLogConfig::of(&bucket.settings).map(|logging| LoggingEnabled {
         target_bucket: logging.target.bucket.unqualified_name().to_owned(),
         target_prefix: logging.target.prefix,
         target_grants: None,
@@ -117,7 +117,7 @@ pub(in crate::api::s3) async fn set<T: Default>(
             let detail = "TargetGrants is not supported: share the logs with the target bucket's policy";
             return Err(not_implemented(detail));
         }
-        let logging = Logging {
+        let logging = AccessLogConfig {
             format: requested.target_object_key_format.map(key_format).transpose()?,
             target: target(call, &bucket, &requested.target_bucket, requested.target_prefix).await?,
         };
@@ -150,7 +150,7 @@ fn invalid_target(detail: String) -> S3Error {
 }
 
 /// Checks that the bucket `name` can receive the logs of `source`.
-async fn target(call: &Call, source: &OpenBucket, name: &str, prefix: String) -> S3Result<Target> {
+async fn target(call: &Call, source: &OpenBucket, name: &str, prefix: String) -> S3Result<AccessLogTarget> {
     if prefix.len() > PREFIX_BYTES_MAX || Key::new(&format!("{prefix}0")).is_err() {
         return Err(invalid_argument(format!(
             "TargetPrefix must be the start of a valid key, with at most {PREFIX_BYTES_MAX} bytes"
@@ -182,7 +182,7 @@ async fn target(call: &Call, source: &OpenBucket, name: &str, prefix: String) ->
             "the target bucket {name} has a default retention period: remove it or use another bucket"
         )));
     }
-    let target = Target {
+    let target = AccessLogTarget {
         bucket,
         owner: settings.owner.clone(),
         prefix,

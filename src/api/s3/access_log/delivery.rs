@@ -11,20 +11,20 @@ use futures_util::future::join_all;
 use futures_util::stream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::api::s3::access_log::buffer::{Batch, Stream};
+use crate::api::s3::access_log::buffer::{AccessLogBatch, AccessLogStream};
 use crate::api::s3::checksums::{Algorithm, BodyHasher};
 use crate::api::s3::encryption::Protection;
 use crate::api::s3::state::S3Api;
 use crate::model::access::Principal;
 use crate::model::bucket::{Bucket, Versioning};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Key, Namespace};
 use crate::model::notification::{Cause, EventType, Notification};
 use crate::model::object::ObjectVersion;
 use crate::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
 use crate::model::results::QueryResult;
-use crate::objects::{Destination, StoreFailure, UploadKind};
+use crate::objects::{UploadDestination, StoreFailure, UploadKind};
 use crate::ports::clock::{Clock as _, format_wall_time};
 use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 
@@ -77,7 +77,7 @@ impl Worker for Deliverer {
 }
 
 /// Attempts to deliver one round of batches. Returns an error if any attempt failed temporarily.
-async fn deliver_round(api: &S3Api, is_flush: bool) -> Result<(), RegionError> {
+async fn deliver_round(api: &S3Api, is_flush: bool) -> Result<(), RequestError> {
     let _delivering = api.access_logs.delivering.lock().await;
     let batches = api.access_logs.round(is_flush);
     let attempts = batches.iter().map(|batch| Box::pin(attempt(api, batch)));
@@ -85,16 +85,16 @@ async fn deliver_round(api: &S3Api, is_flush: bool) -> Result<(), RegionError> {
 }
 
 /// Attempts to deliver a batch, and then removes it or schedules a retry.
-async fn attempt(api: &S3Api, batch: &Arc<Batch>) -> Result<(), RegionError> {
+async fn attempt(api: &S3Api, batch: &Arc<AccessLogBatch>) -> Result<(), RequestError> {
     let (buffer, counts) = (&api.access_logs, api.access_logs.counts());
     let result = timeout(ATTEMPT_TIMEOUT, Box::pin(deliver(api, batch))).await;
-    let result = result.unwrap_or_else(|_| Err(RegionError::unavailable("an access log delivery timed out")));
+    let result = result.unwrap_or_else(|_| Err(RequestError::unavailable("an access log delivery timed out")));
     match result {
         Ok(delivered) => {
             counts.delivered.add(delivered);
             counts.rejected.add(batch.records - delivered);
         }
-        Err(RegionError::QuotaExceeded(_)) => counts.over_quota.add(batch.records),
+        Err(RequestError::QuotaExceeded(_)) => counts.over_quota.add(batch.records),
         Err(_) if batch.opened.elapsed() >= BATCH_AGE_MAX => counts.expired.add(batch.records),
         Err(error) => {
             buffer.finish(batch, Some(Instant::now() + RETRY_DELAY));
@@ -106,7 +106,7 @@ async fn attempt(api: &S3Api, batch: &Arc<Batch>) -> Result<(), RegionError> {
 }
 
 /// Writes the records that the target currently accepts, and returns their number.
-async fn deliver(api: &S3Api, batch: &Batch) -> Result<u64, RegionError> {
+async fn deliver(api: &S3Api, batch: &AccessLogBatch) -> Result<u64, RequestError> {
     let target = &batch.stream.target;
     let Some(settings) = target.settings(api) else {
         return Ok(0);
@@ -126,7 +126,7 @@ async fn deliver(api: &S3Api, batch: &Batch) -> Result<u64, RegionError> {
 }
 
 /// Returns the key of a log object that is delivered at `now`, in the format of S3.
-fn object_key(stream: &Stream, now: WallTime, unique: u64) -> String {
+fn object_key(stream: &AccessLogStream, now: WallTime, unique: u64) -> String {
     let time = match &stream.date {
         Some(date) => format!("{date}-00-00-00"),
         None => format_wall_time(now)[..19].replace(['T', ':'], "-"),
@@ -143,11 +143,11 @@ async fn put(
     (bucket, settings): (&Namespace, &Bucket),
     key: Key,
     body: Bytes,
-) -> Result<(), RegionError> {
+) -> Result<(), RequestError> {
     // The buffer already limits the memory in use, and the flush runs after admission has stopped.
     let admission = api.admitter.admit_unlimited()?;
     let keeps_versions = settings.versioning == Versioning::Enabled;
-    let to = Destination {
+    let to = UploadDestination {
         bucket,
         key: &key,
         writer: bucket.tenant(),
@@ -163,7 +163,7 @@ async fn put(
         .await;
     let stored = stored.map_err(|failure| match failure {
         StoreFailure::Region(error) => error,
-        _ => RegionError::unexpected(),
+        _ => RequestError::unexpected(),
     })?;
     let mut digests = sums.finish();
     let mut version = ObjectVersion {
@@ -198,16 +198,16 @@ async fn put(
     match Box::pin(api.objects.execute(request, &admission)).await? {
         QueryResult::Written(written) => match written.outcome {
             Ok(_) => Ok(()),
-            Err(rejected) => Err(RegionError::Conflict(rejected.rejection.to_string())),
+            Err(rejected) => Err(RequestError::Conflict(rejected.rejection.to_string())),
         },
-        _ => Err(RegionError::unexpected()),
+        _ => Err(RequestError::unexpected()),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::s3::access_log::configuration::Target;
+    use crate::api::s3::access_log::configuration::AccessLogTarget;
 
     #[test]
     fn keys_have_the_formats_of_s3() {
@@ -221,8 +221,8 @@ mod tests {
                 "ada/eu/photos/2001/09/08/2001-09-08-00-00-00",
             ),
         ] {
-            let stream = Stream {
-                target: Target {
+            let stream = AccessLogStream {
+                target: AccessLogTarget {
                     bucket: "logs".parse().unwrap(),
                     owner: String::new(),
                     prefix: "log/".to_owned(),

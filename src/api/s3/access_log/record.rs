@@ -12,8 +12,8 @@ use axum::http::{HeaderMap, Method, Response, StatusCode, header};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use tokio::time::Instant;
 
-use crate::api::s3::access_log::buffer::Stream;
-use crate::api::s3::access_log::configuration::{KeyFormat, Logging, Source};
+use crate::api::s3::access_log::buffer::AccessLogStream;
+use crate::api::s3::access_log::configuration::{KeyFormat, AccessLogConfig, Source};
 use crate::api::s3::buckets::owner_of;
 use crate::api::s3::call::Call;
 use crate::api::s3::errors::S3Error;
@@ -70,7 +70,7 @@ struct LoggedBucket<'a> {
     api: &'a S3Api,
     name: Namespace,
     settings: Arc<Bucket>,
-    logging: Logging,
+    logging: AccessLogConfig,
 }
 
 impl<'a> LoggedBucket<'a> {
@@ -78,7 +78,7 @@ impl<'a> LoggedBucket<'a> {
         let settings = api.namespaces.read(name, |config| config.bucket.clone())?;
         Some(Self {
             api,
-            logging: Logging::of(&settings)?,
+            logging: AccessLogConfig::of(&settings)?,
             name: name.clone(),
             settings,
         })
@@ -91,7 +91,7 @@ impl<'a> LoggedBucket<'a> {
         let format = self.logging.format.unwrap_or(KeyFormat::Simple);
         let region = self.settings.documents.get(LOCATION);
         let region = region.map_or(LOCATION_DEFAULT, String::as_str);
-        let stream = Stream {
+        let stream = AccessLogStream {
             target: self.logging.target,
             partition: (format != KeyFormat::Simple).then(|| format!("{owner}/{region}/{name}/")),
             date: (format == KeyFormat::EventTime).then(|| time[..10].to_owned()),

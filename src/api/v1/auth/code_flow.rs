@@ -17,7 +17,7 @@ use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::auth::request::AuthRequest;
 use crate::api::{body, cookies, responses};
 use crate::auth::oidc::{CodeFlow, OidcError, Refresh, SignedIn, code_challenge};
-use crate::auth::session::{Origin, Ticket};
+use crate::auth::session::{SessionOrigin, Ticket};
 use crate::model::hlc::WallTime;
 use crate::model::ids::ProviderName;
 use crate::ports::clock::format_wall_time;
@@ -227,7 +227,7 @@ async fn redeem(request: &AuthRequest<'_>, Approved { login, code }: &Approved) 
             .provider(name)?
             .finish_flow(&login.flow, code, now)
             .await?
-            .with_origin(issuable(request.security, Origin::new(now))))
+            .with_origin(issuable(request.security, SessionOrigin::new(now))))
     };
     Ok(request.attempt((name, None), Box::pin(exchange)).await?.0)
 }

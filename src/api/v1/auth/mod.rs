@@ -21,7 +21,7 @@ use crate::api::body::RequestBody;
 use crate::api::endpoints::Handler::Auth;
 use crate::api::endpoints::Parameter::{Number, Text};
 use crate::api::endpoints::Verb::{Delete, Get, Post};
-use crate::api::endpoints::{Content, Endpoint, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, json};
 use crate::api::parsing::{self, ParsedSize};
 use crate::api::problem::HttpResult;
 use crate::api::reveals::Reveals;
@@ -73,7 +73,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         Auth(None, |request| Box::pin(revoke::sign_out(request))),
         Reveals::Nothing,
     )
-    .responses(204, "The session has ended", Content::Empty),
+    .responses(204, "The session has ended", BodyContentType::Empty),
     Endpoint::new(
         Post,
         "/v1/auth/revoke",
@@ -88,7 +88,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
         TOKEN_BODY_BYTES_MAX,
         json::<revoke::RevokeRequest>(),
     )
-    .responses(204, "The revocation was recorded", Content::Empty),
+    .responses(204, "The revocation was recorded", BodyContentType::Empty),
     Endpoint::new(
         Get,
         "/v1/auth/login",
@@ -108,7 +108,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
             "For native clients: the S256 challenge (RFC 7636)",
         ),
     ])
-    .responses(303, "Redirects to the provider", Content::Empty),
+    .responses(303, "Redirects to the provider", BodyContentType::Empty),
     Endpoint::new(
         Get,
         code_flow::CALLBACK_PATH,
@@ -119,7 +119,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
     .responses(
         303,
         "Redirects to the console or to the native client",
-        Content::Empty,
+        BodyContentType::Empty,
     ),
     Endpoint::new(
         Post,

@@ -13,7 +13,7 @@ use crate::api::problem::{HttpResult, Problem};
 use crate::api::s3::PRESIGNED_SECONDS_MAX;
 use crate::api::v1::auth::request::AuthRequest;
 use crate::api::{body, responses};
-use crate::auth::session::{Origin, Parent};
+use crate::auth::session::{SessionOrigin, Parent};
 use crate::auth::temporary::{Credentials, LINK_SESSION, TemporaryKey};
 use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET, sigv4};
 use crate::model::access::{AccessKeyId, Principal};
@@ -103,7 +103,7 @@ fn signing_key(
     let (id, secret) = match (caller.principal, request.auth_key().ok()) {
         (_, None) => (ANONYMOUS_ID.to_owned(), ANONYMOUS_SECRET.to_owned()),
         // A link signed with the key itself would survive the revocation of its session.
-        (Principal::Key(id), _) if origin == Origin::default() => (
+        (Principal::Key(id), _) if origin == SessionOrigin::default() => (
             id.to_string(),
             secret_in_use(request, caller, id).ok_or_else(session_expired)?,
         ),

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use crate::api::access::{self, Caller};
 use crate::api::audit::AuditedRequest;
 use crate::api::cookies;
-use crate::api::credentials::{self, Identity, Verified};
+use crate::api::credentials::{self, CallerIdentity, Verified};
 use crate::api::problem::{Code, Problem};
 use crate::api::state::{ApiSettings, Security};
 use crate::auth::AuthKey;
-use crate::auth::audit::Call;
+use crate::auth::audit::AuditCall;
 use crate::auth::oidc::{Provider, Refresh, SignedIn};
-use crate::auth::session::{Origin, Ticket as _};
-use crate::coordinator::access_keys::AccessKeys;
+use crate::auth::session::{SessionOrigin, Ticket as _};
+use crate::coordinator::access_keys::AccessKeyAdmin;
 use crate::model::access::{Role, SessionOwner};
 use crate::model::hlc::WallTime;
 use crate::model::limits;
@@ -26,7 +26,7 @@ use crate::ports::clock::Clock as _;
 /// A routed request that has not been authenticated.
 pub(crate) struct AuthRequest<'a> {
     pub(super) security: &'a Security,
-    pub(super) access_keys: &'a AccessKeys,
+    pub(super) access_keys: &'a AccessKeyAdmin,
     pub(super) settings: &'a ApiSettings,
     pub(super) parts: &'a Parts,
     pub(super) body: Bytes,
@@ -111,7 +111,7 @@ impl AuthRequest<'_> {
             .providers
             .grant_of(user)
             .and_then(|grant| grant.tenant);
-        let is_too_old = origin != Origin::default()
+        let is_too_old = origin != SessionOrigin::default()
             && self.now().millis_since(origin.at) >= limits::RENEWAL_SECONDS_MAX * 1000;
         if is_too_old
             || access
@@ -146,16 +146,16 @@ impl AuthRequest<'_> {
         let security = self.security;
         let (identity, status) = match outcome {
             Ok(caller) => (caller.identity(), StatusCode::OK),
-            Err(problem) => (Identity::ANONYMOUS, problem.code().status()),
+            Err(problem) => (CallerIdentity::ANONYMOUS, problem.code().status()),
         };
         let reason = outcome
             .err()
             .map(|problem| ("reason".to_owned(), problem.detail().to_owned()));
-        let describe = || Call {
+        let describe = || AuditCall {
             action: action.to_owned(),
             resource: resource.to_owned(),
             parameters: reason.into_iter().collect(),
-            ..Call::default()
+            ..AuditCall::default()
         };
         let audited = AuditedRequest::new(
             security,

@@ -12,7 +12,7 @@ use crate::api::v1::auth::request::AuthRequest;
 use crate::api::{body, cookies, credentials, responses};
 use crate::auth::AuthKey;
 use crate::auth::oidc::Refresh;
-use crate::auth::session::{Origin, Parent, Session, Ticket as _};
+use crate::auth::session::{SessionOrigin, Parent, Session, Ticket as _};
 use crate::auth::temporary::{self, TemporaryKey};
 use crate::model::access::{
     AccessKeyId, Principal, Revocation, RevocationScope, Role, SessionOwner, SessionSelector, UserId,
@@ -182,7 +182,7 @@ async fn end_session(request: &AuthRequest<'_>, mut session: Session) -> Result<
     };
     let mut revocation = Revocation::permanent(origin.at);
     // A session of unknown age can be renewed indefinitely.
-    if origin != Origin::default() {
+    if origin != SessionOrigin::default() {
         revocation.until = session.until;
     }
     let caller = match credentials::resume(request.security, session).await {

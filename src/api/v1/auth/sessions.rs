@@ -13,7 +13,7 @@ use crate::api::problem::{HttpResult, Problem};
 use crate::api::v1::auth::request::AuthRequest;
 use crate::api::{body, cookies, responses};
 use crate::auth::oidc::{Refresh, SignedIn};
-use crate::auth::session::{Origin, Parent, Session};
+use crate::auth::session::{SessionOrigin, Parent, Session};
 use crate::model::access::{Principal, Resource, Role};
 use crate::model::limits;
 use crate::ports::clock::format_wall_time;
@@ -153,7 +153,7 @@ async fn sign_in(request: &AuthRequest<'_>, token: Option<(&str, &str)>) -> Resu
         // Otherwise a stolen cookie could be exchanged for one that survives the sign-out.
         Some(session) if token.0 == credentials::SESSION_PREFIX => session.origin,
         Some(session) => credentials::issuable(request.security, session.origin.exchanged()),
-        None => credentials::issuable(request.security, Origin::new(request.now())),
+        None => credentials::issuable(request.security, SessionOrigin::new(request.now())),
     };
     let (parent, until) = match (caller.session, caller.principal) {
         (Some(session), _) => (session.parent.clone(), session.until.min(latest)),

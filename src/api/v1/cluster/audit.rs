@@ -16,12 +16,12 @@ use crate::api::problem::{HttpResult, Problem};
 use crate::api::reveals::Viewer;
 use crate::api::state::ClusterApi;
 use crate::api::{responses, routes};
-use crate::auth::audit::{AuditCursor, Line};
+use crate::auth::audit::{AuditCursor, AuditLine};
 use crate::auth::token;
 use crate::catalog::access::AccessCatalog;
 use crate::model::access::AccessKeyId;
 use crate::model::access::Grant;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::Namespace;
 use crate::ports::blocking::BlockingWork;
 use crate::ports::clock::format_wall_time;
@@ -96,9 +96,9 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
                 && (is_denied || !hidden.contains(&line.call.action))
         })
     });
-    let page = reading.await.map_err(RegionError::from)?;
+    let page = reading.await.map_err(RequestError::from)?;
     let (mut lines, next) =
-        page.map_err(|error| RegionError::Unreadable(format!("cannot read the audit log: {error}")))?;
+        page.map_err(|error| RequestError::Unreadable(format!("cannot read the audit log: {error}")))?;
     hide_keys(api, http, &mut lines)?;
     let response = responses::json(&AuditEntries {
         enabled: true,
@@ -115,7 +115,7 @@ pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
 }
 
 /// Removes the keys that the caller may not list, or that may not pass through the relaying region.
-fn hide_keys(api: &ClusterApi, http: &HttpRequest<'_>, lines: &mut [Line]) -> Result<(), Problem> {
+fn hide_keys(api: &ClusterApi, http: &HttpRequest<'_>, lines: &mut [AuditLine]) -> Result<(), Problem> {
     let forbids_transit = http
         .relayed_from
         .is_some_and(|region| !api.security.residency.may_relay_keys_to(region));
@@ -130,13 +130,13 @@ fn hide_keys(api: &ClusterApi, http: &HttpRequest<'_>, lines: &mut [Line]) -> Re
 
 /// Returns whether a line belongs to a tenant that was dropped at or before `dropped_at`. The access
 /// key takes precedence over the time, because a request can end after the drop.
-fn is_of_predecessor(access: &AccessCatalog, line: &Line, dropped_at: &str) -> bool {
+fn is_of_predecessor(access: &AccessCatalog, line: &AuditLine, dropped_at: &str) -> bool {
     let by_key = AccessKeyId::parse(&line.call.who).and_then(|id| access.is_dropped(id));
     by_key.unwrap_or(line.time.as_str() <= dropped_at)
 }
 
 /// Removes the keys from an entry about a bucket that the caller may not list.
-fn apply_bucket_policy(api: &ClusterApi, http: &HttpRequest<'_>, line: &mut Line) -> Result<(), Problem> {
+fn apply_bucket_policy(api: &ClusterApi, http: &HttpRequest<'_>, line: &mut AuditLine) -> Result<(), Problem> {
     let call = &mut line.call;
     let first = call.resource.split('/').next().unwrap_or_default();
     // S3 entries include unknown parameters, so a parameter never overrides the resource.
@@ -163,7 +163,7 @@ fn may_list(api: &ClusterApi, http: &HttpRequest<'_>, bucket: &Namespace) -> Res
 
 /// Omits the hash of the previous line, which may belong to another tenant. Tenants also receive no
 /// sequence numbers, whose gaps would count the requests of others.
-fn to_entry(line: &Line, reader: &Grant) -> Value {
+fn to_entry(line: &AuditLine, reader: &Grant) -> Value {
     let mut entry = json!(line);
     if let Some(fields) = entry.as_object_mut() {
         fields.remove("previous");

@@ -17,10 +17,10 @@ use crate::api::state::ClusterApi;
 use crate::api::v1::data::changes::parse_past_time;
 use crate::api::{path, responses};
 use crate::backup::{
-    BackupError, Job, JobKind, Manifest, Report, RestorePoint, RestoreRequest, RestoreScope, Target,
+    BackupError, BackupJobRecord, JobKind, Manifest, Report, RestorePoint, RestoreRequest, RestoreScope, Target,
 };
 use crate::config::BackupConfig;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::Namespace;
 use crate::model::placement::Transit;
 use crate::ports::clock::{Clock as _, format_wall_time};
@@ -364,7 +364,7 @@ impl From<&Report> for JobProgress {
 }
 
 impl BackupJob {
-    fn new(api: &ClusterApi, job: Job) -> Self {
+    fn new(api: &ClusterApi, job: BackupJobRecord) -> Self {
         Self {
             id: api.scope.qualify(job.id),
             backup: job.backup.to_string(),
@@ -470,12 +470,12 @@ async fn claim_cold_store(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResul
         let detail = format!(
             "there is no cold store to claim in {region}: use a region that has one, and no placement"
         );
-        return Err(RegionError::Conflict(detail).into());
+        return Err(RequestError::Conflict(detail).into());
     };
     claim
         .take(http.query.flag("force")?)
         .await
-        .map_err(RegionError::from)?;
+        .map_err(RequestError::from)?;
     Ok(responses::json(&ColdStoreOwner { region }))
 }
 

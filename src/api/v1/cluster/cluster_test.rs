@@ -18,7 +18,7 @@ use crate::model::health::RegionState;
 use crate::model::ids::PartitionId;
 use crate::node::NodeHooks;
 use crate::node::kit::{ports_on, surface};
-use crate::ports::link::{Credentials, TrustedCa};
+use crate::ports::link::{TlsCredentialStatus, TrustedCa};
 use crate::topology::peer_view::{LinkState, PeerView};
 
 #[test]
@@ -41,7 +41,7 @@ fn status_serializes_all_fields() {
         missing_chunks: 2,
         missing_bytes: 2048,
         purge: crate::topology::partition_table::PurgeBacklog::default(),
-        credentials: Credentials {
+        credentials: TlsCredentialStatus {
             expires: UNIX_EPOCH + Duration::from_secs(1 << 60),
             authorities: vec![TrustedCa {
                 fingerprint: "0123456789abcdef".to_owned(),

@@ -16,14 +16,14 @@ use crate::api::state::ClusterApi;
 use crate::catalog::authorizer::PolicyBudget;
 use crate::model::bucket::{Bucket, Versioning};
 use crate::model::change::Content;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, SubKey};
 use crate::model::notification::{Cause, EventType, Notification};
 use crate::model::object::{ObjectTags, ObjectValue, ObjectVersion, owning_version, tags_sub_key};
 use crate::model::record::{RecordId, RecordType};
 use crate::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
 use crate::model::results::{ConflictView, QueryResult};
-use crate::objects::{Destination, Stored, UploadKind};
+use crate::objects::{UploadDestination, Stored, UploadKind};
 use crate::wire::values::decode_lost_object;
 
 pub(super) async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
@@ -111,7 +111,7 @@ impl Restore<'_> {
             .as_deref()
             .map(decode_lost_object)
             .transpose()
-            .map_err(RegionError::from)?;
+            .map_err(RequestError::from)?;
         let lost = match value {
             Some(ObjectValue::Version(lost)) => lost,
             Some(ObjectValue::Tags(tags)) => return self.tags(&bucket, part, tags).await,
@@ -158,13 +158,13 @@ impl Restore<'_> {
         let (objects, bucket, key) = (&self.api.objects, &self.record.namespace, &self.record.key);
         let readable = objects.check_readable(bucket, key, lost, &self.admission).await;
         readable.map_err(|error| match error {
-            RegionError::Unavailable { .. } => not_restorable(
+            RequestError::Unavailable { .. } => not_restorable(
                 "no reachable node has the object's data; if all regions are reachable, the data \
                  was garbage-collected, so restore the object from a backup",
             ),
             other => other.into(),
         })?;
-        let to = Destination {
+        let to = UploadDestination {
             bucket,
             key,
             writer: self.http.caller.grant.tenant,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get};
-use crate::api::endpoints::{Content, Endpoint, Handler, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
 use crate::api::reveals::Reveals;
@@ -29,7 +29,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("consumer.delete", |api, http| Box::pin(delete(api, http))),
         Reveals::Nothing,
     )
-    .responses(204, "The consumer was deleted", Content::Empty),
+    .responses(204, "The consumer was deleted", BodyContentType::Empty),
 ];
 
 /// A list of durable consumers.

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 use super::{regions, unshipped};
 use crate::api::endpoints::Parameter::Text;
 use crate::api::endpoints::Verb::{Delete, Get, Post};
-use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::reveals::Reveals;
@@ -108,7 +108,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     .responses(
         200,
         "The stored bytes",
-        Content::Other("application/octet-stream"),
+        BodyContentType::Other("application/octet-stream"),
     ),
 ];
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Get, Post};
-use crate::api::endpoints::{Content, Endpoint, Handler, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{Code, HttpResult, PROBLEM_MEDIA_TYPE, Problem};
 use crate::api::reveals::Reveals;
@@ -37,11 +37,11 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("dns.drain", |api, http| Box::pin(set_drained(api, http, true))),
         Reveals::Nothing,
     )
-    .responses(204, "The region is drained", Content::Empty)
+    .responses(204, "The region is drained", BodyContentType::Empty)
     .responses(
         409,
         "`conflict`: no other region would receive traffic",
-        Content::Other(PROBLEM_MEDIA_TYPE),
+        BodyContentType::Other(PROBLEM_MEDIA_TYPE),
     ),
     Endpoint::new(
         Post,
@@ -50,7 +50,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("dns.resume", |api, http| Box::pin(set_drained(api, http, false))),
         Reveals::Nothing,
     )
-    .responses(204, "The region is no longer drained", Content::Empty),
+    .responses(204, "The region is no longer drained", BodyContentType::Empty),
 ];
 
 /// The state of DNS routing.

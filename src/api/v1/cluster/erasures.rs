@@ -10,8 +10,8 @@ use crate::api::responses;
 use crate::api::reveals::Viewer;
 use crate::api::state::ClusterApi;
 use crate::erasure::ErasureView;
-use crate::model::erasure::{ErasureId, ErasureIdError, Keys, Scope};
-use crate::model::errors::RegionError;
+use crate::model::erasure::{ErasureId, ErasureIdError, ErasureKeys, ErasureScope};
+use crate::model::errors::RequestError;
 use crate::model::ids::Key;
 use crate::model::limits;
 use crate::ports::clock::format_wall_time;
@@ -83,9 +83,9 @@ impl Erasure {
             }
         };
         let (key, prefix) = match &view.job.scope.keys {
-            Keys::All => (None, None),
-            Keys::Prefix(prefix) => (None, Some(show(prefix))),
-            Keys::Exact(key) => (Some(show(key)), None),
+            ErasureKeys::All => (None, None),
+            ErasureKeys::Prefix(prefix) => (None, Some(show(prefix))),
+            ErasureKeys::Exact(key) => (Some(show(key)), None),
         };
         let regions = view.regions.into_iter().map(|status| ErasureRegion {
             region: status.region.to_string(),
@@ -108,7 +108,7 @@ impl Erasure {
     }
 }
 
-fn scope(http: &HttpRequest<'_>) -> Result<Scope, Problem> {
+fn scope(http: &HttpRequest<'_>) -> Result<ErasureScope, Problem> {
     let (query, admin) = (http.query, &http.caller.grant);
     let invalid = |name: &str, error: &dyn std::fmt::Display| {
         Problem::invalid(format!("in the query parameter {name:?}: {error}"))
@@ -120,9 +120,9 @@ fn scope(http: &HttpRequest<'_>) -> Result<Scope, Problem> {
         key.map_err(|error| invalid(name, &error))
     };
     let keys = match (key("key")?, key("prefix")?, query.flag("all")?) {
-        (Some(key), None, false) => Keys::Exact(key),
-        (None, Some(prefix), false) => Keys::Prefix(prefix),
-        (None, None, true) => Keys::All,
+        (Some(key), None, false) => ErasureKeys::Exact(key),
+        (None, Some(prefix), false) => ErasureKeys::Prefix(prefix),
+        (None, None, true) => ErasureKeys::All,
         _ => {
             return Err(Problem::invalid(
                 "the query does not select the keys to erase: pass exactly one of \"key\", \
@@ -130,7 +130,7 @@ fn scope(http: &HttpRequest<'_>) -> Result<Scope, Problem> {
             ));
         }
     };
-    Ok(Scope { namespace, keys })
+    Ok(ErasureScope { namespace, keys })
 }
 
 fn parse_id(text: &str) -> Result<ErasureId, Problem> {
@@ -143,7 +143,7 @@ pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
     if let Some(tenant) = scope.namespace.as_tenant() {
         // An unreachable placement does not block the erasure, because it repeats this check.
         let checked = Box::pin(api.placements.check_no_object_lock(Some(tenant))).await;
-        if let Err(locked @ RegionError::Conflict(_)) = checked {
+        if let Err(locked @ RequestError::Conflict(_)) = checked {
             return Err(locked.into());
         }
     }

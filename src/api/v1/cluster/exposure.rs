@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 use crate::api::http_request::HttpRequest;
 use crate::api::state::ClusterApi;
 use crate::api::v1::cluster::remote_region;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::exposure::{ExposureReport, TransferBacklog};
 use crate::model::feature_level::FeatureLevel;
 use crate::model::ids::RegionId;
@@ -78,7 +78,7 @@ pub(super) async fn fetch(
         return Some(api.inspector.exposure().await);
     }
     let response =
-        remote_region::forward::<Result<ExposureReport, RegionError>>(api, http, &PeerRequest::Exposure)
+        remote_region::forward::<Result<ExposureReport, RequestError>>(api, http, &PeerRequest::Exposure)
             .await;
     match response {
         Ok(Some((_, Ok(report)))) => Some(report),

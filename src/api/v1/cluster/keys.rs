@@ -14,7 +14,7 @@ use crate::api::body::{self, double_option};
 use crate::api::headers::{self, ATOLL_SESSION};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
-use crate::api::query::Query;
+use crate::api::query::QueryParams;
 use crate::api::state::ClusterApi;
 use crate::api::v1::cluster::tenants;
 use crate::api::v1::data;
@@ -281,7 +281,7 @@ fn namespaces(grant: &Grant, names: &str) -> Result<BTreeSet<Namespace>, Problem
 }
 
 /// Parses the `rate` and `burst` query parameters. Returns `None` if no rate is set.
-fn parse_rate_limit(query: &Query) -> Result<Option<RateLimit>, Problem> {
+fn parse_rate_limit(query: &QueryParams) -> Result<Option<RateLimit>, Problem> {
     let number = |name: &str| -> Result<u32, Problem> {
         let requested = query.number(name)?.unwrap_or_default();
         let number = u32::try_from(requested).ok();

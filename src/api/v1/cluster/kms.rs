@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
 use crate::api::reveals::Reveals;
@@ -47,7 +47,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Settings,
     )
     .query(TENANT)
-    .responses(204, "The key is disabled", Content::Empty),
+    .responses(204, "The key is disabled", BodyContentType::Empty),
     Endpoint::new(
         Post,
         "/v1/cluster/kms/keys/{name}/enable",
@@ -56,7 +56,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Settings,
     )
     .query(TENANT)
-    .responses(204, "The key is enabled", Content::Empty),
+    .responses(204, "The key is enabled", BodyContentType::Empty),
     Endpoint::new(
         Delete,
         "/v1/cluster/kms/keys/{name}",
@@ -66,7 +66,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Settings,
     )
     .query(TENANT)
-    .responses(204, "The key is destroyed", Content::Empty),
+    .responses(204, "The key is destroyed", BodyContentType::Empty),
     Endpoint::new(
         Post,
         "/v1/cluster/kms/reseal",

@@ -2,7 +2,7 @@
 
 use crate::api::endpoints::Parameter::Number;
 use crate::api::endpoints::Verb::{Delete, Post};
-use crate::api::endpoints::{Content, Endpoint, Handler};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, PROBLEM_MEDIA_TYPE, Problem};
 use crate::api::reveals::Reveals;
@@ -23,11 +23,11 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         "mbit",
         "Maximum rate in each direction, in Mbit/s. Required",
     )])
-    .responses(204, "The cap is stored", Content::Empty)
+    .responses(204, "The cap is stored", BodyContentType::Empty)
     .responses(
         409,
         "`conflict`: the regions have no direct link, or an upgrade has not been finalized",
-        Content::Other(PROBLEM_MEDIA_TYPE),
+        BodyContentType::Other(PROBLEM_MEDIA_TYPE),
     ),
     Endpoint::new(
         Delete,
@@ -36,7 +36,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("link.uncap", |api, http| Box::pin(set_cap(api, http, None))),
         Reveals::Nothing,
     )
-    .responses(204, "Removed, or the link had no cap", Content::Empty),
+    .responses(204, "Removed, or the link had no cap", BodyContentType::Empty),
 ];
 
 async fn cap(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {

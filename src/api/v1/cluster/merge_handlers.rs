@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::reveals::Reveals;
@@ -48,7 +48,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     .request_body(
         "the module",
         limits::VALUE_BYTES_MAX,
-        Content::Other("application/wasm"),
+        BodyContentType::Other("application/wasm"),
     )
     .responses(200, "The stored module", json::<HandlerModule>()),
     Endpoint::new(
@@ -59,7 +59,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Settings,
     )
     .query(TENANT)
-    .responses(204, "The handler was removed", Content::Empty),
+    .responses(204, "The handler was removed", BodyContentType::Empty),
     Endpoint::new(
         Post,
         "/v1/cluster/handlers/{handler}/test",

@@ -45,7 +45,7 @@ mod conflict_restore_test;
 
 use crate::api::endpoints::Parameter::{Choice, Number, Text};
 use crate::api::endpoints::Verb::{Get, Post};
-use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, PROBLEM_MEDIA_TYPE};
 use crate::api::reveals::Reveals;
@@ -305,7 +305,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     .responses(
         204,
         "The change is committed, or was already in effect",
-        Content::Empty,
+        BodyContentType::Empty,
     ),
     Endpoint::new(
         Post,
@@ -321,7 +321,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     .responses(
         204,
         "The change is committed, or was already in effect",
-        Content::Empty,
+        BodyContentType::Empty,
     ),
     Endpoint::new(
         Post,
@@ -340,7 +340,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
     .responses(
         204,
         "The change is committed, or was already in effect",
-        Content::Empty,
+        BodyContentType::Empty,
     ),
     Endpoint::new(
         Post,
@@ -367,7 +367,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("link.pause", |api, http| Box::pin(set_paused(api, http, true))),
         Reveals::Nothing,
     )
-    .responses(204, "Paused, or was already paused", Content::Empty),
+    .responses(204, "Paused, or was already paused", BodyContentType::Empty),
     Endpoint::new(
         Post,
         "/v1/cluster/links/{region}/resume",
@@ -375,7 +375,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("link.resume", |api, http| Box::pin(set_paused(api, http, false))),
         Reveals::Nothing,
     )
-    .responses(204, "Resumed, or was not paused", Content::Empty),
+    .responses(204, "Resumed, or was not paused", BodyContentType::Empty),
     Endpoint::new(
         Post,
         "/v1/cluster/homes/resume",
@@ -384,7 +384,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("homes.resume", |api, _| Box::pin(resume_homes(api))),
         Reveals::Nothing,
     )
-    .responses(204, "Resumed, or was not waiting", Content::Empty),
+    .responses(204, "Resumed, or was not waiting", BodyContentType::Empty),
     Endpoint::new(
         Get,
         "/v1/cluster/keys",
@@ -542,16 +542,16 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Values,
     )
     .query(&[Text("id", "The ID of an entry in this region's conflict log")])
-    .responses(204, "The version was written", Content::Empty)
+    .responses(204, "The version was written", BodyContentType::Empty)
     .responses(
         404,
         "`not_found`: this region has no such entry",
-        Content::Other(PROBLEM_MEDIA_TYPE),
+        BodyContentType::Other(PROBLEM_MEDIA_TYPE),
     )
     .responses(
         409,
         "`conflict`: the version cannot be restored",
-        Content::Other(PROBLEM_MEDIA_TYPE),
+        BodyContentType::Other(PROBLEM_MEDIA_TYPE),
     ),
     Endpoint::new(
         Get,

@@ -2,7 +2,7 @@
 
 use crate::api::endpoints::RouteMatch;
 use crate::api::path;
-use crate::api::query::Query;
+use crate::api::query::QueryParams;
 use crate::api::state::ClusterApi;
 use crate::model::placement::PlacementName;
 
@@ -15,7 +15,7 @@ pub(crate) fn placement_of(
     match route.endpoint.path {
         "/v1/cluster/erasures/{erasure}" | "/v1/cluster/backup-jobs/{job}" => qualifier(route.params[0]),
         "/v1/cluster/conflicts/restore" => {
-            qualifier(Query::parse(query, route.endpoint.query).ok()?.text("id")?)
+            qualifier(QueryParams::parse(query, route.endpoint.query).ok()?.text("id")?)
         }
         other if other.starts_with("/v1/cluster/backups/") => {
             let name = path::decode(route.params[0]).ok()?;

@@ -10,7 +10,7 @@ use super::regions::deadline;
 use crate::api::body::parse_object;
 use crate::api::endpoints::Parameter::Text;
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::reveals::Reveals;
@@ -18,7 +18,7 @@ use crate::api::state::ClusterApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::{path, responses};
 use crate::catalog::restore::RestoreState;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::ids::{PartitionCount, RegionId};
 use crate::model::placement::{self, Transit};
 
@@ -61,7 +61,7 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("placement.delete", |api, http| Box::pin(delete(api, http))),
         Reveals::Nothing,
     )
-    .responses(204, "Deleted", Content::Empty),
+    .responses(204, "Deleted", BodyContentType::Empty),
     Endpoint::new(
         Post,
         "/v1/cluster/placements/{placement}/open",
@@ -157,7 +157,7 @@ struct PlacementDefinition {
     partitions: Option<PartitionCount>,
 }
 
-fn describe(api: &ClusterApi, placement: &placement::Placement) -> Placement {
+fn describe(api: &ClusterApi, placement: &placement::PlacementRecord) -> Placement {
     let regions = placement.members.iter().map(|member| PlacementRegion {
         name: member.region.to_string(),
         state: member.state.to_string(),
@@ -223,7 +223,7 @@ async fn open(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let confirmed = confirmations
         .confirm_in_regions(members, deadline(api, http)?, &admission)
         .await;
-    confirmed.map_err(|missing| RegionError::TimedOut {
+    confirmed.map_err(|missing| RequestError::TimedOut {
         reason: format!(
             "placement {} stays closed in {missing} until the change arrives there: see `atoll status`",
             id.name

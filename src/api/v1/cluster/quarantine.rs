@@ -8,7 +8,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::quarantine::{QuarantineAction, QuarantineReport};
 
 /// A region's unknown object data, which is kept for at least a week.
@@ -60,7 +60,7 @@ pub(super) async fn purge(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResul
     if !http.query.flag("force")? {
         let reason = "quarantined data may be the only copy of objects whose records are missing: \
                       pass --force (force=true) if no node, region or snapshot will bring records back";
-        return Err(RegionError::Conflict(reason.to_owned()).into());
+        return Err(RequestError::Conflict(reason.to_owned()).into());
     }
     start(api, QuarantineAction::Expire).await
 }

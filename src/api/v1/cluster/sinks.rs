@@ -119,8 +119,8 @@ pub(crate) struct DeadLetter {
     pub(crate) notification: Option<Value>,
 }
 
-impl From<sinks::DeadLetter> for DeadLetter {
-    fn from(letter: sinks::DeadLetter) -> Self {
+impl From<sinks::DeadLetterRecord> for DeadLetter {
+    fn from(letter: sinks::DeadLetterRecord) -> Self {
         let record = letter.event.map(|event| event.row.record);
         Self {
             id: letter.id,
@@ -155,7 +155,7 @@ async fn list(api: &ClusterApi, _: &HttpRequest<'_>) -> HttpResult {
 async fn select(
     api: &ClusterApi,
     http: &HttpRequest<'_>,
-) -> Result<(SinkName, Vec<sinks::DeadLetter>, Option<String>), Problem> {
+) -> Result<(SinkName, Vec<sinks::DeadLetterRecord>, Option<String>), Problem> {
     let sink = path::name(http.params[0])?;
     let letters = api
         .sinks

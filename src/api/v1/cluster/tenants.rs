@@ -9,7 +9,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::Tenant;
 
 /// The tenants that the caller may manage.
@@ -48,7 +48,7 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult
 }
 
 /// Releases the name of a dropped tenant for a new one. Does nothing unless the name is retired.
-pub(super) async fn reuse_name(api: &ClusterApi, tenant: Tenant) -> Result<(), RegionError> {
+pub(super) async fn reuse_name(api: &ClusterApi, tenant: Tenant) -> Result<(), RequestError> {
     if !api.access_keys.is_name_retired(tenant).await? {
         return Ok(());
     }
@@ -63,7 +63,7 @@ pub(super) async fn reuse_name(api: &ClusterApi, tenant: Tenant) -> Result<(), R
             .reuse_name(tenant, &api.inspector.executor.reader.quotas)
             .await;
     };
-    Err(RegionError::Conflict(format!(
+    Err(RequestError::Conflict(format!(
         "{table} in regions.toml still names the dropped tenant {tenant} and would apply to the new one: \
          remove the name on all nodes and restart them, or choose another name"
     )))

@@ -17,7 +17,7 @@ use crate::api::{path, responses};
 use crate::catalog::namespaces::NamespaceCatalog;
 use crate::coordinator::proxied;
 use crate::model::change::{Change, Commit, Content, Delta};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{Incarnation, Namespace, PartitionId, RegionId, ReplicaId};
 use crate::model::object::{ChunkId, ObjectBytes, ObjectValue, ObjectVersion};
@@ -91,7 +91,7 @@ fn local_region(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<RegionId, Pr
         return Ok(region);
     }
     let reason = format!("this node belongs to {local}: send the request to a node of {region}");
-    Err(RegionError::Conflict(reason).into())
+    Err(RequestError::Conflict(reason).into())
 }
 
 fn parse_cursor(region: RegionId, text: &str) -> Option<(PartitionId, Dot)> {

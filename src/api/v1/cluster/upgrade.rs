@@ -8,7 +8,7 @@ use crate::api::http_request::HttpRequest;
 use crate::api::problem::HttpResult;
 use crate::api::responses;
 use crate::api::state::ClusterApi;
-use crate::coordinator::upgrades::{NodeLevel, Survey};
+use crate::coordinator::upgrades::{NodeLevel, UpgradeSurvey};
 
 /// The stage of an upgrade. Nodes can be downgraded only while it is `blocked` or `ready`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -66,8 +66,8 @@ impl From<NodeLevel> for NodeVersion {
     }
 }
 
-impl From<Survey> for Upgrade {
-    fn from(survey: Survey) -> Self {
+impl From<UpgradeSurvey> for Upgrade {
+    fn from(survey: UpgradeSurvey) -> Self {
         let obstacle = survey.obstacle();
         Self {
             state: match obstacle {

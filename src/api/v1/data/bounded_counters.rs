@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, RECLAIM, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, RECLAIM, json};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::reveals::Reveals;
 use crate::api::v1::data::batch::{OperationEffect, text_if_large};
@@ -53,7 +53,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Addressed,
     )
     .request_body("the body", REQUEST_BODY_BYTES_MAX, json::<NewBoundedCounter>())
-    .responses(204, "Created", Content::Empty),
+    .responses(204, "Created", BodyContentType::Empty),
     Endpoint::new(
         Delete,
         KEY,
@@ -61,7 +61,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(BoundedCounter, "delete", delete),
         Reveals::Addressed,
     )
-    .responses(204, "Deleted", Content::Empty),
+    .responses(204, "Deleted", BodyContentType::Empty),
     Endpoint::new(
         Get,
         "/v1/data/{namespace}/bounded_counters/{key}/rights",

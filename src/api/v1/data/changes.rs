@@ -12,7 +12,7 @@ use crate::admission::pools::Budget;
 use crate::admission::reservation::Reservation;
 use crate::api::endpoints::Parameter::{Choice, Number, Text};
 use crate::api::endpoints::Verb::{Delete, Get, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, json};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::reveals::{Reveals, Viewer};
@@ -20,7 +20,7 @@ use crate::api::state::DataApi;
 use crate::api::v1::cluster::consumers::Consumers;
 use crate::api::v1::data::event_stream::{EventStream, Format, StreamOptions, Subscriber};
 use crate::api::{body, headers, path, responses};
-use crate::feeds::{Feed, Start};
+use crate::feeds::{Feed, FeedStart};
 use crate::model::feed::Selector;
 use crate::model::hlc::WallTime;
 use crate::model::ids::{ConsumerName, Namespace};
@@ -81,12 +81,12 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     .responses(
         200,
         "Change events and checkpoints",
-        Content::Other("application/jsonl"),
+        BodyContentType::Other("application/jsonl"),
     )
     .responses(
         410,
         "Changes after the cursor or time were erased or are no longer retained",
-        Content::Other("application/problem+json"),
+        BodyContentType::Other("application/problem+json"),
     ),
     Endpoint::new(
         Get,
@@ -104,7 +104,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
     )
     .request_body("a cursor", 128 * 1024, json::<StoredCursor>())
-    .responses(204, "The cursor was stored", Content::Empty),
+    .responses(204, "The cursor was stored", BodyContentType::Empty),
     Endpoint::new(
         Delete,
         "/v1/data/{namespace}/consumers/{consumer}",
@@ -114,7 +114,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         }),
         Reveals::Nothing,
     )
-    .responses(204, "The consumer was deleted", Content::Empty),
+    .responses(204, "The consumer was deleted", BodyContentType::Empty),
 ];
 
 /// The position of a named consumer.
@@ -147,10 +147,10 @@ async fn start(
     http: &HttpRequest<'_>,
     namespace: &Namespace,
     admission: &Admission,
-) -> Result<Start, Problem> {
-    let resume = |text: &str| -> Result<Start, Problem> {
+) -> Result<FeedStart, Problem> {
+    let resume = |text: &str| -> Result<FeedStart, Problem> {
         admission.count_body(text.len() * PARSED_BYTES_PER_CHARACTER)?;
-        Ok(Start::Cursor(api.feeds.decode_cursor(namespace, text)?))
+        Ok(FeedStart::Cursor(api.feeds.decode_cursor(namespace, text)?))
     };
     // A reconnecting `EventSource` repeats its original query.
     if let Some(id) = headers::single(http.headers, &LAST_EVENT_ID)?.filter(|id| !id.is_empty()) {
@@ -158,10 +158,10 @@ async fn start(
     }
     Ok(
         match ["from", "cursor", "consumer"].map(|name| http.query.text(name)) {
-            [None | Some("now"), None, None] => Start::Now,
-            [Some("snapshot"), None, None] => Start::Snapshot,
+            [None | Some("now"), None, None] => FeedStart::Now,
+            [Some("snapshot"), None, None] => FeedStart::Snapshot,
             [Some(time), None, None] => {
-                Start::Time(parse_past_time(time, api.clock.now()).map_err(|error| {
+                FeedStart::Time(parse_past_time(time, api.clock.now()).map_err(|error| {
                     Problem::invalid(format!(
                         "the query parameter \"from\" is not `now`, `snapshot` or a past time: {error}"
                     ))
@@ -169,7 +169,7 @@ async fn start(
             }
             [None, Some(cursor), None] => resume(cursor)?,
             [None, None, Some(name)] => {
-                Start::Cursor(api.feeds.stored_cursor(namespace, path::name(name)?).await?)
+                FeedStart::Cursor(api.feeds.stored_cursor(namespace, path::name(name)?).await?)
             }
             _ => {
                 return Err(Problem::invalid(

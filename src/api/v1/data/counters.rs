@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
 use crate::api::endpoints::Verb::{Delete, Get, Post};
-use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::reveals::Reveals;
 use crate::api::v1::data::batch::{OperationEffect, text_if_large};
@@ -51,7 +51,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(Counter, "delete", reset),
         Reveals::Addressed,
     )
-    .responses(204, "Reset", Content::Empty),
+    .responses(204, "Reset", BodyContentType::Empty),
     keys_endpoint("/v1/data/{namespace}/counters", Counter),
 ];
 

@@ -14,7 +14,7 @@ use crate::api::state::DataApi;
 use crate::api::v1::data::preconditions::ReadConditions;
 use crate::api::v1::data::{preconditions, siblings};
 use crate::coordinator::sessions::Sessions;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::idempotency::IdempotencyKey;
 use crate::model::limits;
 use crate::model::record::Version;
@@ -128,7 +128,7 @@ impl DataHeaders {
             return Ok(());
         }
         let shedding = api.admitter.shed_low_priority();
-        shedding.map_or(Ok(()), |shedding| Err(RegionError::Shed(shedding).into()))
+        shedding.map_or(Ok(()), |shedding| Err(RequestError::Shed(shedding).into()))
     }
 }
 

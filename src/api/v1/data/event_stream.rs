@@ -25,7 +25,7 @@ use crate::api::server::OpenEndedResponse;
 use crate::api::state::{DataApi, Security};
 use crate::coordinator::admitter::Admitter;
 use crate::feeds::Feed;
-use crate::feeds::json::Change;
+use crate::feeds::json::ChangeJson;
 use crate::model::access::Grant;
 use crate::model::feed::{Event, Selector, Value};
 use crate::model::policy::RequestContext;
@@ -239,7 +239,7 @@ impl EventStream {
                 self.options.format.append(
                     &mut output,
                     None,
-                    &Change::new(event, namespace, self.feed.feeds.placement),
+                    &ChangeJson::new(event, namespace, self.feed.feeds.placement),
                 );
             }
         }

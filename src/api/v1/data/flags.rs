@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::reveals::Reveals;
 use crate::api::v1::data::operation_input::OperationInput;
@@ -31,7 +31,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Expires the flag after this many seconds, at most ten years",
     )])
     .request_body("the body", limits::REQUEST_BODY_BYTES_MAX, json::<State>())
-    .responses(204, "Written", Content::Empty),
+    .responses(204, "Written", BodyContentType::Empty),
     Endpoint::new(
         Get,
         KEY,
@@ -47,7 +47,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(Flag, "delete", delete),
         Reveals::Addressed,
     )
-    .responses(204, "Deleted, or was absent", Content::Empty),
+    .responses(204, "Deleted, or was absent", BodyContentType::Empty),
     keys_endpoint("/v1/data/{namespace}/flags", Flag),
 ];
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, Parameter, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, PAGE, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::reveals::Reveals;
 use crate::api::v1::data::batch::OperationEffect;
@@ -69,7 +69,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(Map, "delete", delete),
         Reveals::Addressed,
     )
-    .responses(204, "Dropped, or was empty", Content::Empty),
+    .responses(204, "Dropped, or was empty", BodyContentType::Empty),
     Endpoint::new(
         Get,
         FIELD,
@@ -80,7 +80,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     .responses(
         200,
         "The value, exactly as written",
-        Content::Other("application/json"),
+        BodyContentType::Other("application/json"),
     ),
     Endpoint::new(
         Put,
@@ -93,9 +93,9 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     .request_body(
         "the value",
         limits::VALUE_BYTES_MAX,
-        Content::Other("application/json"),
+        BodyContentType::Other("application/json"),
     )
-    .responses(204, "Set", Content::Empty),
+    .responses(204, "Set", BodyContentType::Empty),
     Endpoint::new(
         Delete,
         FIELD,
@@ -103,7 +103,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(Map, "", delete_field),
         Reveals::Addressed,
     )
-    .responses(204, "Removed, or was absent", Content::Empty),
+    .responses(204, "Removed, or was absent", BodyContentType::Empty),
     keys_endpoint("/v1/data/{namespace}/maps", Map),
 ];
 

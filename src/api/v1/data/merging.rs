@@ -10,7 +10,7 @@ use crate::admission::Admission;
 use crate::api::state::DataApi;
 use crate::coordinator::response::Response;
 use crate::model::change::{ConflictPolicy, Content};
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::hlc::WallTime;
 use crate::model::merge::MergeError;
 use crate::model::request::Request;
@@ -59,7 +59,7 @@ pub(super) async fn merge(
     request: &Request,
     row: &RegisterRow,
     admission: &Admission,
-) -> Result<Option<Box<Merged>>, RegionError> {
+) -> Result<Option<Box<Merged>>, RequestError> {
     let now = api.clock.now();
     let siblings: Vec<&Content> = row.visible(now).map(|(_, content)| content).collect();
     let handler = api.namespaces.read(&request.namespace, |config| {
@@ -71,7 +71,7 @@ pub(super) async fn merge(
     // Another region can serve the read before this node has the policy, as during a resync. A client
     // that mistook the newest sibling for the merged value would overwrite the other siblings.
     let handler = handler.ok_or_else(|| {
-        RegionError::unavailable(format!(
+        RequestError::unavailable(format!(
             "this node has not received the merge handler of namespace {}: try again, or use another region",
             request.namespace.unqualified_name()
         ))

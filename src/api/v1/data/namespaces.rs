@@ -16,7 +16,7 @@ use utoipa::ToSchema;
 
 use crate::api::body::{self, double_option};
 use crate::api::endpoints::Verb::{Delete, Get, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
 use crate::api::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_UNREACHABLE};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{HttpResult, Problem};
@@ -25,7 +25,7 @@ use crate::api::reveals::Reveals;
 use crate::api::state::DataApi;
 use crate::api::v1::data::data_headers::DataHeaders;
 use crate::api::v1::data::idempotency::request_idempotency;
-use crate::api::v1::data::placed::{self, Inventory};
+use crate::api::v1::data::placed::{self, NamespaceInventory};
 use crate::api::v1::data::request::start_session;
 use crate::api::v1::data::response::token_header;
 use crate::catalog::authorizer::PolicyBudget;
@@ -33,7 +33,7 @@ use crate::catalog::retention_caps::RetentionCaps;
 use crate::model::binding::location_name;
 use crate::model::bucket::BucketChange;
 use crate::model::change::ConflictPolicy;
-use crate::model::errors::RegionError;
+use crate::model::errors::RequestError;
 use crate::model::ids::{Namespace, RegionId};
 use crate::model::limits;
 use crate::model::merge::MergeHandler;
@@ -95,7 +95,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Drops the namespace even if its home region is unreachable",
         &["true", "false"],
     )])
-    .responses(204, "Dropped, or did not exist", Content::Empty),
+    .responses(204, "Dropped, or did not exist", BodyContentType::Empty),
     Endpoint::new(
         Get,
         "/v1/data",
@@ -398,7 +398,7 @@ async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
             .execute(location, &request)
             .await
             .map_err(|error| match error {
-                RegionError::Unavailable { .. } | RegionError::TimedOut { .. } => {
+                RequestError::Unavailable { .. } | RequestError::TimedOut { .. } => {
                     error.after_commit("the namespace is bound to its placement")
                 }
                 rejection => rejection,
@@ -434,7 +434,7 @@ async fn delete(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
         && !api.settings_store.is_retry(idempotency.as_ref()).await?
     {
         Box::pin(api.executor.placements.check_no_object_lock(Some(tenant))).await?;
-        let started = |error: RegionError| error.after_commit("the drop of the tenant has started");
+        let started = |error: RequestError| error.after_commit("the drop of the tenant has started");
         api.access_keys.revoke_tenant(tenant).await.map_err(started)?;
         api.executor
             .placements
@@ -510,7 +510,7 @@ async fn render(
     request: &Request,
     result: QueryResult,
     session: &SessionToken,
-) -> Result<Response<Body>, RegionError> {
+) -> Result<Response<Body>, RequestError> {
     let (namespace, mut usage) = (&request.namespace, None);
     if let Action::Read(Query::Configuration(_)) = &request.action {
         let admission = http.admission();
@@ -526,10 +526,10 @@ async fn render(
             responses::json(&NamespaceSettings::new(api, namespace, configuration, usage))
         }
         QueryResult::Namespaces(found) => {
-            let inventory = Box::pin(Inventory::gather(api, http.caller.grant.tenant, found)).await;
+            let inventory = Box::pin(NamespaceInventory::gather(api, http.caller.grant.tenant, found)).await;
             responses::json(&visible_namespaces(api, http, &inventory)?)
         }
-        _ => return Err(RegionError::unexpected()),
+        _ => return Err(RequestError::unexpected()),
     };
     let level = data_headers.level.unwrap_or(Consistency::LocalQuorum);
     let headers = rendered.headers_mut();
@@ -563,8 +563,8 @@ fn may_read(api: &DataApi, http: &HttpRequest<'_>, namespace: &Namespace) -> boo
 fn visible_namespaces(
     api: &DataApi,
     http: &HttpRequest<'_>,
-    inventory: &Inventory,
-) -> Result<NamespaceNames, RegionError> {
+    inventory: &NamespaceInventory,
+) -> Result<NamespaceNames, RequestError> {
     let caller = http.caller;
     let visible = inventory.usage.iter();
     let visible =

@@ -94,7 +94,7 @@ pub(super) async fn usage(api: &DataApi, namespace: &Namespace, admission: &Admi
 
 /// The namespaces of all engines.
 #[derive(Default)]
-pub(super) struct Inventory {
+pub(super) struct NamespaceInventory {
     pub(super) usage: NamespaceUsage,
     /// The settings of placed namespaces.
     pub(super) summaries: BTreeMap<Namespace, NamespaceSummary>,
@@ -102,7 +102,7 @@ pub(super) struct Inventory {
     pub(super) unreachable: Vec<PlacementName>,
 }
 
-impl Inventory {
+impl NamespaceInventory {
     /// Adds the placed namespaces of a tenant, or of all tenants, to the global engine's `usage`.
     pub(super) async fn gather(api: &DataApi, tenant: Option<Tenant>, usage: NamespaceUsage) -> Self {
         let (router, mut inventory) = (

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::api::endpoints::Parameter::{Number, Text};
 use crate::api::endpoints::Verb::{Delete, Get, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, Parameter, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
 use crate::api::errors;
 use crate::api::headers::{self, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_MERGED_BY};
 use crate::api::problem::{HttpResult, Problem};
@@ -61,9 +61,9 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     .request_body(
         "the value",
         limits::VALUE_BYTES_MAX,
-        Content::Other(DEFAULT_CONTENT_TYPE),
+        BodyContentType::Other(DEFAULT_CONTENT_TYPE),
     )
-    .responses(204, "Written", Content::Empty),
+    .responses(204, "Written", BodyContentType::Empty),
     Endpoint::new(
         Get,
         KEY,
@@ -78,7 +78,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Returns concurrent versions without running the merge handler",
         &["true", "false"],
     )])
-    .responses(200, "The value", Content::Other(DEFAULT_CONTENT_TYPE))
+    .responses(200, "The value", BodyContentType::Other(DEFAULT_CONTENT_TYPE))
     .responses(300, "Several versions are in conflict", json::<Siblings>()),
     Endpoint::new(
         Delete,
@@ -88,7 +88,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Addressed,
     )
     .headers(&[CONTEXT])
-    .responses(204, "Deleted, or was absent", Content::Empty),
+    .responses(204, "Deleted, or was absent", BodyContentType::Empty),
     keys_endpoint("/v1/data/{namespace}/registers", Register),
 ];
 

@@ -27,7 +27,7 @@ use crate::api::{errors, responses};
 use crate::coordinator;
 use crate::coordinator::sessions::Sessions;
 use crate::model::change::ConflictPolicy;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::hlc::WallTime;
 use crate::model::idempotency::WriteResult;
 use crate::model::ids::SubKey;
@@ -50,7 +50,7 @@ pub(super) fn render(
     merged: Option<&Merged>,
     mut response: coordinator::response::Response,
 ) -> Response<Body> {
-    if let Err(RegionError::TimedOut {
+    if let Err(RequestError::TimedOut {
         committed: Committed::Locally { session, .. },
         ..
     }) = &mut response.result

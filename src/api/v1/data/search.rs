@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 
 use crate::api::endpoints::Parameter::{Number, Text};
 use crate::api::endpoints::Verb::Get;
-use crate::api::endpoints::{Content, Endpoint, Handler, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, json};
 use crate::api::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_STALENESS_MS};
 use crate::api::http_request::HttpRequest;
 use crate::api::problem::{Code, HttpResult, Problem};
@@ -68,7 +68,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
 .responses(
     409,
     "The bucket has no search index",
-    Content::Other("application/problem+json"),
+    BodyContentType::Other("application/problem+json"),
 )];
 
 /// A page of search results.

@@ -4,7 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use crate::api::problem::Problem;
 use crate::model::limits;
-use crate::model::search::{Attribute, Comparison, Condition};
+use crate::model::search::{Attribute, Comparison, SearchCondition};
 use crate::model::usage::parse_size;
 
 /// The operators, each listed before any operator that is its prefix.
@@ -24,7 +24,7 @@ const OPERATOR_CHARACTERS: [char; 6] = ['=', '<', '>', '^', '!', '~'];
 ///
 /// # Errors
 /// 400 if a condition is malformed or there are too many conditions.
-pub(super) fn parse(text: &str) -> Result<Vec<Condition>, Problem> {
+pub(super) fn parse(text: &str) -> Result<Vec<SearchCondition>, Problem> {
     let (mut conditions, mut rest) = (Vec::new(), text.trim_start());
     while let Some(start) = rest.split_whitespace().next() {
         if conditions.len() == limits::SEARCH_CONDITIONS_MAX {
@@ -42,7 +42,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Condition>, Problem> {
 }
 
 /// Consumes one condition. An error holds advice for the user.
-fn condition(rest: &mut &str) -> Result<Condition, &'static str> {
+fn condition(rest: &mut &str) -> Result<SearchCondition, &'static str> {
     let name = word(rest, &OPERATOR_CHARACTERS)?;
     let attribute = match (name.as_str(), name.split_once('.')) {
         (_, Some(("tag", name))) => Attribute::Tag(name.to_owned()),
@@ -80,7 +80,7 @@ fn condition(rest: &mut &str) -> Result<Condition, &'static str> {
             epoch_seconds(&value).ok_or(advice)?.to_be_bytes().to_vec()
         }
     };
-    Ok(Condition {
+    Ok(SearchCondition {
         attribute,
         comparison,
         operand,
@@ -142,7 +142,7 @@ mod tests {
             ),
             (Attribute::Tag("c".into()), Comparison::Greater, Vec::new()),
         ];
-        let expected = expected.map(|(attribute, comparison, operand)| Condition {
+        let expected = expected.map(|(attribute, comparison, operand)| SearchCondition {
             attribute,
             comparison,
             operand,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{Content, Endpoint, Handler, PAGE, Parameter, json};
+use crate::api::endpoints::{BodyContentType, Endpoint, Handler, PAGE, Parameter, json};
 use crate::api::problem::{HttpResult, Problem};
 use crate::api::reveals::Reveals;
 use crate::api::v1::data::batch::OperationEffect;
@@ -61,7 +61,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(Set, "delete", delete),
         Reveals::Addressed,
     )
-    .responses(204, "Dropped, or was empty", Content::Empty),
+    .responses(204, "Dropped, or was empty", BodyContentType::Empty),
     Endpoint::new(
         Get,
         MEMBER,
@@ -78,7 +78,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Addressed,
     )
     .query(TTL)
-    .responses(204, "Added, or was already present", Content::Empty),
+    .responses(204, "Added, or was already present", BodyContentType::Empty),
     Endpoint::new(
         Delete,
         MEMBER,
@@ -86,7 +86,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Handler::Write(Set, "", delete_member),
         Reveals::Addressed,
     )
-    .responses(204, "Removed, or was absent", Content::Empty),
+    .responses(204, "Removed, or was absent", BodyContentType::Empty),
     keys_endpoint("/v1/data/{namespace}/sets", Set),
 ];
 

@@ -7,7 +7,7 @@ use crate::api::problem::{Code, Problem};
 use crate::api::state::DataApi;
 use crate::catalog::authorizer::PolicyBudget;
 use crate::coordinator::response::Response;
-use crate::model::errors::{Committed, RegionError};
+use crate::model::errors::{Committed, RequestError};
 use crate::model::idempotency::Fingerprint;
 use crate::model::limits;
 use crate::model::policy::{AccessRequest, Permission};
@@ -80,7 +80,7 @@ impl WriteOnly {
                     }
                 }
             }
-            Err(RegionError::TimedOut {
+            Err(RequestError::TimedOut {
                 committed: Committed::Locally { version, session },
                 ..
             }) if self.hides_version => (*version, *session) = (None, String::new()),

@@ -31,7 +31,7 @@ use crate::model::storage_class::CLASS_HEADER;
 use xml::{Buckets, ErrorDocument, Versioning};
 
 pub(crate) use logging::Logging;
-pub(crate) use xml::{Bucket, ObjectsPage, Part};
+pub(crate) use xml::{BucketXml, ObjectsPage, Part};
 
 /// Checksum header sent with all uploads. CRC-64/NVME is also the S3 default.
 pub(crate) const CHECKSUM: HeaderName = HeaderName::from_static("x-amz-checksum-crc64nvme");
@@ -136,7 +136,7 @@ impl S3Client {
         Ok(s3)
     }
 
-    pub(crate) async fn buckets(&self) -> Result<Vec<Bucket>, ClientError> {
+    pub(crate) async fn buckets(&self) -> Result<Vec<BucketXml>, ClientError> {
         let request = Request::get(RequestPath::for_object("", ""));
         let listing: Buckets = self
             .request_xml(request, &|| "list the buckets".to_owned())

@@ -12,7 +12,7 @@ use crate::model::placement::PlacementName;
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ObjectsPage {
     #[serde(default)]
-    pub(crate) contents: Vec<ListedObject>,
+    pub(crate) contents: Vec<ListedObjectXml>,
     #[serde(default)]
     pub(crate) common_prefixes: Vec<CommonPrefix>,
     #[serde(default)]
@@ -31,7 +31,7 @@ impl ObjectsPage {
 /// An object in a listing.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all(deserialize = "PascalCase"))]
-pub(crate) struct ListedObject {
+pub(crate) struct ListedObjectXml {
     #[serde(deserialize_with = "decoded")]
     pub(crate) key: String,
     pub(crate) size: u64,
@@ -65,12 +65,12 @@ pub(super) struct Buckets {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct BucketList {
     #[serde(default)]
-    pub(super) bucket: Vec<Bucket>,
+    pub(super) bucket: Vec<BucketXml>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all(deserialize = "PascalCase"))]
-pub(crate) struct Bucket {
+pub(crate) struct BucketXml {
     pub(crate) name: String,
     pub(crate) creation_date: Option<String>,
     /// Filled in from the native API.

@@ -6,19 +6,19 @@
 
 use std::hint::black_box;
 
-use atoll::model::change::{ConflictPolicy, Content};
-use atoll::model::digest::{DigestTree, DigestUpdate, RowHasher};
-use atoll::model::hlc::{Hlc, HybridClock, WallTime};
-use atoll::model::ids::{Incarnation, Key, Namespace, PartitionCount, PartitionId, ReplicaId};
-use atoll::model::partition::PartitionState;
-use atoll::model::partitioning::partition_of;
-use atoll::model::request::{Operation, Precondition, Transaction, WriteRequest};
-use atoll::model::usage::NamespaceUsage;
-use atoll::model::vector::{Dot, VersionVector};
-use atoll::ports::store::{Durability, Store as _};
-use atoll::storage::MemoryStore;
-use atoll::storage::partition::{BuiltEntry, EntryBuilder, StoredRows};
-use atoll::wire::values::{decode_commit, encode_commit};
+use atoll_core::format::values::{decode_commit, encode_commit};
+use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::ids::{Incarnation, Key, Namespace, PartitionCount, PartitionId, ReplicaId};
+use atoll_core::model::namespaces::usage::NamespaceUsage;
+use atoll_core::model::partitions::digest::{DigestTree, DigestUpdate, RowHasher};
+use atoll_core::model::partitions::partition::PartitionState;
+use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::records::change::{ConflictPolicy, Content};
+use atoll_core::model::request::{Operation, Precondition, Transaction, WriteRequest};
+use atoll_core::model::time::hlc::{Hlc, HybridClock, WallTime};
+use atoll_runtime::env::store::{Durability, Store as _};
+use atoll_storage::MemoryStore;
+use atoll_storage::partition::{BuiltEntry, EntryBuilder, StoredRows};
 use divan::Bencher;
 
 const PARTITION: PartitionId = PartitionId(3);
@@ -87,7 +87,12 @@ fn vector(regions: &[&str]) -> VersionVector {
 }
 
 /// Builds the log entry for `writes`, covering all of the partition's work except disk I/O.
-fn build(store: &MemoryStore, digest: &mut DigestTree, hasher: &RowHasher, writes: &[Transaction]) -> BuiltEntry {
+fn build(
+    store: &MemoryStore,
+    digest: &mut DigestTree,
+    hasher: &RowHasher,
+    writes: &[Transaction],
+) -> BuiltEntry {
     let rows = StoredRows {
         store,
         partition: PARTITION,
@@ -125,7 +130,7 @@ fn commit_decoding(bencher: Bencher<'_, '_>) {
     bencher.bench_local(|| decode_commit(black_box(&bytes)));
 }
 
-fn sample_commit() -> atoll::model::change::Commit {
+fn sample_commit() -> atoll_core::model::records::change::Commit {
     let (store, hasher, mut digest) = (MemoryStore::new(), RowHasher::default(), DigestTree::default());
     let mut built = build(&store, &mut digest, &hasher, &[put(1)]);
     let commit = built.entry.commits.pop();

@@ -1,9 +1,9 @@
 //! The `atoll` binary, a thin wrapper around the library's command-line interface.
 
-#[cfg(not(feature = "lab"))]
-use atoll::cli::main as run;
-#[cfg(feature = "lab")]
-use atoll::lab::main as run;
+#[cfg(feature = "devtools")]
+use atoll_cli::devtools::main as run;
+#[cfg(not(feature = "devtools"))]
+use atoll_cli::main as run;
 
 /// The global memory allocator. RocksDB also uses it, through the `override` feature of the
 /// `mimalloc` crate.

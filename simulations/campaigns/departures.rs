@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
-use atoll::model::region_list::MemberState;
+use atoll_core::model::cluster::region_list::MemberState;
+use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::Request;
 use parking_lot::Mutex;

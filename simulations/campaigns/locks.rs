@@ -9,18 +9,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::access::Principal;
-use atoll::model::bucket::{Bucket, BucketChange, OBJECT_LOCK, ObjectQuery, Versioning};
-use atoll::model::errors::RequestError;
-use atoll::model::hlc::WallTime;
-use atoll::model::ids::{Key, Namespace, RegionId, SubKey};
-use atoll::model::lock::{DAY, Lock, LockChange, LockRejection, Mode, Retention};
-use atoll::model::namespace::NamespaceChange;
-use atoll::model::object::{ObjectVersion, version_from_id, version_id};
-use atoll::model::request::{
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
+use atoll_core::model::namespaces::namespace::NamespaceChange;
+use atoll_core::model::objects::bucket::{Bucket, BucketChange, OBJECT_LOCK, ObjectQuery, Versioning};
+use atoll_core::model::objects::lock::{DAY, Lock, LockChange, LockRejection, Mode, Retention};
+use atoll_core::model::objects::object::{ObjectVersion, version_from_id, version_id};
+use atoll_core::model::request::{
     self, Action, Operation, Precondition, Query, Transaction, WriteRejection, WriteRequest,
 };
-use atoll::model::results::QueryResult;
+use atoll_core::model::results::QueryResult;
+use atoll_core::model::security::access::Principal;
+use atoll_core::model::time::hlc::WallTime;
 use axum::body::Body;
 use axum::http::Request;
 use parking_lot::Mutex;

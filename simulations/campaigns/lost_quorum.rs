@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll::model::ids::{PartitionId, RegionId};
+use atoll_core::model::ids::{PartitionId, RegionId};
 use axum::body::Body;
 use axum::http::Request;
 

@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
-use atoll::model::pack::{Pack, PackId, PackState, Shard};
-use atoll::model::storage_class::Tier;
-use atoll::storage::pack_catalog::PackCatalog;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::objects::pack::{Pack, PackId, PackState, Shard};
+use atoll_core::model::objects::storage_class::Tier;
+use atoll_storage::pack_catalog::PackCatalog;
 
 use crate::campaigns::rollback::run_for;
 use crate::faults::chaos::Chaos;

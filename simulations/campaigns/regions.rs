@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
-use atoll::model::region_list::{RegionListComparison, Epoch, MemberState, RegionList};
+use atoll_core::model::cluster::region_list::{Epoch, MemberState, RegionList, RegionListComparison};
+use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::Request;
 

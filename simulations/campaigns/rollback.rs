@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::ids::{Namespace, RegionId};
-use atoll::ports::store::{Family, WriteSet};
-use atoll::wire::keys::row::RowKey;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::model::ids::{Namespace, RegionId};
+use atoll_runtime::env::store::{Family, WriteSet};
 use axum::body::Body;
 use axum::http::Request;
 use parking_lot::Mutex;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
+use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::{Request, Response};
 use bytes::Bytes;

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
+use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::Request;
 use parking_lot::Mutex;

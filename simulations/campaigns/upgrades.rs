@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use atoll::model::change::EncodedCommit;
-use atoll::model::feature_level::{FeatureLevel, LevelState};
-use atoll::ports::store::Family;
-use atoll::wire::values::decode_commit;
+use atoll_core::format::values::decode_commit;
+use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
+use atoll_core::model::records::change::EncodedCommit;
+use atoll_runtime::env::store::Family;
 use axum::body::Body;
 use axum::http::Request;
 

@@ -9,13 +9,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use atoll::model::record::RecordId;
-
-use crate::evidence::{Action, BatchId, Condition, Evidence, Observed, Operation, Settled};
+use atoll_core::model::records::record::RecordId;
 
 use super::analysis::expectation::{content, field_value};
 use super::analysis::{Analysis, ChangeNumber, CommitNumber, Effect};
 use super::report::{OperationName, RecordName, Report, change_name};
+use crate::evidence::{Action, BatchId, Condition, Evidence, Observed, Operation, Settled};
 
 pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     if analysis.has_logs() {

@@ -1,10 +1,9 @@
 //! Tests for the batch atomicity checker, with and without logs.
 
-use crate::evidence::{Action, Evidence};
-
 use super::test_cluster::{
     Cluster, add, assert_accepted, assert_found, put, set_final_read, value, without_logs,
 };
+use crate::evidence::{Action, Evidence};
 
 const CHECKER: &str = "batches";
 

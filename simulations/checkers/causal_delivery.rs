@@ -8,14 +8,13 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
-use atoll::model::hlc::Hlc;
-use atoll::model::ids::{LogIndex, PartitionId, RegionId, ReplicaId, Seq};
-use atoll::model::vector::VersionVector;
-
-use crate::evidence::Logged;
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::ids::{LogIndex, PartitionId, RegionId, ReplicaId, Seq};
+use atoll_core::model::time::hlc::Hlc;
 
 use super::analysis::Analysis;
 use super::report::Report;
+use crate::evidence::Logged;
 
 pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     let mut logs: BTreeMap<(RegionId, PartitionId), Log> = BTreeMap::new();

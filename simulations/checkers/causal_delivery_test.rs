@@ -1,12 +1,11 @@
 //! Tests for causal delivery violations that no mutation produces.
 
-use atoll::model::hlc::Hlc;
-use atoll::model::ids::LogIndex;
-use atoll::model::vector::VersionVector;
-
-use crate::evidence::Evidence;
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::ids::LogIndex;
+use atoll_core::model::time::hlc::Hlc;
 
 use super::test_cluster::{Cluster, assert_found, edit_commits, entries, entry, put};
+use crate::evidence::Evidence;
 
 type Edit = fn(&mut Evidence, usize);
 

@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use atoll::model::ids::RegionId;
-use atoll::model::record::RecordId;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::record::RecordId;
 
 use crate::evidence::{Action, Evidence, Moment, Observed, Operation, Outcome};
 

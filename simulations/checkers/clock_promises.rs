@@ -4,12 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll::model::ids::{PartitionId, RegionId};
-
-use crate::evidence::ClosedTimestampEvent;
+use atoll_core::model::ids::{PartitionId, RegionId};
 
 use super::analysis::Analysis;
 use super::report::Report;
+use crate::evidence::ClosedTimestampEvent;
 
 pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     let logged = &analysis.evidence.logged;

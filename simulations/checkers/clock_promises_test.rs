@@ -3,13 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use atoll::model::hlc::Hlc;
-use atoll::model::raft::Term;
-use atoll::model::replication::leadership::LeadershipClaim;
-
-use crate::evidence::{ClosedTimestampEvent, Moment};
+use atoll_core::model::consensus::raft::Term;
+use atoll_core::model::replication::leadership::LeadershipClaim;
+use atoll_core::model::time::hlc::Hlc;
 
 use super::test_cluster::{Cluster, assert_found, assert_passes, put, region};
+use crate::evidence::{ClosedTimestampEvent, Moment};
 
 const CHECKER: &str = "clock_promises";
 

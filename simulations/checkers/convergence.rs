@@ -5,16 +5,15 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use atoll::model::ids::{PartitionId, RegionId};
-use atoll::model::vector::VersionVector;
-use atoll::wire::keys::names::NameKey;
-use atoll::wire::keys::row::RowKey;
+use atoll_core::format::keys::names::NameKey;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::ids::{PartitionId, RegionId};
 use bytes::Bytes;
-
-use crate::evidence::{FinalRegion, Settled};
 
 use super::analysis::Analysis;
 use super::report::Report;
+use crate::evidence::{FinalRegion, Settled};
 
 pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     match &analysis.evidence.settled {

@@ -8,16 +8,15 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use atoll::model::change::Delta;
-use atoll::model::ids::RegionId;
-use atoll::model::record::{RecordId, RecordType};
-
-use crate::evidence::{Action, Evidence, Moment, Observed, Operation, Outcome, Settled};
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::change::Delta;
+use atoll_core::model::records::record::{RecordId, RecordType};
 
 use super::analysis::reference::Frontier;
 use super::analysis::{Analysis, ChangeNumber, Effect};
 use super::causality::{by_record, is_before, may_have_seen};
 use super::report::{OperationName, RecordName, Report, change_name};
+use crate::evidence::{Action, Evidence, Moment, Observed, Operation, Outcome, Settled};
 
 /// Maximum number of possible sums to enumerate. Beyond this, only the range is checked.
 const SUMS_MAX: usize = 4096;

@@ -1,12 +1,11 @@
 //! Tests for counter violations that no mutation produces, and for checking without logs.
 
-use atoll::model::change::Delta;
-
-use crate::evidence::{Action, Observed, OperationId};
+use atoll_core::model::records::change::Delta;
 
 use super::test_cluster::{
     Cluster, add, assert_found, assert_passes, edit_commits, set_final_read, set_observed, without_logs,
 };
+use crate::evidence::{Action, Observed, OperationId};
 
 const CHECKER: &str = "counters";
 

@@ -12,13 +12,11 @@
 
 use std::collections::{HashMap, HashSet};
 
-use atoll::model::change::Delta;
-use atoll::model::ids::{LogIndex, PartitionId, RegionId};
-use atoll::model::record::{RecordId, Version};
-use atoll::wire::values::encode_lost_object;
+use atoll_core::format::values::encode_lost_object;
+use atoll_core::model::ids::{LogIndex, PartitionId, RegionId};
+use atoll_core::model::records::change::Delta;
+use atoll_core::model::records::record::{RecordId, Version};
 use bytes::Bytes;
-
-use crate::evidence::{Action, FinalRegion, Operation};
 
 use super::analysis::expectation::{content, field_value, is_equal, is_same_json, object_value};
 use super::analysis::reference::{
@@ -27,6 +25,7 @@ use super::analysis::reference::{
 use super::analysis::{Analysis, ChangeNumber, Effect, Journal};
 use super::durability_without_logs;
 use super::report::{OperationName, Report, change_name};
+use crate::evidence::{Action, FinalRegion, Operation};
 
 pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     if !analysis.has_logs() {

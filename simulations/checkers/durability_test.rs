@@ -1,14 +1,13 @@
 //! Tests for durability violations that no mutation produces, and for checking without logs.
 
-use atoll::wire::values::ConflictLogEntry;
+use atoll_core::format::values::ConflictLogEntry;
 use bytes::Bytes;
-
-use crate::evidence::{Action, Evidence, Observed, OperationId, Outcome};
 
 use super::test_cluster::{
     Cluster, add, all_fields, all_members, assert_found, assert_passes, delete, fields, final_region_mut,
     members, moment, put, record, region, response_mut, set_final_read, value, without_logs,
 };
+use crate::evidence::{Action, Evidence, Observed, OperationId, Outcome};
 
 const CHECKER: &str = "durability";
 

@@ -6,13 +6,12 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use atoll::model::record::{RecordId, RecordType, Version};
-
-use crate::evidence::{Action, Evidence, Observed, Operation, Settled};
+use atoll_core::model::records::record::{RecordId, RecordType, Version};
 
 use super::analysis::expectation::is_same_json;
 use super::causality::{by_record, may_add, may_have_seen, may_remove};
 use super::report::{OperationName, Report};
+use crate::evidence::{Action, Evidence, Observed, Operation, Settled};
 
 /// Values found in any region's conflict log.
 type LosingValues<'a> = HashSet<(&'a RecordId, &'a [u8])>;

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use atoll::model::health::{RegionState, Transition};
-use atoll::model::tick::Tick;
+use atoll_core::model::health::{RegionState, Transition};
+use atoll_core::model::time::tick::Tick;
 use bytes::Bytes;
-
-use crate::evidence::{Evidence, Gauge, HealthHistory, Moment, Observed, Settled};
 
 use super::test_cluster::{
     Cluster, assert_found, assert_passes, final_region_mut, put, record, region, without_logs,
 };
+use crate::evidence::{Evidence, Gauge, HealthHistory, Moment, Observed, Settled};
 
 type Edit = fn(&mut Evidence);
 

@@ -5,23 +5,22 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use atoll::model::change::{Content, Delta};
-use atoll::model::ids::{RegionId, SubKey};
-use atoll::model::object::ObjectValue;
-use atoll::model::record::{RecordType, RowId, Version};
-use atoll::model::rows::{ListedVersion, ObjectSummary, Row, Summary};
-use atoll::model::vector::Dot;
-use atoll::wire::keys::names::NameKey;
-use atoll::wire::keys::row::RowKey;
-use atoll::wire::values::{decode_row, decode_summary};
+use atoll_core::format::keys::names::NameKey;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::values::{decode_row, decode_summary};
+use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::ids::{RegionId, SubKey};
+use atoll_core::model::objects::object::ObjectValue;
+use atoll_core::model::records::change::{Content, Delta};
+use atoll_core::model::records::record::{RecordType, RowId, Version};
+use atoll_core::model::records::rows::{ListedVersion, ObjectSummary, Row, Summary};
 use bytes::Bytes;
-
-use crate::evidence::FinalRegion;
 
 use super::analysis::expectation::{Expectation, content};
 use super::analysis::reference::{final_state, is_discarded};
 use super::analysis::{Analysis, ChangeNumber, Journal, RecordNumber, RowNumber, RowState};
 use super::report::{RecordName, Report};
+use crate::evidence::FinalRegion;
 
 pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     if !analysis.has_logs() {
@@ -230,7 +229,7 @@ impl<'a> Expected<'a> {
             return None;
         };
         Some(ObjectSummary {
-            storage: atoll::model::storage_class::ObjectStorage::default(),
+            storage: atoll_core::model::objects::storage_class::ObjectStorage::default(),
             id: part.clone(),
             version: observed.version,
             is_delete_marker: version.is_delete_marker,

@@ -2,12 +2,11 @@
 
 use bytes::Bytes;
 
-use crate::evidence::{Evidence, FinalRegion, Observed};
-
 use super::test_cluster::{
     Cluster, add, all_fields, all_members, assert_found, assert_passes, fields, members, put, set_final_read,
     value,
 };
+use crate::evidence::{Evidence, FinalRegion, Observed};
 
 const CHECKER: &str = "final_state";
 

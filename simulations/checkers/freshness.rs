@@ -10,10 +10,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::evidence::{Action, Guarantee, Moment, Operation};
-
 use super::analysis::{Analysis, ChangeNumber, Effect, RecordNumber, Window};
 use super::report::{OperationName, Report, change_name};
+use crate::evidence::{Action, Guarantee, Moment, Operation};
 
 /// A write, its acknowledgment time and its last change.
 type Written<'a> = (&'a Operation, Moment, ChangeNumber);

@@ -4,12 +4,11 @@
 
 use std::time::Duration;
 
-use atoll::model::health::RegionState;
-
-use crate::evidence::HealthHistory;
+use atoll_core::model::health::RegionState;
 
 use super::analysis::Analysis;
 use super::report::Report;
+use crate::evidence::HealthHistory;
 
 /// Maximum transitions per stabilization period: one each to recovering, healthy, degraded and
 /// unhealthy.

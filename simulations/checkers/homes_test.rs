@@ -2,11 +2,10 @@
 //! Mutations cover log-based detection, so these tests focus on checking without logs and on valid
 //! histories.
 
-use crate::evidence::{Action, Condition, Evidence, Guarantee, Outcome};
-
 use super::test_cluster::{
     Cluster, assert_accepted, assert_found, assert_passes, put, put_if, region, without_logs,
 };
+use crate::evidence::{Action, Condition, Evidence, Guarantee, Outcome};
 
 /// Runs `script` and marks every operation as served by a home region.
 fn at_homes(script: impl Fn(&mut Cluster)) -> Evidence {

@@ -15,15 +15,14 @@
 //! Without logs, searches for a linearization of each register that only one region writes
 //! ([`super::wing_gong`]).
 
-use atoll::model::record::RecordType;
-
-use crate::evidence::{Action, Condition, Observed, Operation, Outcome};
+use atoll_core::model::records::record::RecordType;
 
 use super::analysis::expectation::Expectation;
 use super::analysis::{Analysis, ChangeNumber, Effect, Replay, RowNumber, RowState, Window};
 use super::preconditions::{ObservedTags, PreconditionState};
 use super::register_histories;
 use super::report::{OperationName, Report, change_name};
+use crate::evidence::{Action, Condition, Observed, Operation, Outcome};
 
 pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     if !analysis.has_logs() {

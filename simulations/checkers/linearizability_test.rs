@@ -1,14 +1,13 @@
 //! Tests the linearizability checker on valid and invalid histories, with and without logs.
 
-use atoll::model::hlc::Hlc;
-
-use crate::evidence::{Action, Condition, Evidence, Observed};
+use atoll_core::model::time::hlc::Hlc;
 
 use super::test_cluster::{
     Cluster, add, all_fields, all_members, assert_accepted, assert_found, assert_passes, contains, delete,
     entry, fields, members, moment, put, put_if, rejected_with, response_mut, set_condition, set_observed,
     value, without_logs,
 };
+use crate::evidence::{Action, Condition, Evidence, Observed};
 
 const CHECKER: &str = "linearizability";
 

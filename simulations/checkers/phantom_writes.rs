@@ -6,16 +6,15 @@
 
 use std::collections::{HashMap, HashSet};
 
-use atoll::model::change::Delta;
-use atoll::model::ids::RegionId;
-use atoll::model::record::RecordId;
-
-use crate::evidence::{Action, EXPIRING, Evidence, Guarantee, Moment, Observed, Operation};
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::change::Delta;
+use atoll_core::model::records::record::RecordId;
 
 use super::analysis::expectation::{content, is_same_json};
 use super::analysis::{Analysis, ChangeNumber, Journal};
 use super::causality::{by_record, is_before};
 use super::report::{OperationName, RecordName, Report, change_name, text};
+use crate::evidence::{Action, EXPIRING, Evidence, Guarantee, Moment, Observed, Operation};
 
 pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     check_logs(analysis, report);

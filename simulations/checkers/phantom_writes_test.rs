@@ -1,11 +1,10 @@
 //! Tests phantom write detection in logs and reads, for each kind of write.
 
-use crate::evidence::{Action, Evidence, Outcome};
-
 use super::test_cluster::{
     Cluster, add, all_fields, all_members, assert_accepted, assert_found, assert_passes, contains, delete,
     fields, members, moment, put, region, rejected_with, set_final_read, set_observed, value, without_logs,
 };
+use crate::evidence::{Action, Evidence, Outcome};
 
 const CHECKER: &str = "phantom_writes";
 

@@ -6,14 +6,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use atoll::model::record::{RecordId, RecordType};
-
-use crate::evidence::{Condition, Evidence, Observed, Operation};
+use atoll_core::model::records::record::{RecordId, RecordType};
 
 use super::analysis::expectation::{entity_tag, member_tag};
 use super::analysis::{Journal, RowState};
 use super::linearizability::holds;
 use super::report::{OperationName, Report};
+use crate::evidence::{Condition, Evidence, Observed, Operation};
 
 /// A row's state when a precondition was evaluated.
 pub(crate) enum PreconditionState {

@@ -1,11 +1,10 @@
 //! Tests linearizability checking of preconditions on set members and counters.
 
-use crate::evidence::{Action, Condition, Observed};
-
 use super::test_cluster::{
     Cluster, add, add_if, assert_accepted, assert_found, contains, members, members_if, moment,
     rejected_with, response_mut, set_condition,
 };
+use crate::evidence::{Action, Condition, Observed};
 
 const CHECKER: &str = "linearizability";
 

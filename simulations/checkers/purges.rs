@@ -5,10 +5,10 @@
 
 use std::collections::HashMap;
 
-use atoll::model::change::Delta;
-use atoll::model::object::ObjectValue;
-use atoll::model::rows::Purge;
-use atoll::model::vector::Dot;
+use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::objects::object::ObjectValue;
+use atoll_core::model::records::change::Delta;
+use atoll_core::model::records::rows::Purge;
 
 use super::analysis::{Analysis, ChangeNumber, Journal};
 use super::report::{Report, change_name};

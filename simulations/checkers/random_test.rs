@@ -3,13 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use atoll::ports::entropy::{Entropy as _, SeededEntropy};
+use atoll_runtime::env::entropy::{Entropy as _, SeededEntropy};
 use proptest::prelude::*;
-
-use crate::evidence::{Action, Condition, Evidence};
 
 use super::test_cluster::{Cluster, add_if, assert_accepted, contains, fields, members, members_if, put_if};
 use super::{Analysis, check_all, situations};
+use crate::evidence::{Action, Condition, Evidence};
 
 const CLIENTS: u64 = 6;
 const REGIONS: usize = 3;

@@ -5,14 +5,13 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use atoll::model::ids::RegionId;
-use atoll::model::record::RecordType;
-
-use crate::evidence::{Action, ClientId, Condition, Evidence, Guarantee, Observed, Operation, Outcome};
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::record::RecordType;
 
 use super::causality::by_record;
 use super::report::{OperationName, RecordName, Report};
 use super::wing_gong::{Attempt, Requirement, Step, Value, Verdict, search};
+use crate::evidence::{Action, ClientId, Condition, Evidence, Guarantee, Observed, Operation, Outcome};
 
 /// Search budget per register. It takes at most a second and is about 100 times what a history with
 /// few unknown outcomes needs.

@@ -3,11 +3,10 @@
 
 use std::fmt;
 
-use atoll::model::record::RecordId;
-
-use crate::evidence::{Operation, Outcome, Violation};
+use atoll_core::model::records::record::RecordId;
 
 use super::analysis::{ChangeNumber, Journal};
+use crate::evidence::{Operation, Outcome, Violation};
 
 /// Maximum number of violations retained per checker. One bug can affect thousands of operations.
 const DETAILS_MAX: usize = 20;

@@ -4,14 +4,12 @@
 
 use std::collections::HashMap;
 
-use atoll::model::change::Delta;
-use atoll::model::ids::PartitionId;
-use atoll::model::record::{RecordId, RecordType};
-use atoll::model::vector::Dot;
-use atoll::wire::keys::row::RowKey;
-use atoll::wire::values::decode_row;
-
-use crate::evidence::{Action, Observed, Operation};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::values::decode_row;
+use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::records::change::Delta;
+use atoll_core::model::records::record::{RecordId, RecordType};
 
 use super::analysis::expectation::{content, field_value, is_same_json};
 use super::analysis::reference::{Frontier, stores_value, supersedes_observed};
@@ -19,6 +17,7 @@ use super::analysis::replay::replaces;
 use super::analysis::{Analysis, ChangeNumber, Journal, RowNumber, Window};
 use super::report::{OperationName, RecordName, Report, change_name, text};
 use super::resurrection_without_logs;
+use crate::evidence::{Action, Observed, Operation};
 
 pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     if !analysis.has_logs() {

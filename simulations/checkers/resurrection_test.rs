@@ -1,11 +1,10 @@
 //! Tests the resurrection checker on valid and invalid reads, with and without logs.
 
-use crate::evidence::{Action, Evidence, Observed};
-
 use super::test_cluster::{
     Cluster, all_fields, all_members, assert_accepted, assert_found, assert_passes, contains, delete, fields,
     members, put, region, response_mut, set_final_read, set_observed, value, without_logs,
 };
+use crate::evidence::{Action, Evidence, Observed};
 
 const CHECKER: &str = "resurrection";
 

@@ -2,12 +2,11 @@
 //! or overwrite definitely observed must not appear in the final state or in a later read in the
 //! same region.
 
-use atoll::model::record::RecordType;
-
-use crate::evidence::{Action, Evidence, Observed, Operation, Settled};
+use atoll_core::model::records::record::RecordType;
 
 use super::causality::{Observations, by_record, is_before, may_add, may_remove};
 use super::report::{OperationName, RecordName, Report, text};
+use crate::evidence::{Action, Evidence, Observed, Operation, Settled};
 
 /// Reports resurrected values.
 pub(crate) fn check(evidence: &Evidence, report: &mut Report) {

@@ -10,15 +10,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use atoll::model::ids::{PartitionId, ReplicaId};
-
-use crate::evidence::{Observed, Operation, SessionId};
+use atoll_core::model::ids::{PartitionId, ReplicaId};
 
 use super::analysis::expectation::{Expectation, field_value, visible};
 use super::analysis::{Analysis, ChangeNumber, Effect, Journal, RowState, Window};
 use super::causality::is_before;
 use super::report::{OperationName, Report, change_name};
 use super::sessions_without_logs;
+use crate::evidence::{Observed, Operation, SessionId};
 
 pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     if !analysis.has_logs() {

@@ -2,11 +2,10 @@
 //! between regions, as with a session token. Skipping the wait for replication produces a
 //! violation.
 
-use crate::evidence::{Action, Evidence, SessionId};
-
 use super::test_cluster::{
     Cluster, add, assert_found, assert_passes, contains, delete, fields, members, moment, put, without_logs,
 };
+use crate::evidence::{Action, Evidence, SessionId};
 
 const CHECKER: &str = "session_guarantees";
 

@@ -7,12 +7,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use atoll::model::record::{RecordId, Version};
-
-use crate::evidence::{Action, Evidence, Observed, Operation, SessionId};
+use atoll_core::model::records::record::{RecordId, Version};
 
 use super::causality::{by_record, is_before, may_remove};
 use super::report::{OperationName, Report};
+use crate::evidence::{Action, Evidence, Observed, Operation, SessionId};
 
 /// Reports session guarantee violations.
 pub(crate) fn check(evidence: &Evidence, report: &mut Report) {

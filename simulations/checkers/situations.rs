@@ -4,15 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use atoll::model::change::{ConflictPolicy, Delta};
-use atoll::model::ids::{Incarnation, RegionId, ReplicaId};
-use atoll::model::record::RecordType;
-
-use crate::evidence::{Action, Condition, Evidence, Guarantee, Observed, Operation, Outcome};
+use atoll_core::model::ids::{Incarnation, RegionId, ReplicaId};
+use atoll_core::model::records::change::{ConflictPolicy, Delta};
+use atoll_core::model::records::record::RecordType;
 
 use super::analysis::expectation::content;
 use super::analysis::journal::{CommitFacts, LogEntry};
 use super::analysis::{Analysis, CommitNumber, Effect, Journal, Window};
+use crate::evidence::{Action, Condition, Evidence, Guarantee, Observed, Operation, Outcome};
 
 /// All situation names, so that unreached situations are reported with a count of zero.
 const NAMES: [&str; 27] = [

@@ -1,11 +1,10 @@
 //! Tests that situations are counted exactly when they occur. `random_test` checks that random
 //! histories reach them.
 
-use crate::evidence::{Action, Condition};
-
 use super::Analysis;
 use super::situations::count;
 use super::test_cluster::{Cluster, add, delete, fields, members, put, put_if};
+use crate::evidence::{Action, Condition};
 
 /// Runs `script` and returns the situations it reached, with their counts.
 fn counts(script: impl Fn(&mut Cluster)) -> Vec<(&'static str, u64)> {

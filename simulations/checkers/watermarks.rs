@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use atoll::model::ids::{PartitionId, RegionId, ReplicaId, Seq};
+use atoll_core::model::ids::{PartitionId, RegionId, ReplicaId, Seq};
 
 use super::analysis::Analysis;
 use super::report::Report;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use atoll::model::ids::RegionId;
-use atoll::model::record::{RecordId, Version};
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::record::{RecordId, Version};
 use bytes::Bytes;
 
 use super::Moment;

@@ -12,14 +12,14 @@ use std::ops::{Add, Sub};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::change::Commit;
-use atoll::model::health::Transition;
-use atoll::model::hlc::Hlc;
-use atoll::model::ids::{LogIndex, PartitionId, RegionId};
-use atoll::model::record::RecordId;
-use atoll::model::replication::leadership::LeadershipClaim;
-use atoll::model::vector::VersionVector;
-use atoll::wire::values::ConflictLogEntry;
+use atoll_core::format::values::ConflictLogEntry;
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::health::Transition;
+use atoll_core::model::ids::{LogIndex, PartitionId, RegionId};
+use atoll_core::model::records::change::Commit;
+use atoll_core::model::records::record::RecordId;
+use atoll_core::model::replication::leadership::LeadershipClaim;
+use atoll_core::model::time::hlc::Hlc;
 use bytes::Bytes;
 
 pub use history::{

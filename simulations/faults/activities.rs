@@ -1,8 +1,10 @@
 //! Injects panics into supervised activities, and checks that the activities recover and do not
 //! crash for any other reason.
 
-use atoll::node::Handles;
-use atoll::supervision::{ActivityState, ActivityStatus, FAILING_THRESHOLD, INJECTED_PANIC, Registry};
+use atoll_node::Handles;
+use atoll_runtime::supervision::{
+    ActivityState, ActivityStatus, FAILING_THRESHOLD, INJECTED_PANIC, Registry,
+};
 
 use crate::rng::Rng;
 use crate::world::World;

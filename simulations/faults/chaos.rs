@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
-use atoll::node::Handles;
-use atoll::storage::FailedWrite;
-use atoll::supervision::INJECTED_PANIC;
+use atoll_core::model::ids::RegionId;
+use atoll_node::Handles;
+use atoll_runtime::supervision::INJECTED_PANIC;
+use atoll_storage::FailedWrite;
 use axum::body::Body;
 use axum::http::Request;
 

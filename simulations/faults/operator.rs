@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use atoll::model::ids::{Namespace, RegionId};
-use atoll::wire::namespace::HOME_WRITES;
+use atoll_core::format::namespace::HOME_WRITES;
+use atoll_core::model::ids::{Namespace, RegionId};
 
 use crate::evidence::Moment;
 use crate::faults::chaos::CRASH_STEPS_MAX;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use atoll::model::health::median_ms;
-use atoll::model::ids::RegionId;
+use atoll_core::model::health::median_ms;
+use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::Request;
 

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll::model::change::{Commit, Delta};
-use atoll::model::ids::RegionId;
-use atoll::model::record::{RecordId, RecordType};
-use atoll::model::rows::Row;
-use atoll::model::vector::Dot;
-use atoll::wire::keys::row::RowKey;
-use atoll::wire::values::decode_row;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::values::decode_row;
+use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::change::{Commit, Delta};
+use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::rows::Row;
 use axum::body::Body;
 use axum::http::Request;
 

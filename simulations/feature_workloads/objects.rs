@@ -8,14 +8,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::access::Principal;
-use atoll::model::bucket::{ObjectListing, ObjectListingKind, ObjectQuery};
-use atoll::model::errors::RequestError;
-use atoll::model::ids::{Key, Namespace, RegionId, SubKey};
-use atoll::model::object::{ObjectBytes, ObjectVersion, null_version, upload_part, version_id};
-use atoll::model::record::Version;
-use atoll::model::request::{self, Action, Operation, Precondition, Query, Transaction, WriteRequest};
-use atoll::model::results::{ObjectEntry, QueryResult};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
+use atoll_core::model::objects::bucket::{ObjectListing, ObjectListingKind, ObjectQuery};
+use atoll_core::model::objects::object::{ObjectBytes, ObjectVersion, null_version, upload_part, version_id};
+use atoll_core::model::records::record::Version;
+use atoll_core::model::request::{self, Action, Operation, Precondition, Query, Transaction, WriteRequest};
+use atoll_core::model::results::{ObjectEntry, QueryResult};
+use atoll_core::model::security::access::Principal;
 use axum::body::Body;
 use axum::http::Request;
 

@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::api::s3::S3Port;
-use atoll::model::ids::RegionId;
-use atoll::model::limits::OBJECT_INLINE_BYTES_MAX;
-use atoll::model::object::ChunkId;
-use atoll::node::Handles;
+use atoll_api::s3::S3Port;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::limits::OBJECT_INLINE_BYTES_MAX;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_node::Handles;
 use axum::body::Body;
 use axum::http::{Method, Request, StatusCode, header};
 use bytes::Bytes;

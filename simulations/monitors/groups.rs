@@ -3,12 +3,12 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll::model::consensus::{GroupId, Layout, MembershipPlan, REGION_GROUP, SplitLevel};
-use atoll::model::ids::RegionId;
-use atoll::model::raft::RaftNodeId;
-use atoll::node::Handles;
-use atoll::ports::store::Family;
-use atoll::topology::group_table::GroupTable;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_core::model::consensus::raft::RaftNodeId;
+use atoll_core::model::consensus::{GroupId, Layout, MembershipPlan, REGION_GROUP, SplitLevel};
+use atoll_core::model::ids::RegionId;
+use atoll_node::Handles;
+use atoll_runtime::env::store::Family;
 
 use crate::monitors::members::members_seen_by;
 use crate::world::World;
@@ -93,7 +93,12 @@ fn plan_of(world: &World, site: Site) -> Option<MembershipPlan> {
         .ok()?
         .replication_factor();
     let members = members_seen_by(world, site)?;
-    Some(MembershipPlan::new(world.layout(site), factor, members, &BTreeMap::new()))
+    Some(MembershipPlan::new(
+        world.layout(site),
+        factor,
+        members,
+        &BTreeMap::new(),
+    ))
 }
 
 /// Checks a node's share of a region that has as many data groups as nodes.

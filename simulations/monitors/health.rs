@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use atoll::model::health::RegionState;
-use atoll::model::tick::Tick;
-use atoll::ports::clock::Clock as _;
+use atoll_core::model::health::RegionState;
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::env::clock::Clock as _;
 
 use crate::evidence::HealthHistory;
 use crate::world::World;

@@ -4,19 +4,19 @@
 
 use std::collections::BTreeMap;
 
-use atoll::model::digest::{DigestTree, DigestSum, DigestUpdate, RowHasher, combined_root};
-use atoll::model::ids::{PartitionCount, PartitionId, RegionId};
-use atoll::model::partitioning::partition_of;
-use atoll::model::record::RecordId;
-use atoll::model::rows::LossReason;
-use atoll::model::vector::VersionVector;
-use atoll::ports::store::{Family, Store as _};
-use atoll::storage::partition::read_state;
-use atoll::wire::keys::conflict_log::ConflictLogKey;
-use atoll::wire::keys::meta;
-use atoll::wire::keys::names::NameKey;
-use atoll::wire::keys::row::RowKey;
-use atoll::wire::values::{ConflictLogEntry, decode_conflict_log_entry};
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::format::keys::meta;
+use atoll_core::format::keys::names::NameKey;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::values::{ConflictLogEntry, decode_conflict_log_entry};
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::ids::{PartitionCount, PartitionId, RegionId};
+use atoll_core::model::partitions::digest::{DigestSum, DigestTree, DigestUpdate, RowHasher, combined_root};
+use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::rows::LossReason;
+use atoll_runtime::env::store::{Family, Store as _};
+use atoll_storage::partition::read_state;
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
 

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use atoll::model::consensus::{MemberId, NodeRole, REGION_GROUP};
-use atoll::model::ids::{PartitionId, RegionId};
-use atoll::model::raft::{RaftIndex, RaftNodeId};
-use atoll::ports::store::{Family, Store as _};
-use atoll::wire::keys::raft::RaftEntryKey;
-use atoll::wire::raft::{StoredLogId, StoredMembers, StoredPayload, decode_entry};
+use atoll_core::format::keys::raft::RaftEntryKey;
+use atoll_core::format::raft::{StoredLogId, StoredMembers, StoredPayload, decode_entry};
+use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId};
+use atoll_core::model::consensus::{MemberId, NodeRole, REGION_GROUP};
+use atoll_core::model::ids::{PartitionId, RegionId};
+use atoll_runtime::env::store::{Family, Store as _};
 
 use crate::evidence::Moment;
 use crate::world::World;

@@ -6,20 +6,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use atoll::model::mutation::Mutation;
+use atoll_core::model::mutation::Mutation;
 use parking_lot::Mutex;
 
-use crate::campaigns::departures;
-use crate::campaigns::handoffs;
-use crate::campaigns::locks;
-use crate::campaigns::lost_quorum;
-use crate::campaigns::packs;
-use crate::campaigns::procedures;
-use crate::campaigns::regions;
-use crate::campaigns::rollback;
-use crate::campaigns::splits;
-use crate::campaigns::tickets;
-use crate::campaigns::upgrades;
+use crate::campaigns::{
+    departures, handoffs, locks, lost_quorum, packs, procedures, regions, rollback, splits, tickets, upgrades,
+};
 use crate::evidence::Violation;
 use crate::runner::params::RunParams;
 use crate::runner::run::{Report, run};

@@ -4,20 +4,14 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use atoll::model::mutation::Mutation;
+use atoll_core::model::mutation::Mutation;
 use strum::IntoEnumIterator as _;
 
-use crate::campaigns::departures;
-use crate::campaigns::locks;
-use crate::campaigns::lost_quorum;
-use crate::campaigns::packs;
-use crate::campaigns::procedures;
-use crate::campaigns::regions;
-use crate::campaigns::rollback;
 use crate::campaigns::splits::Case;
 use crate::campaigns::splits::faults::{AimedFault, LeaderFault};
-use crate::campaigns::tickets;
-use crate::campaigns::upgrades;
+use crate::campaigns::{
+    departures, locks, lost_quorum, packs, procedures, regions, rollback, tickets, upgrades,
+};
 use crate::runner::campaign::{on_all_cores, run_and_trace_failure, show_failure};
 use crate::runner::params::{Churn, ChurnKind, DEFAULT_REPLICAS, Faults, RunParams};
 use crate::runner::run::run;

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
-use atoll::model::record::RecordId;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::record::RecordId;
 
 use crate::evidence::FinalRegion;
-use crate::monitors::groups;
-use crate::monitors::local_replicas;
+use crate::monitors::{groups, local_replicas};
 use crate::runner::run::{RESPONSE_TIMEOUT, call, check_converged, run_client_task, wait_until};
 use crate::workload::{History, read_all, read_at_home, read_from_node};
 use crate::world::{CallResult, Membership, World};

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use atoll::config::{ClusterConfig, StorageOptions};
-use atoll::model::limits;
+use atoll_core::config::{ClusterConfig, StorageOptions};
+use atoll_core::model::limits;
 
 use crate::campaigns::departures::Departure;
 use crate::campaigns::hubs;

@@ -7,17 +7,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use atoll::model::limits;
-use atoll::storage::FailedWrite;
+use atoll_core::model::limits;
+use atoll_storage::FailedWrite;
 
-use crate::campaigns::hubs;
-use crate::campaigns::locks;
-use crate::campaigns::packs;
-use crate::campaigns::procedures;
 use crate::campaigns::splits::Case;
 use crate::campaigns::splits::faults::AimedFault::{LeaderAhead, LeaderBehind, Offline};
 use crate::campaigns::splits::faults::LeaderFault::{Crash, Isolate};
-use crate::campaigns::tickets;
+use crate::campaigns::{hubs, locks, packs, procedures, tickets};
 use crate::runner::campaign::{fault_params, on_all_cores, replay_seed, run_and_trace_failure, show_failure};
 use crate::runner::params::{ChurnKind, DEFAULT_REPLICAS, Faults, Isolation, RunParams};
 use crate::workload::Workload;

@@ -3,8 +3,8 @@
 //! Each batch writes two registers back to back, and no other operation writes them. The same batch
 //! therefore wins both registers in every region, and a listing must show consecutive timestamps.
 
-use atoll::model::ids::RegionId;
-use atoll::model::record::{RecordId, RecordType, Version};
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::record::{RecordId, RecordType, Version};
 use serde_json::Value;
 
 use super::client::{Client, ClientState, PLAIN_NAMESPACE, TIMEOUT};

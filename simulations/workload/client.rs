@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
-use atoll::model::record::{RecordId, RecordType};
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::record::{RecordId, RecordType};
 
 use super::generator::RequestPlan;
 use super::history::History;

@@ -1,8 +1,8 @@
 //! Generates client requests: single operations, or batches on records that share a hash tag. The
 //! numbers of records, members and fields are small so that clients conflict.
 
-use atoll::model::ids::{Key, Namespace};
-use atoll::model::record::{RecordId, RecordType};
+use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::records::record::{RecordId, RecordType};
 use bytes::Bytes;
 
 use super::client::{Client, ClientState, HOME_NAMESPACE, PLAIN_NAMESPACE, SIBLINGS_NAMESPACE};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll::model::ids::RegionId;
-use atoll::model::record::RecordId;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::record::RecordId;
 use parking_lot::Mutex;
 
 use crate::evidence::{BatchId, Guarantee, Moment, Operation, OperationId, Outcome, SessionId};

@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
-use atoll::model::record::Version;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::record::Version;
 use axum::http::{HeaderValue, Response};
 use bytes::Bytes;
 
 use super::client::{Client, ClientState, TIMEOUT};
 use super::generator::RequestPlan;
-use super::requests::HeaderOptions;
-use super::{requests, responses};
+use super::requests::{self, HeaderOptions};
+use super::responses;
 use crate::evidence::{Action, OperationId, Outcome};
 use crate::world::CallResult;
 

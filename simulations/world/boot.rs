@@ -8,24 +8,24 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
-use atoll::api::{ApiService, IgnoreRequests};
-use atoll::catalog::access::AccessRules;
-use atoll::config::ClusterConfig;
-use atoll::coordinator::configuration::FixedConfiguration;
-use atoll::coordinator::executor::Executor;
-use atoll::maintenance::watch::IgnoreLag;
-use atoll::model::consensus::REGION_GROUP;
-use atoll::node::{Engine, CommitGate, NodeHooks, NodePorts, ReloadableServer};
-use atoll::ports::blocking::BlockingWork;
-use atoll::ports::clock::Clock as _;
-use atoll::ports::cold::ColdTier;
-use atoll::ports::entropy::Entropy;
-use atoll::ports::link::TlsCredentialStatus;
-use atoll::ports::store::Committer;
-use atoll::storage::{ExpectedIdentity, Identity, MemoryShards, bump_incarnation, check_or_create};
-use atoll::supervision::Supervisor;
-use atoll::telemetry::tracer::TraceOptions;
-use atoll::topology::continuity::Continuity;
+use atoll_api::{ApiService, IgnoreRequests};
+use atoll_cluster::metadata::access::AccessRules;
+use atoll_cluster::state::continuity::Continuity;
+use atoll_coordinator::request::executor::Executor;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::consensus::REGION_GROUP;
+use atoll_node::{CommitGate, Engine, NodeHooks, NodePorts, ReloadableServer};
+use atoll_replication::maintenance::watch::IgnoreLag;
+use atoll_runtime::env::blocking::BlockingWork;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::cold::ColdTier;
+use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::env::link::TlsCredentialStatus;
+use atoll_runtime::env::store::Committer;
+use atoll_runtime::supervision::Supervisor;
+use atoll_runtime::telemetry::tracer::TraceOptions;
+use atoll_services::admin::configuration::FixedConfiguration;
+use atoll_storage::{ExpectedIdentity, Identity, MemoryShards, bump_incarnation, check_or_create};
 use axum::body::Body;
 use axum::http::{Request, Response};
 use futures_util::future::BoxFuture;
@@ -201,7 +201,7 @@ impl Boot {
         result.is_ok()
     }
 
-    /// Rebuilds the components, as [`atoll::node::Node::reload`] does.
+    /// Rebuilds the components, as [`atoll_node::Node::reload`] does.
     async fn reload(
         &self,
         cluster: Arc<ClusterConfig>,
@@ -234,7 +234,7 @@ impl Boot {
         committer: &Arc<SimCommitter>,
         supervisor: &Arc<Supervisor>,
     ) -> Result<Components, String> {
-        let continuity = match atoll::storage::read(self.machine.disk.as_ref(), Path::new("simulated")) {
+        let continuity = match atoll_storage::read(self.machine.disk.as_ref(), Path::new("simulated")) {
             Ok(None) => Continuity::new_store(),
             _ if self.machine.has_torn_tail => Continuity::torn_log(),
             _ => Continuity::default(),
@@ -301,7 +301,7 @@ impl Boot {
             supported_level: self.machine.supported_level,
             start_empty: false,
             scratch: std::env::temp_dir(),
-            fingerprint: atoll::storage::DirectoryFingerprint::default(),
+            fingerprint: atoll_storage::DirectoryFingerprint::default(),
             is_replica_id_confirmed: false,
             continuity: Arc::clone(&continuity),
             new_incarnation: false,

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll::model::chunk::{Chunk, ChunkOwner};
-use atoll::model::object::ChunkId;
-use atoll::ports::chunks::{ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkStore, ChunkUsage, IsUsed};
-use atoll::ports::clock::Clock;
-use atoll::storage::MemoryChunks;
+use atoll_core::model::objects::chunk::{Chunk, ChunkOwner};
+use atoll_core::model::objects::object::ChunkId;
+use atoll_runtime::env::chunks::{
+    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkStore, ChunkUsage, IsUsed,
+};
+use atoll_runtime::env::clock::Clock;
+use atoll_storage::MemoryChunks;
 use bytes::Bytes;
 
 use super::disk::SimDisk;

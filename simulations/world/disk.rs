@@ -7,16 +7,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::digest::{DigestSum, RowHasher};
-use atoll::model::ids::Key;
-use atoll::model::partitioning::hashed_part;
-use atoll::model::record::RecordType;
-use atoll::ports::store::{
+use atoll_core::format::keys::digest::{DigestKey, decode_sum, encode_sum};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::model::ids::Key;
+use atoll_core::model::partitions::digest::{DigestSum, RowHasher};
+use atoll_core::model::partitions::partitioning::hashed_part;
+use atoll_core::model::records::record::RecordType;
+use atoll_runtime::env::store::{
     Committer, Completion, Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet,
 };
-use atoll::storage::{ChunkMemory, CommitQueue, FailedWrite, MemoryShards, MemoryStore};
-use atoll::wire::keys::digest::{DigestKey, decode_sum, encode_sum};
-use atoll::wire::keys::row::RowKey;
+use atoll_storage::{ChunkMemory, CommitQueue, FailedWrite, MemoryShards, MemoryStore};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use atoll::config::ClusterConfig;
-use atoll::model::consensus::{Layout, MemberId};
-use atoll::model::ids::{PartitionCount, PartitionId, RegionId};
-use atoll::ports::store::{Durability, Family, Store, WriteSet};
-use atoll::storage::group_split::read_split_level;
-use atoll::wire::keys::raft;
-use atoll::wire::raft::{StoredApplied, StoredMembers, decode_applied};
+use atoll_core::config::ClusterConfig;
+use atoll_core::format::keys::raft;
+use atoll_core::format::raft::{StoredApplied, StoredMembers, decode_applied};
+use atoll_core::model::consensus::{Layout, MemberId};
+use atoll_core::model::ids::{PartitionCount, PartitionId, RegionId};
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
+use atoll_storage::group_split::read_split_level;
 
 use super::World;
 use super::disk::SimDisk;

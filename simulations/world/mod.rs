@@ -26,9 +26,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::feature_level::FeatureLevel;
-use atoll::model::ids::RegionId;
-use atoll::node::Handles;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::ids::RegionId;
+use atoll_node::Handles;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 

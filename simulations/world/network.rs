@@ -10,11 +10,11 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use atoll::model::ids::{ClusterName, RegionId};
-use atoll::ports::link::{
+use atoll_core::model::ids::{ClusterName, RegionId};
+use atoll_net::cap::Caps;
+use atoll_runtime::env::link::{
     BandwidthCaps, CloseCode, Connection, DialTarget, LinkError, Network, PeerIdentity,
 };
-use atoll::transport::cap::Caps;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
-use atoll::config::ClusterConfig;
-use atoll::model::placement::CopyId;
-use atoll::node::{EngineStorage, NodeHooks, PlacementStorage, StartError};
-use atoll::ports::clock::Clock;
-use atoll::storage::{ExpectedIdentity, MemoryShards, bump_incarnation, check_or_create};
-use atoll::supervision::Supervisor;
-use atoll::topology::continuity::Continuity;
+use atoll_cluster::state::continuity::Continuity;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::cluster::placement::CopyId;
+use atoll_node::{EngineStorage, NodeHooks, PlacementStorage, StartError};
+use atoll_runtime::env::clock::Clock;
+use atoll_runtime::supervision::Supervisor;
+use atoll_storage::{ExpectedIdentity, MemoryShards, bump_incarnation, check_or_create};
 use parking_lot::Mutex;
 
 use super::chunks::SimChunks;
@@ -90,7 +90,7 @@ impl PlacementStorage for Mounted {
             partitions: config.partitions,
             now: self.clock.now(),
         };
-        let continuity = match atoll::storage::read(disk.as_ref(), path)? {
+        let continuity = match atoll_storage::read(disk.as_ref(), path)? {
             Some(_) => Continuity::default(),
             None => Continuity::new_store(),
         };

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use atoll::config::ClusterConfig;
-use atoll::model::feature_level::FeatureLevel;
-use atoll::node::Handles;
-use atoll::storage::MemoryCold;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_node::Handles;
+use atoll_storage::MemoryCold;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot};

@@ -3,15 +3,15 @@
 //! Other replicas and recovery (decision 0046) usually repair a lost vote or entry before a client
 //! can observe the loss, so these checks do not rely on client histories.
 
-use atoll::model::consensus::{GroupId, Layout};
-use atoll::model::ids::PartitionId;
-use atoll::ports::store::{Family, Store, Update, WriteSet};
-use atoll::storage::group_split::read_split_level;
-use atoll::storage::partition::{highest_log_id, read_applied, read_checkpoint, read_value};
-use atoll::storage::{IDENTITY_KEY, Identity};
-use atoll::wire::keys::{meta, raft, staging};
-use atoll::wire::raft::{decode_applied, decode_split_level, decode_vote};
-use atoll::wire::snapshot::decode_progress;
+use atoll_core::format::keys::{meta, raft, staging};
+use atoll_core::format::raft::{decode_applied, decode_split_level, decode_vote};
+use atoll_core::format::snapshot::decode_progress;
+use atoll_core::model::consensus::{GroupId, Layout};
+use atoll_core::model::ids::PartitionId;
+use atoll_runtime::env::store::{Family, Store, Update, WriteSet};
+use atoll_storage::group_split::read_split_level;
+use atoll_storage::partition::{highest_log_id, read_applied, read_checkpoint, read_value};
+use atoll_storage::{IDENTITY_KEY, Identity};
 
 use super::recorder::Recorder;
 use super::site::Site;

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use atoll::config::ClusterConfig;
-use atoll::model::ids::{NodeId, RegionId};
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::ids::{NodeId, RegionId};
 
 /// A node and its region, ordered by region first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

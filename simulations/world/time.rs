@@ -8,9 +8,9 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::hlc::WallTime;
-use atoll::model::tick::Tick;
-use atoll::ports::clock::Clock;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::env::clock::Clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -1,9 +1,9 @@
 //! Disk faults that fire at a specific write of a group split or snapshot. These writes are
 //! milliseconds apart, so randomly timed faults rarely hit them.
 
-use atoll::ports::store::{Family, Store, Update, WriteSet};
-use atoll::storage::FailedWrite;
-use atoll::wire::keys::{meta, raft, staging};
+use atoll_core::format::keys::{meta, raft, staging};
+use atoll_runtime::env::store::{Family, Store, Update, WriteSet};
+use atoll_storage::FailedWrite;
 
 use super::raft_state::{group_of_key, partition_of_key, raft_puts, stored_layout};
 

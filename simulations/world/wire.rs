@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll::ports::link::{
+use atoll_core::format::messages::Message;
+use atoll_net::cap::Cap;
+use atoll_runtime::env::link::{
     CloseCode, Connection, FrameReceiver, FrameSender, LinkError, PeerIdentity, Priority, Stream,
 };
-use atoll::transport::cap::Cap;
-use atoll::wire::messages::Message;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;

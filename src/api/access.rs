@@ -1,46 +1,46 @@
 //! Authentication, namespace resolution and role checks for `/v1` requests.
 //!
 //! These checks run before the request is read or executed. Policies on records are evaluated after
-//! the request is parsed (`catalog/authorizer.rs`). The S3 equivalent is `s3/access.rs`.
+//! the request is parsed (`cluster/metadata/authorizer.rs`). The S3 equivalent is `s3/access.rs`.
 
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_auth::session::Session;
+use atoll_cluster::metadata::authorizer::PolicyBudget;
+use atoll_cluster::metadata::key_usage::{KeyUsage, TooManyRequests};
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::limits;
+use atoll_core::model::security::access::{AccessKeyId, Grant, Principal, Resource, Role};
+use atoll_core::model::security::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
+use atoll_runtime::env::clock::Clock as _;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, header};
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::credentials::{self, CallerIdentity, Verified};
-use crate::api::endpoints::{Endpoint, Handler, RouteMatch};
-use crate::api::problem::{Code, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::server::{Encrypted, ConnectionOwner};
-use crate::api::state::Security;
-use crate::api::{headers, path};
-use crate::auth::session::Session;
-use crate::catalog::authorizer::PolicyBudget;
-use crate::catalog::key_usage::{KeyUsage, TooManyRequests};
-use crate::model::access::{AccessKeyId, Grant, Principal, Resource, Role};
-use crate::model::ids::Namespace;
-use crate::model::limits;
-use crate::model::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
-use crate::ports::clock::Clock as _;
+use crate::credentials::{self, CallerIdentity, Verified};
+use crate::endpoints::{Endpoint, Handler, RouteMatch};
+use crate::problem::{Code, Problem};
+use crate::reveals::Reveals;
+use crate::server::{ConnectionOwner, Encrypted};
+use crate::state::Security;
+use crate::{headers, path};
 
 /// The identity and permissions of the client that sent a request.
 #[derive(Debug, Clone)]
-pub(crate) struct Caller {
-    pub(crate) principal: Principal,
-    pub(crate) grant: Grant,
+pub struct Caller {
+    pub principal: Principal,
+    pub grant: Grant,
     /// Usage counters of the access key, or those shared by all anonymous clients. `None` for
     /// operators and probes.
-    pub(crate) usage: Option<Arc<KeyUsage>>,
+    pub usage: Option<Arc<KeyUsage>>,
     /// `None` for anonymous clients, and for requests that carry the access key itself.
-    pub(crate) session: Option<Arc<Session>>,
+    pub session: Option<Arc<Session>>,
 }
 
 impl Caller {
-    pub(crate) fn identity(&self) -> CallerIdentity {
+    pub fn identity(&self) -> CallerIdentity {
         CallerIdentity {
             principal: self.principal,
             session: self.session.clone(),
@@ -49,7 +49,7 @@ impl Caller {
 }
 
 /// Returns the identity under which a client's connections count toward the connection limits.
-pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage>>) -> ConnectionOwner {
+pub fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage>>) -> ConnectionOwner {
     match (principal, usage.and_then(|usage| usage.share())) {
         (Principal::Key(_) | Principal::User(_), Some(share)) => ConnectionOwner(Arc::as_ptr(share).addr()),
         (Principal::Operator, _) => ConnectionOwner::OPERATOR,
@@ -69,7 +69,7 @@ pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage
 /// - 403 if the key does not allow the request, or the request may be a cross-site forgery.
 /// - 429 if the caller exceeds its rate limit.
 /// - 503 while the node cannot determine whether keys have been revoked.
-pub(crate) async fn check(
+pub async fn check(
     security: &Security,
     route: &RouteMatch<'_>,
     headers: &HeaderMap,
@@ -148,7 +148,7 @@ fn denial(
 }
 
 /// Returns the policy condition values that are available for every request.
-pub(crate) fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> RequestContext {
+pub fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> RequestContext {
     let text = |name: HeaderName| {
         let value = headers.get(name).map(HeaderValue::as_bytes);
         value.map(|value| String::from_utf8_lossy(value).into_owned())
@@ -177,7 +177,7 @@ pub(crate) fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> Re
 ///
 /// # Errors
 /// 403 if the policies deny an administrative request.
-pub(crate) fn check_policies(
+pub fn check_policies(
     security: &Security,
     endpoint: &Endpoint,
     caller: &Caller,

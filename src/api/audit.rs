@@ -7,27 +7,27 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use atoll_auth::audit::{AuditCall, AuditLog, ThrottleClient, ThrottleKey};
+use atoll_auth::session::Session;
+use atoll_cluster::metadata::key_usage::TenantUsage;
+use atoll_coordinator::routing::relay::RelayTarget;
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::limits;
+use atoll_core::model::security::access::{AccessKeyId, Grant, Principal, Role};
+use atoll_core::model::trace::{TraceContext, TraceId};
+use atoll_runtime::env::clock::Clock as _;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 
-use crate::api::credentials::CallerIdentity;
-use crate::api::endpoints::{Handler, RouteMatch};
-use crate::api::headers::ATOLL_PLACEMENT;
-use crate::api::placements::native;
-use crate::api::problem::Problem;
-use crate::api::query::QueryParams;
-use crate::api::relay::RelayedBy;
-use crate::api::state::Security;
-use crate::api::{access, path, traces};
-use crate::auth::audit::{AuditLog, AuditCall, ThrottleClient, ThrottleKey};
-use crate::auth::session::Session;
-use crate::catalog::key_usage::TenantUsage;
-use crate::coordinator::relay::RelayTarget;
-use crate::model::access::{AccessKeyId, Grant, Principal, Role};
-use crate::model::ids::Namespace;
-use crate::model::limits;
-use crate::model::trace::{TraceContext, TraceId};
-use crate::ports::clock::Clock as _;
+use crate::credentials::CallerIdentity;
+use crate::endpoints::{Handler, RouteMatch};
+use crate::headers::ATOLL_PLACEMENT;
+use crate::placements::native;
+use crate::problem::Problem;
+use crate::query::QueryParams;
+use crate::relay::RelayedBy;
+use crate::state::Security;
+use crate::{access, path, traces};
 
 /// Status code logged when a client disconnects before the response. nginx uses the same code.
 const DISCONNECTED: u16 = 499;
@@ -78,7 +78,7 @@ impl Withheld {
 
 /// Removes all keys from a logged request. An entry does not identify its placement, because bucket
 /// names can be global and namespaces can be bound again.
-pub(crate) fn withhold_keys(call: &mut AuditCall) {
+pub fn withhold_keys(call: &mut AuditCall) {
     // The parameters of these actions describe access keys and contain no record keys.
     if !call.action.starts_with("key.") {
         Withheld::Keys.redact(call);
@@ -86,7 +86,7 @@ pub(crate) fn withhold_keys(call: &mut AuditCall) {
 }
 
 /// A request that is recorded in the audit log.
-pub(crate) struct AuditedRequest {
+pub struct AuditedRequest {
     log: Arc<AuditLog>,
     call: AuditCall,
     client: ThrottleClient,
@@ -109,7 +109,7 @@ impl AuditedRequest {
     /// Starts auditing a request. Returns `None` if the audit log is disabled, or if this is a data
     /// request and `audit.data` is off. A security event is audited even if `audit.data` is off,
     /// but its logging is then rate-limited. `describe` supplies the action and resource to log.
-    pub(crate) fn new(
+    pub fn new(
         security: &Security,
         head: &Parts,
         identity: &CallerIdentity,
@@ -174,7 +174,7 @@ impl AuditedRequest {
     }
 
     /// Returns a grant that resolves names in the caller's tenant.
-    pub(crate) fn naming(&self) -> Grant {
+    pub fn naming(&self) -> Grant {
         Grant {
             tenant: self.call.tenant,
             ..Grant::for_role(Role::Reader)
@@ -183,7 +183,7 @@ impl AuditedRequest {
 
     /// Omits the request's keys if they may belong to a placement that excludes this region. The
     /// resource must start with `namespace`, which is `None` if it is invalid or unknown.
-    pub(crate) fn confine(&mut self, security: &Security, namespace: Option<&Namespace>) {
+    pub fn confine(&mut self, security: &Security, namespace: Option<&Namespace>) {
         if !security.residency.may_log(namespace) {
             self.withhold(namespace.map_or(Withheld::Resource, |_| Withheld::Keys));
         }
@@ -204,11 +204,7 @@ impl AuditedRequest {
     /// # Errors
     /// 503 if the log cannot be written, or 429 if the tenant exceeds its rate limit for audited
     /// changes. In both cases the request must not be executed.
-    pub(crate) async fn begin(
-        &mut self,
-        security: &Security,
-        parameters: &[(&str, &str)],
-    ) -> Result<(), Problem> {
+    pub async fn begin(&mut self, security: &Security, parameters: &[(&str, &str)]) -> Result<(), Problem> {
         let parameters = parameters.iter();
         let parameters = parameters.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         self.call.parameters = parameters.collect();
@@ -238,7 +234,7 @@ impl AuditedRequest {
     }
 
     /// Records the access key ID of a request that failed authentication.
-    pub(crate) fn set_claimed_key(&mut self, security: &Security, id: &str) {
+    pub fn set_claimed_key(&mut self, security: &Security, id: &str) {
         let is_plausible_id = (1..=limits::AUDIT_CLAIMED_KEY_BYTES_MAX).contains(&id.len())
             && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
         self.call.claimed_key = is_plausible_id.then(|| id.to_owned());
@@ -250,13 +246,13 @@ impl AuditedRequest {
     }
 
     /// Records the S3 error code of the response.
-    pub(crate) fn set_error(&mut self, code: Option<String>) {
+    pub fn set_error(&mut self, code: Option<String>) {
         self.call.error = code;
     }
 
     /// Logs one step of the request as a separate audit line with the same request ID. Does nothing
     /// if the request was not authorized or its logging is throttled.
-    pub(crate) fn log_step(
+    pub fn log_step(
         &self,
         security: &Security,
         (action, resource): (&str, String),
@@ -277,7 +273,7 @@ impl AuditedRequest {
     }
 
     /// Records that the client disconnected before the response. The request may still take effect.
-    pub(crate) fn disconnected(self, security: &Security) {
+    pub fn disconnected(self, security: &Security) {
         match (self.is_admitted, self.is_change) {
             // The log already has the `requested` line.
             (true, true) => {}
@@ -300,7 +296,7 @@ impl AuditedRequest {
     }
 
     /// Logs the outcome. `created` is the ID of the access key that the request created, if any.
-    pub(crate) async fn end(
+    pub async fn end(
         mut self: Box<Self>,
         security: &Security,
         status: StatusCode,
@@ -322,7 +318,7 @@ impl AuditedRequest {
 ///
 /// The request is logged even if this value is dropped before the response is ready. Otherwise a
 /// client could hide a write, or an attempt to guess a secret, by disconnecting early.
-pub(crate) struct AuditTrail<'a> {
+pub struct AuditTrail<'a> {
     security: &'a Security,
     route: Option<RouteMatch<'a>>,
     parts: &'a Parts,
@@ -333,7 +329,7 @@ pub(crate) struct AuditTrail<'a> {
 }
 
 impl<'a> AuditTrail<'a> {
-    pub(crate) fn new(
+    pub fn new(
         security: &'a Security,
         route: Option<RouteMatch<'a>>,
         parts: &'a Parts,
@@ -351,18 +347,18 @@ impl<'a> AuditTrail<'a> {
     }
 
     /// Leaves the logging of the request to another engine of this node.
-    pub(crate) fn cancel(&mut self) {
+    pub fn cancel(&mut self) {
         self.route = None;
     }
 
     /// Records the result of authentication.
-    pub(crate) fn identify(&mut self, identity: CallerIdentity) {
+    pub fn identify(&mut self, identity: CallerIdentity) {
         (self.identity, self.is_authenticating) = (identity, false);
         self.audited = self.describe(false);
     }
 
     /// Logs an administrative change before it is executed. Fails like [`AuditedRequest::begin`].
-    pub(crate) async fn begin(&mut self, query: &QueryParams) -> Result<(), Problem> {
+    pub async fn begin(&mut self, query: &QueryParams) -> Result<(), Problem> {
         match &mut self.audited {
             Some(audited) => Box::pin(audited.begin(self.security, &query.sorted())).await,
             None => Ok(()),
@@ -370,7 +366,7 @@ impl<'a> AuditTrail<'a> {
     }
 
     /// Logs the outcome. Denials are logged even when `audit.data` is off.
-    pub(crate) async fn end(mut self, status: StatusCode, created: Option<AccessKeyId>) {
+    pub async fn end(mut self, status: StatusCode, created: Option<AccessKeyId>) {
         self.is_authenticating = false;
         let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         let audited = match self.audited.take() {

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use atoll_core::model::limits;
+use atoll_runtime::admission::Admission;
 use axum::body::{Body, HttpBody as _};
 use axum::http::{HeaderMap, header};
 use bytes::{Bytes, BytesMut};
@@ -13,16 +15,14 @@ use http_body_util::BodyExt as _;
 use serde::{Deserialize, Deserializer};
 use tokio::time::{Instant, timeout_at};
 
-use crate::admission::Admission;
-use crate::api::parsing;
-use crate::api::problem::{Code, Problem};
-use crate::model::limits;
+use crate::parsing;
+use crate::problem::{Code, Problem};
 
 /// Maximum buffer reservation as a multiple of the bytes received so far. Prevents a client from
 /// reserving memory just by declaring a large body.
 const BUFFER_GROWTH_FACTOR: usize = 8;
 
-pub(crate) struct RequestBody {
+pub struct RequestBody {
     stream: Body,
     declared_bytes: Option<u64>,
     /// Remaining time to wait for body data before timing out. Each received byte extends this
@@ -41,7 +41,7 @@ pub(crate) struct RequestBody {
 impl RequestBody {
     /// Wraps a body stream with an initial read timeout of `timeout`. The timeout is extended by
     /// one second for every [`limits::CLIENT_BYTES_PER_SECOND_MIN`] bytes received.
-    pub(crate) fn new(stream: Body, timeout: Duration) -> Self {
+    pub fn new(stream: Body, timeout: Duration) -> Self {
         Self {
             declared_bytes: stream.size_hint().exact(),
             waited: Duration::ZERO,
@@ -54,12 +54,12 @@ impl RequestBody {
     }
 
     /// Returns the length of the body, if the client has declared it.
-    pub(crate) fn declared_bytes(&self) -> Option<u64> {
+    pub fn declared_bytes(&self) -> Option<u64> {
         self.declared_bytes
     }
 
     /// Removes the unread part of the body, so that another engine can read it.
-    pub(crate) fn take(&mut self) -> Body {
+    pub fn take(&mut self) -> Body {
         match std::mem::replace(&mut self.finished, true) {
             true => Body::empty(),
             false => std::mem::take(&mut self.stream),
@@ -73,7 +73,7 @@ impl RequestBody {
     /// - 408 if the body arrives too slowly.
     /// - 413 if the declared or actual size exceeds `bytes_max`.
     /// - 503 if the node has reached its limit of in-flight bytes.
-    pub(crate) async fn read(
+    pub async fn read(
         &mut self,
         admission: &Admission,
         label: &str,
@@ -125,7 +125,7 @@ impl RequestBody {
     ///
     /// # Errors
     /// 408 if the body arrives too slowly, or 400 if it is truncated.
-    pub(crate) async fn next_frame(&mut self, label: &str) -> Result<Option<Bytes>, Problem> {
+    pub async fn next_frame(&mut self, label: &str) -> Result<Option<Bytes>, Problem> {
         if self.finished {
             return Ok(None);
         }
@@ -174,12 +174,12 @@ impl RequestBody {
     /// Returns whether more body data may arrive. If so, the response must close the connection,
     /// because the HTTP library would otherwise skip the data and start the next request before
     /// this response is written.
-    pub(crate) fn is_unread(&self) -> bool {
+    pub fn is_unread(&self) -> bool {
         !self.finished
     }
 
     /// Drains the rest of the body, up to a size and time limit.
-    pub(crate) async fn discard(&mut self, headers: &HeaderMap) {
+    pub async fn discard(&mut self, headers: &HeaderMap) {
         // With `Expect: 100-continue`, the client withholds the body until the server requests it.
         if self.stalled || headers.contains_key(header::EXPECT) {
             return;
@@ -212,7 +212,7 @@ fn too_slow(label: &str, bytes: u64, waited: Duration) -> Problem {
 ///
 /// # Errors
 /// 400 with the line and column of the error.
-pub(crate) fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
+pub fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
     serde_json::from_slice(body).map_err(|error| {
         let (line, column) = (error.line(), error.column());
         let problem = Problem::invalid(format!("invalid JSON body: {}", parsing::excerpt(&error)));
@@ -224,7 +224,7 @@ pub(crate) fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Pr
 ///
 /// # Errors
 /// Same as [`parse_json`].
-pub(crate) fn parse_object<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
+pub fn parse_object<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
     let first = body.iter().find(|byte| !byte.is_ascii_whitespace());
     if first == Some(&b'[') {
         let problem = Problem::invalid("invalid JSON body: it must be an object, not an array");
@@ -235,7 +235,7 @@ pub(crate) fn parse_object<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, 
 
 /// Deserializes `null` as `Some(None)` to distinguish it from a missing field. The field must be
 /// marked `#[serde(default)]`.
-pub(crate) fn double_option<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+pub fn double_option<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(deserializer).map(Some)
@@ -243,8 +243,9 @@ pub(crate) fn double_option<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
 
 #[cfg(test)]
 mod tests {
+    use atoll_runtime::admission::Admissions;
+
     use super::*;
-    use crate::admission::Admissions;
 
     fn body(stream: Body) -> RequestBody {
         RequestBody::new(stream, Duration::from_secs(1))

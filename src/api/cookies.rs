@@ -1,12 +1,12 @@
 //! The console's cookies, which contain encrypted tickets, and their CSRF protection.
 
+use atoll_auth::AuthKey;
+use atoll_auth::session::Ticket;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, header};
 
-use crate::api::problem::{Code, Problem};
-use crate::api::server::Encrypted;
-use crate::auth::AuthKey;
-use crate::auth::session::Ticket;
+use crate::problem::{Code, Problem};
+use crate::server::Encrypted;
 
 /// Maximum size of a value. Browsers silently discard cookies of more than 4096 bytes.
 const VALUE_BYTES_MAX: usize = 4000;

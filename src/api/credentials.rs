@@ -6,43 +6,43 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_auth::AuthKey;
+use atoll_auth::oidc::OidcError;
+use atoll_auth::session::{Parent, Session, SessionOrigin, Ticket as _};
+use atoll_cluster::metadata::access::KeyHolder;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::limits;
+use atoll_core::model::security::access::{AccessKeyId, Grant, Principal, Role};
+use atoll_core::model::security::rate_limit::RateLimit;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::Clock as _;
 use axum::http::{HeaderMap, header};
 
-use crate::api::access::{self, CREDENTIALS_HINT, Caller};
-use crate::api::problem::{Code, Problem};
-use crate::api::state::Security;
-use crate::api::{cookies, headers};
-use crate::auth::AuthKey;
-use crate::auth::oidc::OidcError;
-use crate::auth::session::{SessionOrigin, Parent, Session, Ticket as _};
-use crate::catalog::access::KeyHolder;
-use crate::model::access::{AccessKeyId, Grant, Principal, Role};
-use crate::model::feature_level::FeatureLevel;
-use crate::model::hlc::WallTime;
-use crate::model::limits;
-use crate::model::rate_limit::RateLimit;
-use crate::ports::clock::Clock as _;
+use crate::access::{self, CREDENTIALS_HINT, Caller};
+use crate::problem::{Code, Problem};
+use crate::state::Security;
+use crate::{cookies, headers};
 
 /// The part before the dot in a bearer token that contains a session.
 pub(super) const SESSION_PREFIX: &str = "session";
 
 /// The sender of a request, as recorded in the audit log.
 #[derive(Debug, Clone)]
-pub(crate) struct CallerIdentity {
-    pub(crate) principal: Principal,
-    pub(crate) session: Option<Arc<Session>>,
+pub struct CallerIdentity {
+    pub principal: Principal,
+    pub session: Option<Arc<Session>>,
 }
 
 impl CallerIdentity {
-    pub(crate) const ANONYMOUS: Self = Self {
+    pub const ANONYMOUS: Self = Self {
         principal: Principal::Anonymous,
         session: None,
     };
 }
 
 /// An authenticated caller whose request has not yet been counted against its rate limits.
-pub(crate) struct Verified {
-    pub(crate) caller: Caller,
+pub struct Verified {
+    pub caller: Caller,
     limit: Option<RateLimit>,
 }
 

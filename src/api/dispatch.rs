@@ -10,6 +10,14 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Instant;
 
+use atoll_coordinator::routing::relay::RelayTarget;
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::security::access::AccessKeyId;
+use atoll_core::model::trace::TraceContext;
+use atoll_runtime::admission::scratch::Scratch;
+use atoll_runtime::admission::{Admission, Admissions};
+use atoll_runtime::supervision::panic_text;
+use atoll_runtime::telemetry::tracer::Tracer;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::request::Parts;
@@ -19,46 +27,38 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tracing::Instrument as _;
 
-use crate::admission::scratch::Scratch;
-use crate::admission::{Admission, Admissions};
-use crate::api::audit::AuditTrail;
-use crate::api::body::RequestBody;
-use crate::api::credentials::CallerIdentity;
-use crate::api::endpoints::{Handler, RouteMatch, Verb};
-use crate::api::headers::{ATOLL_EXPECT_REGION, ATOLL_PLACEMENT, ATOLL_REGION};
-use crate::api::http_request::{self, HttpRequest};
-use crate::api::observer::RequestObserver;
-use crate::api::placements::{self, EngineRouter, EngineRoute};
-use crate::api::problem::{Code, HttpResult, Problem};
-use crate::api::query::QueryParams;
-use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
-use crate::api::v1::{auth, data};
-use crate::api::{
+use crate::audit::AuditTrail;
+use crate::body::RequestBody;
+use crate::credentials::CallerIdentity;
+use crate::endpoints::{Handler, RouteMatch, Verb};
+use crate::headers::{ATOLL_EXPECT_REGION, ATOLL_PLACEMENT, ATOLL_REGION};
+use crate::http_request::{self, HttpRequest};
+use crate::observer::RequestObserver;
+use crate::placements::{self, EngineRoute, EngineRouter};
+use crate::problem::{Code, HttpResult, Problem};
+use crate::query::QueryParams;
+use crate::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
+use crate::v1::{auth, data};
+use crate::{
     ObservedRequest, RequestKind, access, parsing, relay, responses, reveals, routes, server, traces,
 };
-use crate::coordinator::relay::RelayTarget;
-use crate::model::access::AccessKeyId;
-use crate::model::session::Consistency;
-use crate::model::trace::TraceContext;
-use crate::supervision::panic_text;
-use crate::telemetry::tracer::Tracer;
 
 /// State of the native API's request pipeline, which passes each handler its part.
-pub(crate) struct NativeApi {
-    pub(crate) engines: Arc<EngineRouter>,
-    pub(crate) settings: Arc<ApiSettings>,
-    pub(crate) security: Arc<Security>,
-    pub(crate) tracer: Arc<Tracer>,
-    pub(crate) observer: Arc<dyn RequestObserver>,
+pub struct NativeApi {
+    pub engines: Arc<EngineRouter>,
+    pub settings: Arc<ApiSettings>,
+    pub security: Arc<Security>,
+    pub tracer: Arc<Tracer>,
+    pub observer: Arc<dyn RequestObserver>,
     /// Default value of the `Atoll-Region` response header.
-    pub(crate) region_header: HeaderValue,
-    pub(crate) data: DataApi,
-    pub(crate) cluster: ClusterApi,
-    pub(crate) health: HealthApi,
+    pub region_header: HeaderValue,
+    pub data: DataApi,
+    pub cluster: ClusterApi,
+    pub health: HealthApi,
 }
 
 /// Handles one request from routing to response.
-pub(crate) async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Response<Body>, Infallible> {
+pub async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Response<Body>, Infallible> {
     let api = &*api;
     let started = Instant::now();
     let (parts, stream) = request.into_parts();

@@ -3,24 +3,24 @@
 //! Each entry holds the method, path, handler, accepted parameters and OpenAPI documentation.
 //! Entries are defined next to their handlers, with one file per record type.
 
+use atoll_core::model::records::record::RecordType;
+use atoll_core::model::security::access::{Resource, Role};
 use axum::http::Method;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa::openapi::{RefOr, Schema};
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::reveals::Reveals;
-use crate::api::state::{ClusterApi, DataApi, HealthApi};
-use crate::api::v1::auth::AuthFn;
-use crate::api::v1::data::{BuildOperation, RenderRead};
-use crate::model::access::{Resource, Role};
-use crate::model::record::RecordType;
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::reveals::Reveals;
+use crate::state::{ClusterApi, DataApi, HealthApi};
+use crate::v1::auth::AuthFn;
+use crate::v1::data::{BuildOperation, RenderRead};
 
 /// An HTTP method supported by at least one endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verb {
+pub enum Verb {
     Get,
     /// Routed like GET.
     Head,
@@ -30,10 +30,10 @@ pub(crate) enum Verb {
 }
 
 impl Verb {
-    pub(crate) const ALL: [Self; 5] = [Self::Get, Self::Head, Self::Put, Self::Post, Self::Delete];
+    pub const ALL: [Self; 5] = [Self::Get, Self::Head, Self::Put, Self::Post, Self::Delete];
 
     /// Converts an HTTP method, or returns `None` if no endpoint supports it.
-    pub(crate) fn from_method(method: &Method) -> Option<Self> {
+    pub fn from_method(method: &Method) -> Option<Self> {
         match *method {
             Method::GET => Some(Self::Get),
             Method::HEAD => Some(Self::Head),
@@ -45,11 +45,11 @@ impl Verb {
     }
 
     /// Returns whether the method can modify state.
-    pub(crate) fn writes(self) -> bool {
+    pub fn writes(self) -> bool {
         !matches!(self, Self::Get | Self::Head)
     }
 
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Get => "GET",
             Self::Head => "HEAD",
@@ -61,11 +61,11 @@ impl Verb {
 }
 
 /// An asynchronous request handler that uses the API state `A`.
-pub(crate) type HandlerFn<A> = for<'a> fn(&'a A, &'a HttpRequest<'a>) -> BoxFuture<'a, HttpResult>;
+pub type HandlerFn<A> = for<'a> fn(&'a A, &'a HttpRequest<'a>) -> BoxFuture<'a, HttpResult>;
 
 /// The kind of handler behind an endpoint.
 #[derive(Clone, Copy)]
-pub(crate) enum Handler {
+pub enum Handler {
     /// A read of one record type. The coordinator executes the read and the function renders the
     /// result.
     Read(RecordType, RenderRead),
@@ -93,16 +93,16 @@ pub(crate) enum Handler {
 }
 
 /// Name of the only record write that requires the admin role. Batches cannot contain it.
-pub(crate) const RECLAIM: &str = "reclaim";
+pub const RECLAIM: &str = "reclaim";
 
 /// Named schemas of request and response bodies.
-pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
+pub type Schemas = Vec<(String, RefOr<Schema>)>;
 
 /// A function that registers a type's schema and its dependencies, and returns a `$ref` to it.
-pub(crate) type SchemaFn = fn(&mut Schemas) -> Value;
+pub type SchemaFn = fn(&mut Schemas) -> Value;
 
 /// Registers the schema of `T` and its dependencies, and returns a `$ref` to it.
-pub(crate) fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
+pub fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
     schemas.push((T::name().into_owned(), T::schema()));
     T::schemas(schemas);
     serde_json::json!({"$ref": format!("#/components/schemas/{}", T::name())})
@@ -110,28 +110,28 @@ pub(crate) fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
 
 /// The content type of a request or response body.
 #[derive(Clone, Copy)]
-pub(crate) enum BodyContentType {
+pub enum BodyContentType {
     Empty,
     Json(SchemaFn),
     /// Arbitrary content of the given media type.
     Other(&'static str),
 }
 
-pub(crate) const fn json<T: ToSchema>() -> BodyContentType {
+pub const fn json<T: ToSchema>() -> BodyContentType {
     BodyContentType::Json(reference::<T>)
 }
 
 /// Describes a request body: its label in error messages, size limit and content type.
 #[derive(Clone, Copy)]
-pub(crate) struct Payload {
-    pub(crate) label: &'static str,
-    pub(crate) bytes_max: usize,
-    pub(crate) content: BodyContentType,
+pub struct Payload {
+    pub label: &'static str,
+    pub bytes_max: usize,
+    pub content: BodyContentType,
 }
 
 /// A query or header parameter, with its name and description.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Parameter {
+pub enum Parameter {
     Text(&'static str, &'static str),
     /// A positive integer.
     Number(&'static str, &'static str),
@@ -140,7 +140,7 @@ pub(crate) enum Parameter {
 }
 
 impl Parameter {
-    pub(crate) fn name(&self) -> &'static str {
+    pub fn name(&self) -> &'static str {
         let (Self::Text(name, _) | Self::Number(name, _) | Self::Choice(name, ..)) = self;
         name
     }
@@ -156,10 +156,10 @@ const LIMIT: Parameter = Parameter::Number(
 );
 
 /// Pagination parameters for listing set members or map fields.
-pub(crate) const PAGE: &[Parameter] = &[AFTER, LIMIT];
+pub const PAGE: &[Parameter] = &[AFTER, LIMIT];
 
 /// Filter and pagination parameters for listing keys.
-pub(crate) const KEYS: &[Parameter] = &[
+pub const KEYS: &[Parameter] = &[
     Parameter::Text("prefix", "Returns only keys with this prefix"),
     AFTER,
     LIMIT,
@@ -167,28 +167,28 @@ pub(crate) const KEYS: &[Parameter] = &[
 
 /// An entry in the endpoint table.
 #[derive(Clone, Copy)]
-pub(crate) struct Endpoint {
-    pub(crate) verb: Verb,
+pub struct Endpoint {
+    pub verb: Verb,
     /// Path template, with parameters in braces.
-    pub(crate) path: &'static str,
+    pub path: &'static str,
     /// Number of parameters in the path template. `literals` holds the fixed text around the
     /// parameters.
-    pub(crate) param_count: usize,
-    pub(crate) literals: [&'static str; 4],
-    pub(crate) handler: Handler,
-    pub(crate) reveals: Reveals,
+    pub param_count: usize,
+    pub literals: [&'static str; 4],
+    pub handler: Handler,
+    pub reveals: Reveals,
     /// OpenAPI description. The first line is the summary.
-    pub(crate) description: &'static str,
-    pub(crate) query: &'static [Parameter],
+    pub description: &'static str,
+    pub query: &'static [Parameter],
     /// Request headers specific to this endpoint.
-    pub(crate) headers: &'static [Parameter],
-    pub(crate) payload: Option<Payload>,
+    pub headers: &'static [Parameter],
+    pub payload: Option<Payload>,
     /// Success responses and endpoint-specific errors, as status, description and body.
-    pub(crate) responses: [Option<(u16, &'static str, BodyContentType)>; 3],
+    pub responses: [Option<(u16, &'static str, BodyContentType)>; 3],
 }
 
 impl Endpoint {
-    pub(crate) const fn new(
+    pub const fn new(
         verb: Verb,
         path: &'static str,
         description: &'static str,
@@ -224,17 +224,17 @@ impl Endpoint {
         }
     }
 
-    pub(crate) const fn query(mut self, query: &'static [Parameter]) -> Self {
+    pub const fn query(mut self, query: &'static [Parameter]) -> Self {
         self.query = query;
         self
     }
 
-    pub(crate) const fn headers(mut self, headers: &'static [Parameter]) -> Self {
+    pub const fn headers(mut self, headers: &'static [Parameter]) -> Self {
         self.headers = headers;
         self
     }
 
-    pub(crate) const fn request_body(
+    pub const fn request_body(
         mut self,
         label: &'static str,
         bytes_max: usize,
@@ -248,7 +248,7 @@ impl Endpoint {
         self
     }
 
-    pub(crate) const fn responses(
+    pub const fn responses(
         mut self,
         status: u16,
         description: &'static str,
@@ -263,7 +263,7 @@ impl Endpoint {
     }
 
     /// Returns whether the endpoint serves `verb`. GET endpoints also serve HEAD.
-    pub(crate) fn accepts(&self, verb: Verb) -> bool {
+    pub fn accepts(&self, verb: Verb) -> bool {
         self.verb == verb || (self.verb, verb) == (Verb::Get, Verb::Head)
     }
 
@@ -271,7 +271,7 @@ impl Endpoint {
     ///
     /// The match is exhaustive so that every new handler kind must declare a role. A test compares
     /// the result with the route table in docs/reference/permissions.md.
-    pub(crate) fn required_role(&self) -> Option<(Role, Resource<'static>)> {
+    pub fn required_role(&self) -> Option<(Role, Resource<'static>)> {
         match self.handler {
             Handler::Read(..) => Some((Role::Reader, Resource::Tenant)),
             Handler::Write(_, RECLAIM, _) => Some((Role::Admin, Resource::Tenant)),
@@ -287,13 +287,13 @@ impl Endpoint {
     }
 
     /// Returns whether the first path parameter is a namespace.
-    pub(crate) fn is_in_namespace(&self) -> bool {
+    pub fn is_in_namespace(&self) -> bool {
         self.literals[0] == "/v1/data/"
     }
 
     /// Returns the audit log action name, such as `register.put`. Action names are stable across
     /// path changes.
-    pub(crate) fn action(&self) -> String {
+    pub fn action(&self) -> String {
         let (record_type, name) = match self.handler {
             Handler::Read(record_type, _) if self.param_count == 1 => (record_type, "list"),
             Handler::Read(record_type, _) => (record_type, "get"),
@@ -316,7 +316,7 @@ impl Endpoint {
 
     /// Returns whether the resource has an entity tag and therefore supports preconditions. True
     /// for single-row records, set members and map fields.
-    pub(crate) fn has_entity_tag(&self) -> bool {
+    pub fn has_entity_tag(&self) -> bool {
         match self.handler {
             Handler::Read(record_type, _) | Handler::Write(record_type, ..) => {
                 self.path.ends_with('}') && self.param_count == if record_type.has_parts() { 3 } else { 2 }
@@ -327,7 +327,7 @@ impl Endpoint {
 
     /// Returns whether the endpoint addresses a single register, the only resource that can have
     /// siblings.
-    pub(crate) fn is_register(&self) -> bool {
+    pub fn is_register(&self) -> bool {
         let is_register_handler = matches!(
             self.handler,
             Handler::Read(RecordType::Register, _) | Handler::Write(RecordType::Register, ..)
@@ -350,10 +350,10 @@ impl Endpoint {
 
 /// The result of routing a request.
 #[derive(Clone, Copy)]
-pub(crate) struct RouteMatch<'a> {
-    pub(crate) endpoint: &'static Endpoint,
+pub struct RouteMatch<'a> {
+    pub endpoint: &'static Endpoint,
     /// Index in the endpoint table.
-    pub(crate) index: usize,
+    pub index: usize,
     /// Raw path parameters, in order. Unused slots are empty.
-    pub(crate) params: [&'a str; 3],
+    pub params: [&'a str; 3],
 }

@@ -1,15 +1,15 @@
 //! Maps data request errors to HTTP problem responses.
 
+use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::limits;
+use atoll_core::model::records::rows::bounded::BoundedRejection;
+use atoll_core::model::request::WriteRejection;
 use axum::http::{HeaderValue, header};
 use serde_json::Value;
 
-use crate::api::headers::{ATOLL_HOME_MOVED, quoted};
-use crate::api::problem::{Code, Problem};
-use crate::api::redact::internal_details;
-use crate::model::errors::{Committed, RequestError};
-use crate::model::limits;
-use crate::model::request::WriteRejection;
-use crate::model::rows::bounded::BoundedRejection;
+use crate::headers::{ATOLL_HOME_MOVED, quoted};
+use crate::problem::{Code, Problem};
+use crate::redact::internal_details;
 
 impl From<RequestError> for Problem {
     fn from(error: RequestError) -> Self {
@@ -80,7 +80,7 @@ pub(super) fn unexpected_result() -> Problem {
 }
 
 /// Converts a write rejection to a client-facing problem.
-pub(crate) fn rejected(rejection: &WriteRejection) -> Problem {
+pub fn rejected(rejection: &WriteRejection) -> Problem {
     match rejection {
         WriteRejection::PreconditionFailed { current } => {
             precondition_failed(current.as_deref(), rejection.to_string())

@@ -1,44 +1,44 @@
 //! API header names, and helpers that parse and format header values.
 
+use atoll_coordinator::consistency::sessions::Sessions;
+use atoll_core::format::session::ENTRIES_MAX;
+use atoll_core::model::causality::footprint;
+use atoll_core::model::causality::session::SessionToken;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::api::problem::Problem;
-use crate::coordinator::sessions::Sessions;
-use crate::model::footprint;
-use crate::model::session::SessionToken;
-use crate::wire::session::ENTRIES_MAX;
+use crate::problem::Problem;
 
 /// The consistency level that was met.
-pub(crate) static ATOLL_CONSISTENCY: HeaderName = HeaderName::from_static("atoll-consistency");
+pub static ATOLL_CONSISTENCY: HeaderName = HeaderName::from_static("atoll-consistency");
 /// Session token covering the writes that the client has observed.
-pub(crate) static ATOLL_SESSION: HeaderName = HeaderName::from_static("atoll-session");
+pub static ATOLL_SESSION: HeaderName = HeaderName::from_static("atoll-session");
 /// Indicates that the contacted region is no longer the home region and did not execute the
 /// request.
-pub(crate) static ATOLL_HOME_MOVED: HeaderName = HeaderName::from_static("atoll-home-moved");
+pub static ATOLL_HOME_MOVED: HeaderName = HeaderName::from_static("atoll-home-moved");
 /// Upper bound on the staleness of a read, in milliseconds.
-pub(crate) static ATOLL_STALENESS_MS: HeaderName = HeaderName::from_static("atoll-staleness-ms");
+pub static ATOLL_STALENESS_MS: HeaderName = HeaderName::from_static("atoll-staleness-ms");
 /// Marks the response to a retried idempotent request, which repeats the original outcome.
-pub(crate) static IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+pub static IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// The versions of a register that the client has seen.
-pub(crate) static ATOLL_CONTEXT: HeaderName = HeaderName::from_static("atoll-context");
+pub static ATOLL_CONTEXT: HeaderName = HeaderName::from_static("atoll-context");
 /// The merge handler that computed the value from several siblings.
-pub(crate) static ATOLL_MERGED_BY: HeaderName = HeaderName::from_static("atoll-merged-by");
+pub static ATOLL_MERGED_BY: HeaderName = HeaderName::from_static("atoll-merged-by");
 /// The time at which the value that was read expires (RFC 3339).
-pub(crate) static ATOLL_EXPIRES_AT: HeaderName = HeaderName::from_static("atoll-expires-at");
+pub static ATOLL_EXPIRES_AT: HeaderName = HeaderName::from_static("atoll-expires-at");
 /// The version that was written or read.
-pub(crate) static ATOLL_VERSION: HeaderName = HeaderName::from_static("atoll-version");
+pub static ATOLL_VERSION: HeaderName = HeaderName::from_static("atoll-version");
 /// The node that leads the requested partition in the responding region.
-pub(crate) static ATOLL_LEADER: HeaderName = HeaderName::from_static("atoll-leader");
+pub static ATOLL_LEADER: HeaderName = HeaderName::from_static("atoll-leader");
 /// The trace that a request is part of (W3C Trace Context).
-pub(crate) static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+pub static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// The region that served the request.
-pub(crate) static ATOLL_REGION: HeaderName = HeaderName::from_static("atoll-region");
+pub static ATOLL_REGION: HeaderName = HeaderName::from_static("atoll-region");
 /// The placement that a cluster request addresses, or that served the request.
-pub(crate) static ATOLL_PLACEMENT: HeaderName = HeaderName::from_static("atoll-placement");
+pub static ATOLL_PLACEMENT: HeaderName = HeaderName::from_static("atoll-placement");
 /// The regions that were unreachable during a namespace change, and may apply the change later.
-pub(crate) static ATOLL_UNREACHABLE: HeaderName = HeaderName::from_static("atoll-unreachable");
+pub static ATOLL_UNREACHABLE: HeaderName = HeaderName::from_static("atoll-unreachable");
 /// The only region that may accept the request.
-pub(crate) static ATOLL_EXPECT_REGION: HeaderName = HeaderName::from_static("atoll-expect-region");
+pub static ATOLL_EXPECT_REGION: HeaderName = HeaderName::from_static("atoll-expect-region");
 
 /// Splits a header value at commas, because a proxy may have merged repeated headers (RFC 9110,
 /// section 5.3). Empty elements are skipped. If all elements are empty, yields the whole value so
@@ -60,7 +60,7 @@ pub(super) fn elements<'a>(
 ///
 /// # Errors
 /// 400 if any token is invalid.
-pub(crate) fn sessions(sessions: &Sessions, headers: &HeaderMap) -> Result<SessionToken, Problem> {
+pub fn sessions(sessions: &Sessions, headers: &HeaderMap) -> Result<SessionToken, Problem> {
     let mut merged = SessionToken::default();
     for line in headers.get_all(&ATOLL_SESSION) {
         for token in elements(&ATOLL_SESSION, line)? {
@@ -71,11 +71,7 @@ pub(crate) fn sessions(sessions: &Sessions, headers: &HeaderMap) -> Result<Sessi
 }
 
 /// Adds a token to `merged`, whose size is bounded because a request holds it while it waits.
-pub(crate) fn merge_session(
-    sessions: &Sessions,
-    token: &str,
-    merged: &mut SessionToken,
-) -> Result<(), Problem> {
+pub fn merge_session(sessions: &Sessions, token: &str, merged: &mut SessionToken) -> Result<(), Problem> {
     merged.merge(&session(sessions, token)?);
     let partitions = 2 * footprint::PARTITIONS_MAX;
     let is_too_large = |token: &SessionToken| {
@@ -96,7 +92,7 @@ pub(crate) fn merge_session(
 
 /// Extends a newly issued session token, so that it also covers the request's sessions in other
 /// engines.
-pub(crate) fn continue_session(sessions: &Sessions, request: &HeaderMap, issued: &mut String) {
+pub fn continue_session(sessions: &Sessions, request: &HeaderMap, issued: &mut String) {
     let lines = request.get_all(&ATOLL_SESSION).iter();
     let received = lines
         .filter_map(|line| line.to_str().ok())
@@ -134,10 +130,7 @@ fn session(sessions: &Sessions, raw: &str) -> Result<SessionToken, Problem> {
 ///
 /// # Errors
 /// 400 if the header is repeated with different values.
-pub(crate) fn single<'a>(
-    headers: &'a HeaderMap,
-    name: &HeaderName,
-) -> Result<Option<&'a HeaderValue>, Problem> {
+pub fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Problem> {
     let mut values = headers.get_all(name).iter();
     let first = values.next();
     if values.any(|other| Some(other) != first) {
@@ -150,7 +143,7 @@ pub(crate) fn single<'a>(
 ///
 /// # Errors
 /// 400 unless the value is visible ASCII.
-pub(crate) fn text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Problem> {
+pub fn text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Problem> {
     value.to_str().map_err(|_| {
         Problem::invalid(format!(
             "the header {} must contain only visible ASCII characters",
@@ -160,7 +153,7 @@ pub(crate) fn text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a 
 }
 
 /// Returns a header name in its documented capitalization, such as `Atoll-Timeout-Ms`.
-pub(crate) fn display_name(name: &HeaderName) -> String {
+pub fn display_name(name: &HeaderName) -> String {
     let capitalize = |word: &str| {
         let (first, rest) = word.split_at(word.len().min(1));
         first.to_ascii_uppercase() + rest
@@ -170,7 +163,7 @@ pub(crate) fn display_name(name: &HeaderName) -> String {
 }
 
 /// Wraps a tag in the quotes that HTTP requires.
-pub(crate) fn quoted(tag: &str) -> String {
+pub fn quoted(tag: &str) -> String {
     format!("\"{tag}\"")
 }
 

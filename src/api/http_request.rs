@@ -2,70 +2,65 @@
 
 use std::sync::OnceLock;
 
+use atoll_cluster::metadata::authorizer::PolicyBudget;
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::ids::{Namespace, RegionId};
+use atoll_core::model::request::{Action, Request};
+use atoll_core::model::security::policy::RequestContext;
+use atoll_core::model::trace::TraceContext;
+use atoll_runtime::admission::Admission;
 use axum::http::HeaderMap;
 use bytes::Bytes;
 
-use crate::admission::Admission;
-use crate::api::access::Caller;
-use crate::api::endpoints::{Endpoint, Verb};
-use crate::api::problem::Problem;
-use crate::api::query::QueryParams;
-use crate::api::state::DataApi;
-use crate::catalog::authorizer::PolicyBudget;
-use crate::model::ids::{Namespace, RegionId};
-use crate::model::policy::RequestContext;
-use crate::model::request::{Action, Request};
-use crate::model::session::Consistency;
-use crate::model::trace::TraceContext;
+use crate::access::Caller;
+use crate::endpoints::{Endpoint, Verb};
+use crate::problem::Problem;
+use crate::query::QueryParams;
+use crate::state::DataApi;
 
 /// A routed and authenticated request.
 #[derive(Clone, Copy)]
-pub(crate) struct HttpRequest<'a> {
-    pub(crate) endpoint: &'static Endpoint,
+pub struct HttpRequest<'a> {
+    pub endpoint: &'static Endpoint,
     /// The request method. Matches the endpoint's method, except that GET endpoints also serve
     /// HEAD.
-    pub(crate) verb: Verb,
+    pub verb: Verb,
     /// Raw path and query.
-    pub(crate) target: &'a str,
+    pub target: &'a str,
     /// Raw path.
-    pub(crate) path: &'a str,
-    pub(crate) query: &'a QueryParams,
+    pub path: &'a str,
+    pub query: &'a QueryParams,
     /// Raw path parameters, in order.
-    pub(crate) params: [&'a str; 3],
+    pub params: [&'a str; 3],
     /// The namespace in the path, if any, resolved for the caller's tenant.
-    pub(crate) namespace: Option<&'a Namespace>,
-    pub(crate) headers: &'a HeaderMap,
+    pub namespace: Option<&'a Namespace>,
+    pub headers: &'a HeaderMap,
     /// The region of the node that relayed the request, if any.
-    pub(crate) relayed_from: Option<RegionId>,
+    pub relayed_from: Option<RegionId>,
     /// The consistency level, once resolved. Used as a metric label.
-    pub(crate) level: &'a OnceLock<Consistency>,
+    pub level: &'a OnceLock<Consistency>,
     /// The request's span, if it is traced.
-    pub(crate) trace: Option<&'a TraceContext>,
+    pub trace: Option<&'a TraceContext>,
     /// The caller, which has passed the role check. Handlers must still filter out data that the
     /// caller may not read.
-    pub(crate) caller: &'a Caller,
+    pub caller: &'a Caller,
     /// Policy evaluation context. `None` if the caller's access key has no policies.
-    pub(crate) context: Option<&'a RequestContext>,
+    pub context: Option<&'a RequestContext>,
     /// The request body. Empty unless the endpoint declares a payload.
-    pub(crate) body: &'a Bytes,
+    pub body: &'a Bytes,
     /// The admission permit. `None` for endpoints that are exempt from load shedding.
-    pub(crate) admission: Option<&'a Admission>,
+    pub admission: Option<&'a Admission>,
 }
 
 /// Placeholder for requests without a body.
-pub(crate) static NO_BODY: Bytes = Bytes::new();
+pub static NO_BODY: Bytes = Bytes::new();
 
 impl<'a> HttpRequest<'a> {
     /// Builds a record or namespace request on behalf of the caller.
     ///
     /// # Errors
     /// 403 if a policy of the caller's access key denies the request.
-    pub(crate) fn request(
-        &self,
-        api: &DataApi,
-        namespace: Namespace,
-        action: Action,
-    ) -> Result<Request, Problem> {
+    pub fn request(&self, api: &DataApi, namespace: Namespace, action: Action) -> Result<Request, Problem> {
         let request = Request {
             principal: self.caller.principal,
             context: self.context.cloned().map(Box::new),
@@ -82,12 +77,12 @@ impl<'a> HttpRequest<'a> {
     ///
     /// # Errors
     /// 500 if the path has no namespace, which the endpoint table rules out.
-    pub(crate) fn namespace(&self) -> Result<&'a Namespace, Problem> {
+    pub fn namespace(&self) -> Result<&'a Namespace, Problem> {
         self.namespace.ok_or_else(Problem::internal)
     }
 
     /// Clones the admission permit, for work that may continue after the client disconnects.
-    pub(crate) fn admission(&self) -> Admission {
+    pub fn admission(&self) -> Admission {
         let admission = self.admission;
         admission
             .expect("data requests are admitted before they are handled")

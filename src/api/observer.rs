@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use atoll_cluster::health::status::RequestTotals;
+use atoll_core::model::causality::session::Consistency;
 use axum::http::StatusCode;
 
-use crate::api::endpoints::Verb;
-use crate::api::routes;
-use crate::health::status::RequestTotals;
-use crate::model::session::Consistency;
+use crate::endpoints::Verb;
+use crate::routes;
 
 /// The metric labels of a request: endpoint, method and consistency level. Each combination maps to
 /// an array index, so updating a counter needs no map lookup.
@@ -24,7 +24,7 @@ const VERBS: usize = Verb::ALL.len() + 1;
 const LEVELS: usize = Consistency::ALL.len() + 1;
 
 impl RequestKind {
-    pub(crate) fn new(endpoint: Option<usize>, verb: Option<Verb>, level: Option<Consistency>) -> Self {
+    pub fn new(endpoint: Option<usize>, verb: Option<Verb>, level: Option<Consistency>) -> Self {
         Self {
             endpoint,
             verb,
@@ -33,12 +33,12 @@ impl RequestKind {
     }
 
     /// Returns the kind of an S3 request. S3 operations are not in the endpoint table.
-    pub(crate) fn for_s3(verb: Option<Verb>) -> Self {
+    pub fn for_s3(verb: Option<Verb>) -> Self {
         Self::new(Some(routes::all().count()), verb, None)
     }
 
     /// Returns the kind of a request that was relayed or proxied. The other node counts its route.
-    pub(crate) fn for_relay(verb: Option<Verb>) -> Self {
+    pub fn for_relay(verb: Option<Verb>) -> Self {
         Self::new(Some(routes::all().count() + 1), verb, None)
     }
 

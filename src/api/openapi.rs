@@ -3,19 +3,19 @@
 
 use std::sync::LazyLock;
 
+use atoll_core::model::records::record::RecordType;
+use atoll_core::model::security::access::Resource;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
-use crate::api::endpoints::Parameter::{Choice, Number, Text};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, Schemas, Verb, reference};
-use crate::api::problem::{Code, PROBLEM_MEDIA_TYPE, ProblemSchema};
-use crate::api::relay::is_relayable;
-use crate::api::routes;
-use crate::model::access::Resource;
-use crate::model::record::RecordType;
+use crate::endpoints::Parameter::{Choice, Number, Text};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, Schemas, Verb, reference};
+use crate::problem::{Code, PROBLEM_MEDIA_TYPE, ProblemSchema};
+use crate::relay::is_relayable;
+use crate::routes;
 
 /// The serialized OpenAPI document, shared by all nodes in the process.
-pub(crate) static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(document().to_string()));
+pub static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(document().to_string()));
 
 fn document() -> Value {
     let (mut paths, mut schemas) = (Map::new(), Schemas::new());

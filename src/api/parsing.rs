@@ -6,16 +6,16 @@
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::limits;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::scratch::Scratch;
 use axum::http::header;
 use axum::http::request::Parts;
 
-use crate::admission::Admission;
-use crate::admission::scratch::Scratch;
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler};
-use crate::api::problem::Problem;
-use crate::api::server::HttpConnection;
-use crate::model::errors::RequestError;
-use crate::model::limits;
+use crate::endpoints::{BodyContentType, Endpoint, Handler};
+use crate::problem::Problem;
+use crate::server::HttpConnection;
 
 /// Bodies up to this size are not scanned. The `requests` pool bounds their parsed size.
 const FREE_BODY_BYTES: usize = 512;
@@ -40,7 +40,7 @@ const MESSAGE_BYTES_MAX: usize = 8192;
 
 /// The memory that parsing needs in addition to the input, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct ParsedSize {
+pub struct ParsedSize {
     /// Held until the request ends.
     retained: usize,
     /// Held only during parsing.
@@ -49,7 +49,7 @@ pub(crate) struct ParsedSize {
 
 impl ParsedSize {
     /// Estimates a JSON document that is parsed completely.
-    pub(crate) fn of_json(text: &[u8]) -> Self {
+    pub fn of_json(text: &[u8]) -> Self {
         Self::of_json_levels(text, usize::MAX)
     }
 
@@ -89,7 +89,7 @@ impl ParsedSize {
     }
 
     /// Estimates an S3 request document, which is XML with `tags` tags, or a bucket policy.
-    pub(crate) fn of_s3_document(text: &[u8], tags: usize) -> Self {
+    pub fn of_s3_document(text: &[u8], tags: usize) -> Self {
         // Empty elements have one tag.
         let mut elements = tags;
         let mut normalized = 0;
@@ -110,8 +110,10 @@ impl ParsedSize {
     }
 
     /// Estimates the body of a request to the native API.
-    pub(crate) fn of_body(endpoint: &Endpoint, body: &[u8]) -> Self {
-        let content = endpoint.payload.map_or(BodyContentType::Empty, |payload| payload.content);
+    pub fn of_body(endpoint: &Endpoint, body: &[u8]) -> Self {
+        let content = endpoint
+            .payload
+            .map_or(BodyContentType::Empty, |payload| payload.content);
         match (content, endpoint.handler) {
             // The values of map fields are stored verbatim.
             (BodyContentType::Other("application/json"), Handler::Write(..)) => Self {
@@ -137,7 +139,7 @@ impl ParsedSize {
         }
     }
 
-    pub(crate) fn total(self) -> usize {
+    pub fn total(self) -> usize {
         self.retained + self.scratch
     }
 
@@ -145,7 +147,7 @@ impl ParsedSize {
     ///
     /// # Errors
     /// [`RequestError::Overloaded`] if the client's or the node's memory limit would be exceeded.
-    pub(crate) fn charge(self, admission: &Admission) -> Result<Scratch, RequestError> {
+    pub fn charge(self, admission: &Admission) -> Result<Scratch, RequestError> {
         if self.retained > 0 {
             admission.count_body(self.retained)?;
         }
@@ -157,11 +159,7 @@ impl ParsedSize {
 ///
 /// # Errors
 /// 413 if the size exceeds that of any valid request, or 503 if a memory limit has been reached.
-pub(crate) fn charge_body(
-    endpoint: &Endpoint,
-    body: &[u8],
-    admission: &Admission,
-) -> Result<Scratch, Problem> {
+pub fn charge_body(endpoint: &Endpoint, body: &[u8], admission: &Admission) -> Result<Scratch, Problem> {
     let size = ParsedSize::of_body(endpoint, body);
     if size.total() > limits::PARSED_BYTES_MAX {
         let subject = "the body has too many items or too long a string: its size in memory";
@@ -202,7 +200,7 @@ fn quoted_bytes(string: &[u8]) -> usize {
 }
 
 /// Estimates the parsed size of a header, query or form, any of which may be a list.
-pub(crate) fn text_bytes(text: &[u8]) -> usize {
+pub fn text_bytes(text: &[u8]) -> usize {
     // A separator may be percent-encoded, but then each item also has more bytes of input.
     let separators = text
         .iter()
@@ -211,7 +209,7 @@ pub(crate) fn text_bytes(text: &[u8]) -> usize {
 }
 
 /// Estimates the parsed size of a request's path, query and headers. Returns 0 for ordinary heads.
-pub(crate) fn head_bytes(head: &Parts) -> usize {
+pub fn head_bytes(head: &Parts) -> usize {
     let target = head.uri.path_and_query().map_or("", |target| target.as_str());
     let lengths = head
         .headers
@@ -227,7 +225,7 @@ pub(crate) fn head_bytes(head: &Parts) -> usize {
 
 /// Counts a body that is read before authentication as a buffer of its connection, like a large
 /// head. A pool would let slow anonymous clients block other clients from signing in.
-pub(crate) fn hold_unidentified_body(head: &Parts) {
+pub fn hold_unidentified_body(head: &Parts) {
     let length = head.headers.get(header::CONTENT_LENGTH);
     let length = length.and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
     let is_large = head.headers.contains_key(header::TRANSFER_ENCODING)
@@ -238,7 +236,7 @@ pub(crate) fn hold_unidentified_body(head: &Parts) {
 }
 
 /// Formats the start of a message that may quote a large amount of input.
-pub(crate) fn excerpt(message: &dyn fmt::Display) -> String {
+pub fn excerpt(message: &dyn fmt::Display) -> String {
     struct Excerpt(String);
 
     impl fmt::Write for Excerpt {
@@ -261,7 +259,7 @@ pub(crate) fn excerpt(message: &dyn fmt::Display) -> String {
 }
 
 /// Truncates an error message that is too long.
-pub(crate) fn shorten(message: String) -> String {
+pub fn shorten(message: String) -> String {
     if message.len() > MESSAGE_BYTES_MAX {
         excerpt(&message)
     } else {

@@ -5,15 +5,15 @@
 
 use std::borrow::Cow;
 
+use atoll_core::model::ids::{Key, NameError, Namespace, NodeId, RegionId, SubKey};
+use atoll_core::model::security::access::Grant;
 use percent_encoding::percent_decode_str;
 
-use crate::api::problem::Problem;
-use crate::model::access::Grant;
-use crate::model::ids::{Key, NameError, Namespace, NodeId, RegionId, SubKey};
+use crate::problem::Problem;
 
 /// A percent-decoding error. Positions are zero-based byte offsets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum PercentDecodeError {
+pub enum PercentDecodeError {
     /// A `%` without two hexadecimal digits.
     #[error(
         "has malformed percent-encoding at byte {position}: {found:?} is not '%' and two hexadecimal digits (write a literal '%' as '%25')"
@@ -36,7 +36,7 @@ pub(crate) enum PercentDecodeError {
 ///
 /// # Errors
 /// Returns [`PercentDecodeError`] for a malformed escape or invalid UTF-8.
-pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, PercentDecodeError> {
+pub fn decode(text: &str) -> Result<Cow<'_, str>, PercentDecodeError> {
     if !text.contains('%') {
         return Ok(Cow::Borrowed(text));
     }
@@ -59,7 +59,7 @@ pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, PercentDecodeError> {
 ///
 /// # Errors
 /// 400 if the segment is invalid.
-pub(crate) fn namespace(grant: &Grant, segment: &str) -> Result<Namespace, Problem> {
+pub fn namespace(grant: &Grant, segment: &str) -> Result<Namespace, Problem> {
     let text = decode_segment("namespace", segment)?;
     grant.namespace(&text).map_err(invalid_path)
 }
@@ -68,7 +68,7 @@ pub(crate) fn namespace(grant: &Grant, segment: &str) -> Result<Namespace, Probl
 ///
 /// # Errors
 /// 400 if the segment is invalid.
-pub(crate) fn configurable(grant: &Grant, segment: &str) -> Result<Namespace, Problem> {
+pub fn configurable(grant: &Grant, segment: &str) -> Result<Namespace, Problem> {
     let text = decode_segment("namespace", segment)?;
     grant.configurable(&text).map_err(invalid_path)
 }
@@ -77,7 +77,7 @@ pub(crate) fn configurable(grant: &Grant, segment: &str) -> Result<Namespace, Pr
 ///
 /// # Errors
 /// 400 if the segment is invalid.
-pub(crate) fn key(segment: &str) -> Result<Key, Problem> {
+pub fn key(segment: &str) -> Result<Key, Problem> {
     Key::new(&decode_segment("key", segment)?).map_err(invalid_path)
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn key(segment: &str) -> Result<Key, Problem> {
 ///
 /// # Errors
 /// 400 if the segment is invalid.
-pub(crate) fn sub_key(label: &'static str, segment: &str) -> Result<SubKey, Problem> {
+pub fn sub_key(label: &'static str, segment: &str) -> Result<SubKey, Problem> {
     SubKey::new(&decode_segment(label, segment)?).map_err(invalid_path)
 }
 
@@ -93,7 +93,7 @@ pub(crate) fn sub_key(label: &'static str, segment: &str) -> Result<SubKey, Prob
 ///
 /// # Errors
 /// 400 if the segment is invalid.
-pub(crate) fn region(segment: &str) -> Result<RegionId, Problem> {
+pub fn region(segment: &str) -> Result<RegionId, Problem> {
     decode_segment("region", segment)?.parse().map_err(invalid_path)
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn region(segment: &str) -> Result<RegionId, Problem> {
 ///
 /// # Errors
 /// 400 if the segment is invalid.
-pub(crate) fn node(segment: &str) -> Result<NodeId, Problem> {
+pub fn node(segment: &str) -> Result<NodeId, Problem> {
     decode_segment("node", segment)?.parse().map_err(invalid_path)
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn node(segment: &str) -> Result<NodeId, Problem> {
 ///
 /// # Errors
 /// 400 if the segment is invalid.
-pub(crate) fn name<T: std::str::FromStr<Err = NameError>>(segment: &str) -> Result<T, Problem> {
+pub fn name<T: std::str::FromStr<Err = NameError>>(segment: &str) -> Result<T, Problem> {
     decode_segment("name", segment)?.parse().map_err(invalid_path)
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn name<T: std::str::FromStr<Err = NameError>>(segment: &str) -> Resu
 ///
 /// # Errors
 /// 400 if the encoding is invalid.
-pub(crate) fn decode_segment<'a>(label: &str, segment: &'a str) -> Result<Cow<'a, str>, Problem> {
+pub fn decode_segment<'a>(label: &str, segment: &'a str) -> Result<Cow<'a, str>, Problem> {
     decode(segment).map_err(|error| Problem::invalid(format!("the {label} in the path {error}")))
 }
 
@@ -127,8 +127,9 @@ fn invalid_path(error: impl std::fmt::Display) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::security::access::Role;
+
     use super::*;
-    use crate::model::access::Role;
 
     #[test]
     fn decodes_well_formed_input() {

@@ -9,15 +9,15 @@ use axum::response::IntoResponse;
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
-use crate::api::headers::IDEMPOTENT_REPLAYED;
-use crate::api::parsing;
+use crate::headers::IDEMPOTENT_REPLAYED;
+use crate::parsing;
 
 /// The media type of problem details.
-pub(crate) const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
+pub const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
 
 /// Stable API error codes. Each code has an HTTP status and a title.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Code {
+pub enum Code {
     /// The request is malformed.
     InvalidRequest,
     /// Credentials are required but missing or invalid.
@@ -65,12 +65,12 @@ pub(crate) enum Code {
 
 impl Code {
     /// Returns the value of the `code` field.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         self.parts().0
     }
 
     /// Returns the HTTP status for this code.
-    pub(crate) fn status(self) -> StatusCode {
+    pub fn status(self) -> StatusCode {
         self.parts().1
     }
 
@@ -176,11 +176,11 @@ impl Code {
 }
 
 /// The result of handling a request.
-pub(crate) type HttpResult = Result<Response<Body>, Problem>;
+pub type HttpResult = Result<Response<Body>, Problem>;
 
 /// An error response. Boxed to keep `Result` types small.
 #[derive(Debug)]
-pub(crate) struct Problem(Box<ProblemInner>);
+pub struct Problem(Box<ProblemInner>);
 
 #[derive(Debug)]
 struct ProblemInner {
@@ -193,7 +193,7 @@ struct ProblemInner {
 impl Problem {
     /// Creates a problem. `detail` should state what failed, on which resource, and what to do
     /// next.
-    pub(crate) fn new(code: Code, detail: impl Into<String>) -> Self {
+    pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self(Box::new(ProblemInner {
             code,
             detail: parsing::shorten(detail.into()),
@@ -203,23 +203,23 @@ impl Problem {
     }
 
     /// Creates a 400 problem.
-    pub(crate) fn invalid(detail: impl Into<String>) -> Self {
+    pub fn invalid(detail: impl Into<String>) -> Self {
         Self::new(Code::InvalidRequest, detail)
     }
 
     /// Creates a 401 problem with a `WWW-Authenticate` challenge.
-    pub(crate) fn unauthenticated(detail: impl Into<String>) -> Self {
+    pub fn unauthenticated(detail: impl Into<String>) -> Self {
         let challenge = HeaderValue::from_static("Bearer realm=\"atoll\"");
         Self::new(Code::Unauthenticated, detail).with_header(header::WWW_AUTHENTICATE, challenge)
     }
 
     /// Creates a 404 problem.
-    pub(crate) fn not_found(detail: impl Into<String>) -> Self {
+    pub fn not_found(detail: impl Into<String>) -> Self {
         Self::new(Code::NotFound, detail)
     }
 
     /// Creates a 413 problem that includes the limit.
-    pub(crate) fn too_large(label: &str, bytes_max: usize) -> Self {
+    pub fn too_large(label: &str, bytes_max: usize) -> Self {
         Self::new(
             Code::TooLarge,
             format!("{label} is larger than the limit of {bytes_max} bytes"),
@@ -228,7 +228,7 @@ impl Problem {
     }
 
     /// Creates a 500 problem with a generic message. The caller should log the cause.
-    pub(crate) fn internal() -> Self {
+    pub fn internal() -> Self {
         Self::new(
             Code::Internal,
             "internal error: see this node's log for the cause, or try another node",
@@ -237,46 +237,46 @@ impl Problem {
 
     /// Creates a 503 problem for a request that cannot currently be served with the required
     /// guarantee.
-    pub(crate) fn unavailable(detail: impl Into<String>) -> Self {
+    pub fn unavailable(detail: impl Into<String>) -> Self {
         Self::new(Code::Unavailable, detail)
     }
 
     /// Adds an extension member to the JSON body.
-    pub(crate) fn with(mut self, name: &'static str, value: Value) -> Self {
+    pub fn with(mut self, name: &'static str, value: Value) -> Self {
         self.0.fields.push((name, value));
         self
     }
 
     /// Adds a header.
-    pub(crate) fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
+    pub fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.0.headers.push((name, value));
         self
     }
 
     /// Adds a `Retry-After` header.
-    pub(crate) fn retry_after(self, seconds: u64) -> Self {
+    pub fn retry_after(self, seconds: u64) -> Self {
         self.with_header(header::RETRY_AFTER, seconds.into())
     }
 
-    pub(crate) fn code(&self) -> Code {
+    pub fn code(&self) -> Code {
         self.0.code
     }
 
     /// Appends `more` to the detail message.
-    pub(crate) fn append_detail(mut self, more: &str) -> Self {
+    pub fn append_detail(mut self, more: &str) -> Self {
         self.0.detail = format!("{}; {more}", self.0.detail);
         self
     }
 
     /// Attributes the problem to the batch operation at `position`.
-    pub(crate) fn for_operation(mut self, position: usize) -> Self {
+    pub fn for_operation(mut self, position: usize) -> Self {
         self.0.detail = format!("operations[{position}]: {}", self.0.detail);
         self.with("operation", position.into())
     }
 
     /// Adds `Idempotent-Replayed: true` if this error is the stored outcome of an earlier request
     /// with the same idempotency key.
-    pub(crate) fn replayed(self, is_replay: bool) -> Self {
+    pub fn replayed(self, is_replay: bool) -> Self {
         if !is_replay {
             return self;
         }
@@ -284,7 +284,7 @@ impl Problem {
     }
 
     /// Returns the status, JSON body and extra headers.
-    pub(crate) fn into_parts(self) -> (StatusCode, String, Vec<(HeaderName, HeaderValue)>) {
+    pub fn into_parts(self) -> (StatusCode, String, Vec<(HeaderName, HeaderValue)>) {
         let (name, status, title) = self.0.code.parts();
         let mut members = Map::new();
         members.insert("type".to_owned(), format!("urn:atoll:problem:{name}").into());
@@ -299,7 +299,7 @@ impl Problem {
     }
 
     /// Returns the human-readable message.
-    pub(crate) fn detail(&self) -> &str {
+    pub fn detail(&self) -> &str {
         &self.0.detail
     }
 }
@@ -321,7 +321,7 @@ impl IntoResponse for Problem {
 #[derive(Debug, ToSchema)]
 #[schema(as = Problem)]
 #[expect(dead_code, reason = "only describes the response in the OpenAPI document")]
-pub(crate) struct ProblemSchema {
+pub struct ProblemSchema {
     /// The problem type: `urn:atoll:problem:` followed by the code.
     #[schema(example = "urn:atoll:problem:invalid_request")]
     r#type: String,

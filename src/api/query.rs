@@ -3,15 +3,16 @@
 
 use std::borrow::Cow;
 
-use crate::api::endpoints::Parameter;
-use crate::api::path;
-use crate::api::problem::Problem;
-use crate::model::limits;
-use crate::model::request::PageRequest;
+use atoll_core::model::limits;
+use atoll_core::model::request::PageRequest;
+
+use crate::endpoints::Parameter;
+use crate::path;
+use crate::problem::Problem;
 
 /// The decoded query parameters of a request.
 #[derive(Debug, Default)]
-pub(crate) struct QueryParams {
+pub struct QueryParams {
     parameters: Vec<(&'static str, String)>,
 }
 
@@ -20,7 +21,7 @@ impl QueryParams {
     ///
     /// # Errors
     /// 400 if a parameter is not in `known`, is repeated or cannot be decoded.
-    pub(crate) fn parse(raw: Option<&str>, known: &[Parameter]) -> Result<Self, Problem> {
+    pub fn parse(raw: Option<&str>, known: &[Parameter]) -> Result<Self, Problem> {
         let mut query = Self::default();
         for pair in pairs(raw) {
             let (name, value) = pair?;
@@ -38,7 +39,7 @@ impl QueryParams {
     }
 
     /// Returns all parameters, sorted by name.
-    pub(crate) fn sorted(&self) -> Vec<(&'static str, &str)> {
+    pub fn sorted(&self) -> Vec<(&'static str, &str)> {
         let parameters = self.parameters.iter();
         let mut sorted: Vec<_> = parameters.map(|(name, value)| (*name, value.as_str())).collect();
         sorted.sort_unstable();
@@ -46,7 +47,7 @@ impl QueryParams {
     }
 
     /// Returns the decoded value of a parameter.
-    pub(crate) fn text(&self, name: &str) -> Option<&str> {
+    pub fn text(&self, name: &str) -> Option<&str> {
         self.parameters
             .iter()
             .find_map(|(key, value)| (*key == name).then_some(value.as_str()))
@@ -56,7 +57,7 @@ impl QueryParams {
     ///
     /// # Errors
     /// 400 unless the value is `true` or `false`.
-    pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
+    pub fn flag(&self, name: &str) -> Result<bool, Problem> {
         match self.text(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
@@ -70,7 +71,7 @@ impl QueryParams {
     ///
     /// # Errors
     /// 400 if the value is not a positive integer.
-    pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, Problem> {
+    pub fn number(&self, name: &str) -> Result<Option<u64>, Problem> {
         let Some(text) = self.text(name) else {
             return Ok(None);
         };
@@ -89,7 +90,7 @@ impl QueryParams {
     ///
     /// # Errors
     /// Same as [`QueryParams::number`].
-    pub(crate) fn limit(&self, default: usize, max: usize) -> Result<usize, Problem> {
+    pub fn limit(&self, default: usize, max: usize) -> Result<usize, Problem> {
         let limit = self.number("limit")?;
         Ok(limit.map_or(default, |limit| {
             usize::try_from(limit).map_or(max, |limit| limit.min(max))
@@ -100,7 +101,7 @@ impl QueryParams {
     ///
     /// # Errors
     /// 400 if either parameter is invalid.
-    pub(crate) fn page(&self) -> Result<PageRequest, Problem> {
+    pub fn page(&self) -> Result<PageRequest, Problem> {
         let limit = self.limit(limits::LISTING_DEFAULT, limits::LISTING_MAX)?;
         let after = self.key_text("after")?.map(str::to_owned);
         Ok(PageRequest { after, limit })
@@ -111,7 +112,7 @@ impl QueryParams {
     ///
     /// # Errors
     /// 400 if the value exceeds the maximum key length.
-    pub(crate) fn key_text(&self, name: &str) -> Result<Option<&str>, Problem> {
+    pub fn key_text(&self, name: &str) -> Result<Option<&str>, Problem> {
         let text = self.text(name).filter(|text| !text.is_empty());
         if text.is_some_and(|text| text.len() > limits::KEY_BYTES_MAX) {
             return Err(Problem::invalid(format!(
@@ -161,7 +162,7 @@ fn unknown(name: &str, known: &[Parameter]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::endpoints::KEYS as KNOWN;
+    use crate::endpoints::KEYS as KNOWN;
 
     #[test]
     fn parameters_use_form_decoding() {

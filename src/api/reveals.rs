@@ -4,25 +4,26 @@
 //! [`authorize`] runs before every handler of the native API. A handler that finds keys by itself
 //! also passes each result through a [`Viewer`].
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{Code, Problem};
-use crate::catalog::authorizer::{Authorizer, PolicyBudget};
-use crate::model::access::{Grant, Principal};
-use crate::model::bucket::Versioning;
-use crate::model::ids::Namespace;
-use crate::model::limits;
-use crate::model::object::NULL_VERSION;
-use crate::model::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
-use crate::model::record::{RecordId, RecordType};
+use atoll_cluster::metadata::authorizer::{Authorizer, PolicyBudget};
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket::Versioning;
+use atoll_core::model::objects::object::NULL_VERSION;
+use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::security::access::{Grant, Principal};
+use atoll_core::model::security::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
+
+use crate::http_request::HttpRequest;
+use crate::problem::{Code, Problem};
 
 /// Default page size of [`Reveals::Objects`] endpoints, which policies test as `s3:max-keys`. Each
 /// result costs several row reads, so pages are smaller than in a listing.
-pub(crate) const OBJECT_PAGE_DEFAULT: usize = 100;
+pub const OBJECT_PAGE_DEFAULT: usize = 100;
 
 /// The tenant data that an endpoint can return, or cause to be sent elsewhere. Every variant after
 /// `Settings` can also include settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reveals {
+pub enum Reveals {
     /// No tenant data, apart from the caller's own identity.
     Nothing,
     /// Names, settings and usage of tenants, namespaces, access keys and similar resources.
@@ -39,7 +40,7 @@ pub(crate) enum Reveals {
 
 impl Reveals {
     /// Returns whether the endpoint reveals keys that are not in the request.
-    pub(crate) fn lists_keys(self) -> bool {
+    pub fn lists_keys(self) -> bool {
         matches!(self, Self::Names | Self::Objects | Self::Values)
     }
 }
@@ -78,20 +79,20 @@ type Conditions = Vec<(ConditionKey, String)>;
 
 /// Decides which results a caller may receive: those that it could obtain with ordinary listings
 /// and reads.
-pub(crate) struct Viewer<'a> {
-    pub(crate) authorizer: &'a Authorizer,
-    pub(crate) reveals: Reveals,
-    pub(crate) principal: Principal,
-    pub(crate) grant: &'a Grant,
-    pub(crate) context: Option<&'a RequestContext>,
+pub struct Viewer<'a> {
+    pub authorizer: &'a Authorizer,
+    pub reveals: Reveals,
+    pub principal: Principal,
+    pub grant: &'a Grant,
+    pub context: Option<&'a RequestContext>,
     /// The prefix to which the request restricts its results.
-    pub(crate) prefix: &'a str,
+    pub prefix: &'a str,
     /// Whether the endpoint spans namespaces, like the audit log.
-    pub(crate) is_administrative: bool,
+    pub is_administrative: bool,
 }
 
 impl<'a> Viewer<'a> {
-    pub(crate) fn new(authorizer: &'a Authorizer, http: &HttpRequest<'a>) -> Self {
+    pub fn new(authorizer: &'a Authorizer, http: &HttpRequest<'a>) -> Self {
         Self {
             authorizer,
             reveals: http.endpoint.reveals,
@@ -104,7 +105,7 @@ impl<'a> Viewer<'a> {
     }
 
     /// Fails with 403 unless the caller has `permission`.
-    pub(crate) fn require(
+    pub fn require(
         &self,
         permission: Permission,
         namespace: &Namespace,
@@ -122,7 +123,7 @@ impl<'a> Viewer<'a> {
 
     /// Fails with 403 unless the caller may list the prefix. Without a `record_type`, objects are
     /// left to [`Self::may_see`], so that a caller without access to objects still receives records.
-    pub(crate) fn require_listing(
+    pub fn require_listing(
         &self,
         namespace: &Namespace,
         record_type: Option<RecordType>,
@@ -143,7 +144,7 @@ impl<'a> Viewer<'a> {
     }
 
     /// Returns whether the caller may receive the keys of a bucket's objects.
-    pub(crate) fn may_list(&self, bucket: &Namespace) -> Result<bool, Problem> {
+    pub fn may_list(&self, bucket: &Namespace) -> Result<bool, Problem> {
         Ok(self.reveals.lists_keys()
             && (self.is_unrestricted(bucket)
                 || self.allows_listing(Permission::ListBucket, bucket, Vec::new())?))
@@ -151,7 +152,7 @@ impl<'a> Viewer<'a> {
 
     /// Returns whether the caller may receive the key and content of a record. `version` and `tags`
     /// apply only to objects.
-    pub(crate) fn may_see(
+    pub fn may_see(
         &self,
         record: &RecordId,
         version: Option<&str>,
@@ -195,7 +196,7 @@ impl<'a> Viewer<'a> {
 
     /// Returns whether the caller is exempt from a bucket's policy. A tenant must not be able to
     /// hide entries from the cluster's administrators.
-    pub(crate) fn is_exempt(&self, bucket: &Namespace) -> bool {
+    pub fn is_exempt(&self, bucket: &Namespace) -> bool {
         self.is_administrative
             && (self.principal == Principal::Operator || self.grant.tenant != bucket.tenant())
     }

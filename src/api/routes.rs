@@ -3,9 +3,9 @@
 //! Paths are matched before percent-decoding. Literals must match exactly. A path parameter matches
 //! any segment, even an empty one, so that the handler can return a specific error.
 
-use crate::api::endpoints::{Endpoint, RouteMatch, Verb};
-use crate::api::health;
-use crate::api::v1::{auth, cluster, data, topology};
+use crate::endpoints::{Endpoint, RouteMatch, Verb};
+use crate::health;
+use crate::v1::{auth, cluster, data, topology};
 
 /// Returns the sections of the endpoint table. Record endpoints come first because they are
 /// requested most often.
@@ -30,13 +30,13 @@ fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
 }
 
 /// Iterates over all endpoints.
-pub(crate) fn all() -> impl Iterator<Item = &'static Endpoint> {
+pub fn all() -> impl Iterator<Item = &'static Endpoint> {
     sections().flatten()
 }
 
 /// Finds the endpoint for a method and raw path. If the path exists but does not support the
 /// method, returns an endpoint for another method so that the caller can respond with 405.
-pub(crate) fn find(verb: Option<Verb>, path: &str) -> Option<RouteMatch<'_>> {
+pub fn find(verb: Option<Verb>, path: &str) -> Option<RouteMatch<'_>> {
     let verb = match verb {
         Some(Verb::Head) => Some(Verb::Get),
         other => other,

@@ -1,19 +1,19 @@
 //! Propagates a request's trace context from the `traceparent` header to logs, spans and errors.
 
+use atoll_core::model::limits;
+use atoll_core::model::trace::{TraceContext, TraceId};
+use atoll_runtime::telemetry::tracer::{RequestTrace, Tracer};
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode, header};
 use serde_json::{Map, Value};
 
-use crate::api::RequestKind;
-use crate::api::headers::TRACEPARENT;
-use crate::api::problem::PROBLEM_MEDIA_TYPE;
-use crate::model::limits;
-use crate::model::trace::{TraceContext, TraceId};
-use crate::telemetry::tracer::{RequestTrace, Tracer};
+use crate::RequestKind;
+use crate::headers::TRACEPARENT;
+use crate::problem::PROBLEM_MEDIA_TYPE;
 
 /// Parses `traceparent`. As W3C Trace Context requires, an invalid or repeated header is ignored
 /// and never fails the request.
-pub(crate) fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
+pub fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
     let mut values = headers.get_all(&TRACEPARENT).iter();
     let only = values.next().filter(|_| values.next().is_none())?;
     only.to_str().ok()?.parse().ok()
@@ -21,7 +21,7 @@ pub(crate) fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
 
 /// Returns a span that adds the trace ID to log lines, or a disabled span if the request is not
 /// traced.
-pub(crate) fn log_span(trace: Option<&RequestTrace>) -> tracing::Span {
+pub fn log_span(trace: Option<&RequestTrace>) -> tracing::Span {
     trace.map_or_else(tracing::Span::none, |trace| {
         let context = trace.context;
         tracing::info_span!("request", trace_id = %context.trace, span_id = %context.span)
@@ -29,7 +29,7 @@ pub(crate) fn log_span(trace: Option<&RequestTrace>) -> tracing::Span {
 }
 
 /// Ends a request's span, and logs server errors.
-pub(crate) fn end(tracer: &Tracer, trace: &RequestTrace, kind: RequestKind, status: StatusCode) {
+pub fn end(tracer: &Tracer, trace: &RequestTrace, kind: RequestKind, status: StatusCode) {
     if status.is_server_error() {
         let (method, route) = (kind.method(), kind.route());
         log_span(Some(trace)).in_scope(|| {
@@ -48,7 +48,7 @@ pub(crate) fn end(tracer: &Tracer, trace: &RequestTrace, kind: RequestKind, stat
 
 /// Adds `trace_id` to a problem response so that the client can search for it. Applies to traced
 /// requests and to any request with a valid `traceparent`.
-pub(crate) async fn add_to_problem(
+pub async fn add_to_problem(
     response: Response<Body>,
     headers: &HeaderMap,
     trace: Option<&RequestTrace>,

@@ -3,9 +3,8 @@
 //! A [`Secret`] never encrypts anything directly. Every message and every segment has its own
 //! AES-256-GCM key, derived with HMAC-SHA256 from a purpose and a random salt.
 
+use atoll_crypto::{KeyBytes, SingleUseKey, random};
 use ring::hmac;
-
-use crate::crypto::{self, KeyBytes, SingleUseKey, random};
 
 /// Length of the salt of a message. Collisions are negligible for any number of objects per key.
 const SALT_BYTES: usize = 24;
@@ -27,7 +26,7 @@ impl Secret {
     /// Derives a key. `purpose` must not contain a NUL byte.
     pub fn derive(&self, purpose: &str, salt: &[u8]) -> KeyBytes {
         let input = [purpose.as_bytes(), &[0], salt].concat();
-        crypto::derive(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), &input)
+        atoll_crypto::derive(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), &input)
     }
 
     /// Encrypts a short message.
@@ -42,7 +41,7 @@ impl Secret {
     /// or if the ciphertext was modified.
     pub fn open(&self, purpose: &str, sealed: &[u8]) -> Option<Vec<u8>> {
         let (ciphertext, salt) = sealed.split_last_chunk::<SALT_BYTES>()?;
-        crypto::open_single_use(&self.derive(purpose, salt), &[], ciphertext)
+        atoll_crypto::open_single_use(&self.derive(purpose, salt), &[], ciphertext)
     }
 
     /// Encrypts a data key.

@@ -4,6 +4,8 @@ use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
+use atoll_core::config::oidc::secure_url;
+use atoll_net::https::{ClientTls, http_client};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::http::request::Builder;
@@ -11,24 +13,21 @@ use hyper::http::response::Parts;
 use hyper::{Request, StatusCode, header};
 use serde::de::DeserializeOwned;
 
-use crate::config::oidc::secure_url;
-use crate::transport::https::{ClientTls, http_client};
-
 /// Timeout for one request. Shorter than the CLI's timeout, so that users get a specific error.
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum response size. Large key sets with certificate chains take about 30 KB.
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
-pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
+pub type BoxError = Box<dyn Error + Send + Sync>;
 
-pub(crate) async fn get<T: DeserializeOwned>(ca_file: Option<&Path>, url: &str) -> Result<T, BoxError> {
+pub async fn get<T: DeserializeOwned>(ca_file: Option<&Path>, url: &str) -> Result<T, BoxError> {
     match send(ca_file, url, Request::builder(), String::new()).await? {
         (head, body) if head.status == StatusCode::OK => Ok(serde_json::from_slice(&body)?),
         (head, _) => Err(format!("{url} returned {}", head.status).into()),
     }
 }
 
-pub(crate) async fn send(
+pub async fn send(
     ca_file: Option<&Path>,
     url: &str,
     request: Builder,

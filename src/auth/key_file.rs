@@ -6,11 +6,11 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use atoll_net::certificates::{Overwrite, write_atomic};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-use crate::auth::{SECRET_BYTES, new_secret};
-use crate::transport::certificates::{Overwrite, write_atomic};
+use crate::{SECRET_BYTES, new_secret};
 
 /// Name of the key file in a node's certificate directory.
 pub const FILE_NAME: &str = "auth.key";

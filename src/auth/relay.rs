@@ -3,8 +3,9 @@
 //! TLS alone would let the holder of a stolen node certificate collect clients' credentials and
 //! forge their source addresses.
 
-use crate::auth::{AuthKey, random};
-use crate::crypto::{NONCE_BYTES, SharedKey};
+use atoll_crypto::{NONCE_BYTES, SharedKey};
+
+use crate::{AuthKey, random};
 
 /// The cipher for one version of `auth.key`. On a node without that file, the cipher leaves
 /// messages unchanged.

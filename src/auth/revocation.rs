@@ -1,11 +1,11 @@
 //! The signed record that stores a list of revoked sessions.
 
+use atoll_core::format::codec;
+use atoll_core::model::security::access::{RevocationScope, RevokedSessions};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::{AuthKey, Version};
-use crate::model::access::{RevocationScope, RevokedSessions};
-use crate::wire::codec;
+use crate::{AuthKey, Version};
 
 const FORMAT: u8 = 1;
 

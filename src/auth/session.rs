@@ -1,16 +1,16 @@
 //! Stateless sessions, and the encrypted tickets in which clients store them (decision 0077).
 
+use atoll_core::format::codec;
+use atoll_core::model::ids::ProviderName;
+use atoll_core::model::security::access::{AccessKeyId, Principal, SessionOwner, UserPrincipal};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_crypto::SingleUseKey;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::AuthKey;
-use crate::crypto::{self, SingleUseKey};
-use crate::model::access::{AccessKeyId, Principal, SessionOwner, UserPrincipal};
-use crate::model::hlc::WallTime;
-use crate::model::ids::ProviderName;
-use crate::wire::codec;
+use crate::AuthKey;
 
 const SALT_BYTES: usize = 24;
 
@@ -80,7 +80,7 @@ pub struct SessionOrigin {
 impl SessionOrigin {
     /// Starts a new session.
     pub fn new(at: WallTime) -> Self {
-        Self::of_token(&crate::auth::new_secret(), at)
+        Self::of_token(&crate::new_secret(), at)
     }
 
     /// Identifies a token that no node issued. `text` must exclude the signature, which can have
@@ -180,7 +180,8 @@ pub trait Ticket: Serialize + DeserializeOwned {
     /// nodes may not have loaded the newer versions yet.
     fn seal(&self, auth_key: &AuthKey) -> String {
         let secret = &auth_key.oldest().ticket_key;
-        let (key, salt) = SingleUseKey::generate(|salt: &[u8; SALT_BYTES]| crypto::derive(secret, salt));
+        let (key, salt) =
+            SingleUseKey::generate(|salt: &[u8; SALT_BYTES]| atoll_crypto::derive(secret, salt));
         let mut bytes = self.to_bytes();
         key.seal(Self::PURPOSE.as_bytes(), &mut bytes);
         URL_SAFE_NO_PAD.encode([salt.as_slice(), bytes.as_slice()].concat())
@@ -191,8 +192,8 @@ pub trait Ticket: Serialize + DeserializeOwned {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (salt, ciphertext) = bytes.split_at_checked(SALT_BYTES)?;
         auth_key.versions().find_map(|version| {
-            let key = crypto::derive(&version.ticket_key, salt);
-            let plaintext = crypto::open_single_use(&key, Self::PURPOSE.as_bytes(), ciphertext)?;
+            let key = atoll_crypto::derive(&version.ticket_key, salt);
+            let plaintext = atoll_crypto::open_single_use(&key, Self::PURPOSE.as_bytes(), ciphertext)?;
             Self::from_bytes(&plaintext)
         })
     }

@@ -22,11 +22,11 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 
 /// Placeholder for the hash of an unsigned body.
-pub(crate) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
+pub const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 
 /// Signs a request and all of its headers, which must include `Host`. `target` is the encoded path
 /// and query. `payload` is the hash of the body, or [`UNSIGNED`].
-pub(crate) fn sign(
+pub fn sign(
     (method, target): (&str, &str),
     headers: &mut HeaderMap,
     (id, secret): (&str, &str),
@@ -69,7 +69,7 @@ pub(crate) fn sign(
 
 /// Returns the encoded path and query of a presigned GET request for an object. `parameters` must
 /// include `X-Amz-Expires`.
-pub(crate) fn presign(
+pub fn presign(
     (host, bucket, key): (&str, &str, &str),
     parameters: &[(&str, &str)],
     (id, secret): (&str, &str),
@@ -121,7 +121,7 @@ fn signature(secret: &str, time: &str, scope: &str, canonical: &str) -> String {
 }
 
 /// Returns the hex-encoded SHA-256 of `bytes`.
-pub(crate) fn hash(bytes: &[u8]) -> String {
+pub fn hash(bytes: &[u8]) -> String {
     HEXLOWER.encode(digest::digest(&digest::SHA256, bytes).as_ref())
 }
 

@@ -6,19 +6,19 @@
 
 use std::sync::LazyLock;
 
+use atoll_core::format::access_key::SignedKey;
+use atoll_core::format::codec;
+use atoll_core::model::limits;
+use atoll_core::model::security::policy::Policy;
+use atoll_core::model::time::hlc::WallTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use data_encoding::HEXLOWER;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::session::{SessionOrigin, Parent, Session};
-use crate::auth::{ANONYMOUS_SECRET, AuthKey, Version};
-use crate::model::hlc::WallTime;
-use crate::model::limits;
-use crate::model::policy::Policy;
-use crate::wire::access_key::SignedKey;
-use crate::wire::codec;
+use crate::session::{Parent, Session, SessionOrigin};
+use crate::{ANONYMOUS_SECRET, AuthKey, Version};
 
 /// Access key ID prefix reserved for temporary credentials.
 pub const ID_PREFIX: &str = "temp";
@@ -110,13 +110,19 @@ impl TemporaryKey {
         (id, token): (&str, &str),
         now: WallTime,
     ) -> Result<(Self, String), CredentialTokenError> {
-        let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| CredentialTokenError::Unknown)?;
+        let bytes = URL_SAFE_NO_PAD
+            .decode(token)
+            .map_err(|_| CredentialTokenError::Unknown)?;
         let signed = SignedKey::decode(&bytes).map_err(|_| CredentialTokenError::Unknown)?;
         let version = auth_key.map_or(Some(&*ANONYMOUS_VERSION), |key| key.version(signed.version));
         let version = version.filter(|_| id == derive_id(&signed));
         let version = version.ok_or(CredentialTokenError::Unknown)?;
-        hmac::verify(&version.token_key, &signed.key, &signed.proof).map_err(|_| CredentialTokenError::Unknown)?;
-        let decoded = signed.key.strip_prefix(&[FORMAT]).and_then(SessionOrigin::split::<Self>);
+        hmac::verify(&version.token_key, &signed.key, &signed.proof)
+            .map_err(|_| CredentialTokenError::Unknown)?;
+        let decoded = signed
+            .key
+            .strip_prefix(&[FORMAT])
+            .and_then(SessionOrigin::split::<Self>);
         let (mut key, origin) = decoded.ok_or(CredentialTokenError::Unknown)?;
         key.origin = origin;
         key.origin.credentials = parse_id(id);
@@ -162,8 +168,8 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::auth::key_file::generate_line;
-    use crate::auth::new_key_id;
+    use crate::key_file::generate_line;
+    use crate::new_key_id;
 
     const END_MS: u64 = 1_800_000_000_000;
 
@@ -234,7 +240,10 @@ mod tests {
             );
         }
         let anonymous = temporary().issue(None);
-        assert_eq!(read(None, &anonymous, END_MS - 1), Err(CredentialTokenError::Unknown));
+        assert_eq!(
+            read(None, &anonymous, END_MS - 1),
+            Err(CredentialTokenError::Unknown)
+        );
         assert_eq!(
             read(Some(&auth_key), &anonymous, END_MS - 1),
             Err(CredentialTokenError::Unknown)

@@ -6,8 +6,8 @@
 
 use data_encoding::BASE64URL_NOPAD;
 
-use crate::auth::AuthKey;
-use crate::auth::envelope::Secret;
+use crate::AuthKey;
+use crate::envelope::Secret;
 
 /// The first byte of a token. Differs from that of an unsealed feed cursor.
 const FORMAT: u8 = 2;
@@ -77,7 +77,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::auth::key_file::generate_line;
+    use crate::key_file::generate_line;
 
     fn auth_key(text: &str) -> AuthKey {
         AuthKey::parse(Path::new("auth.key"), text).unwrap()

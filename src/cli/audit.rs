@@ -3,20 +3,20 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use atoll_auth::audit::{AuditError, AuditLine, AuditReport, read_files, verify};
+use atoll_runtime::env::clock::format_time;
+use atoll_runtime::env::error_chain;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::auth::audit::{AuditError, AuditReport, AuditLine, read_files, verify};
-use crate::cli::client::credentials;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::text;
-use crate::ports::clock::format_time;
-use crate::ports::error_chain;
+use crate::client::credentials;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::text;
 
 /// Subcommands of `audit`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum AuditCommand {
+pub enum AuditCommand {
     /// Print a node's audit log
     #[command(after_help = "Example:
   atoll audit show --data /var/lib/atoll --since 2h --who ada
@@ -50,14 +50,14 @@ also detects a truncated log. Exits with code 1 if verification fails.")]
 
 /// Arguments that locate an audit log.
 #[derive(Debug, Args)]
-pub(crate) struct LogArgs {
+pub struct LogArgs {
     /// Data directory of the node; the node may be running
     #[arg(long, value_name = "DIR", default_value = "/var/lib/atoll")]
     data: PathBuf,
 }
 
 /// Runs `audit`.
-pub(crate) async fn run(command: AuditCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: AuditCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         AuditCommand::Show {
             log,
@@ -199,8 +199,9 @@ fn parse_since(text: &str) -> Result<SystemTime, String> {
 
 #[cfg(test)]
 mod tests {
+    use atoll_auth::audit::AuditCall;
+
     use super::*;
-    use crate::auth::audit::AuditCall;
 
     #[test]
     fn untrusted_input_is_escaped_to_one_line() {

@@ -3,22 +3,22 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use atoll_api::v1::cluster::backups::{Backup, BackupJob, BackupJobs, Backups, ColdStoreOwner, JobProgress};
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::ids::BackupName;
+use atoll_services::backup::{self, JobProgressTracker, Target};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use indicatif::{HumanBytes, HumanDuration, ProgressBar};
 use tokio::time::{Instant, sleep};
 
-use crate::api::v1::cluster::backups::{Backup, BackupJob, BackupJobs, Backups, ColdStoreOwner, JobProgress};
-use crate::backup::{self, JobProgressTracker, Target};
-use crate::cli::client::{Client, Request, RequestPath};
-use crate::cli::client_command::Context;
-use crate::cli::connection::ConnectionArgs;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::recovery_secrets::SecretsCommand;
-use crate::cli::restore::{self, RestoreArgs};
-use crate::cli::text;
-use crate::config::ClusterConfig;
-use crate::model::ids::BackupName;
+use crate::client::{Client, Request, RequestPath};
+use crate::client_command::Context;
+use crate::connection::ConnectionArgs;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::recovery_secrets::SecretsCommand;
+use crate::restore::{self, RestoreArgs};
+use crate::text;
 
 const BACKUPS: &str = "/v1/cluster/backups";
 const JOBS: &str = "/v1/cluster/backup-jobs";
@@ -36,7 +36,7 @@ pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(180);
     after_help = "Backups are defined by [[backup]] tables in regions.toml, and run continuously.
 Jobs run in the cluster. They continue if the command is interrupted or a node restarts."
 )]
-pub(crate) enum BackupCommand {
+pub enum BackupCommand {
     /// Archive all changes so far, and wait until they are restorable
     Create {
         #[command(flatten)]
@@ -97,7 +97,7 @@ pub(crate) enum BackupCommand {
 
 /// Arguments common to all jobs.
 #[derive(Debug, Args)]
-pub(crate) struct JobArgs {
+pub struct JobArgs {
     /// Name of the backup; optional if there is only one
     pub(super) backup: Option<BackupName>,
     /// Return once the job has been accepted
@@ -110,7 +110,7 @@ pub(super) fn flag(name: &'static str, is_set: bool) -> (&'static str, Option<&'
 }
 
 /// Runs `backup`.
-pub(crate) async fn run(command: BackupCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: BackupCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         BackupCommand::List { config } => list(config.as_deref(), context).await,
         BackupCommand::Create { job, snapshot } => {
@@ -348,7 +348,11 @@ pub(super) fn ignore_closed_output(printed: Result<(), CliError>) -> Result<(), 
     }
 }
 
-async fn verify_offline(args: &JobArgs, config: &Path, context: &mut Context) -> Result<CommandOutcome, CliError> {
+async fn verify_offline(
+    args: &JobArgs,
+    config: &Path,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
     let backups = ClusterConfig::load(config)?.backups;
     let config = &backups[select(
         args,

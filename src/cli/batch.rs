@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::limits;
 use clap::Args;
 
-use crate::cli::args::{self, IdempotencyArgs, ValueSource};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::model::ids::Namespace;
-use crate::model::limits;
+use crate::args::{self, IdempotencyArgs, ValueSource};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
 
 /// Arguments of `batch`.
 #[derive(Debug, Args)]
@@ -19,7 +19,7 @@ use crate::model::limits;
     {\"op\":\"add\",\"type\":\"counter\",\"key\":\"{u42}:orders\",\"add\":1}]}' | atoll batch shop -
 
 All keys need the same tag in braces, which places them in the same partition.")]
-pub(crate) struct BatchArgs {
+pub struct BatchArgs {
     /// The namespace: 2 to 63 characters of a-z, 0-9 and '-'
     namespace: Namespace,
     /// JSON file in the body format of POST /v1/data/{namespace}/batch; `-` reads stdin
@@ -29,7 +29,7 @@ pub(crate) struct BatchArgs {
 }
 
 /// Runs `batch` and prints the response as JSON.
-pub(crate) async fn run(args: BatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: BatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let source = if args.file.as_os_str() == "-" {
         ValueSource::Stdin
     } else {

@@ -1,22 +1,22 @@
 //! `atoll bucket`: manages buckets, their consistency, versioning, search index and access logs.
 
+use atoll_core::model::cluster::placement::{PlacementError, PlacementName};
+use atoll_core::model::ids::RegionId;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, json};
 
-use crate::cli::bucket_logging::{self, LoggingArgs};
-use crate::cli::client::options::Consistency;
-use crate::cli::client::s3::{BucketXml, parse_bucket};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::lock::BucketLockArgs;
-use crate::cli::object::S3Args;
-use crate::cli::placement::{is_selected, reject_option};
-use crate::model::ids::RegionId;
-use crate::model::placement::{PlacementError, PlacementName};
+use crate::bucket_logging::{self, LoggingArgs};
+use crate::client::options::Consistency;
+use crate::client::s3::{BucketXml, parse_bucket};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
+use crate::lock::BucketLockArgs;
+use crate::object::S3Args;
+use crate::placement::{is_selected, reject_option};
 
 /// Arguments of `bucket`.
 #[derive(Debug, Args)]
-pub(crate) struct BucketArgs {
+pub struct BucketArgs {
     #[command(flatten)]
     s3: S3Args,
     #[command(subcommand)]
@@ -95,7 +95,7 @@ enum VersioningChange {
 }
 
 /// Runs `bucket`.
-pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: BucketArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let placement = context.connection.options.placement.take();
     if !matches!(
         args.command,

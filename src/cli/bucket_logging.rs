@@ -1,13 +1,13 @@
 //! `atoll bucket logging`: shows and changes a bucket's server access logging.
 
+use atoll_core::model::security::policy::LOG_SERVICE;
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::cli::client::ClientError;
-use crate::cli::client::s3::{Logging, S3Client, parse_bucket};
-use crate::cli::client_command::Context;
-use crate::cli::error::CliError;
-use crate::model::policy::LOG_SERVICE;
+use crate::client::ClientError;
+use crate::client::s3::{Logging, S3Client, parse_bucket};
+use crate::client_command::Context;
+use crate::error::CliError;
 
 /// Arguments of `bucket logging`.
 #[derive(Debug, Args)]

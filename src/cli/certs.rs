@@ -3,16 +3,15 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use clap::{Args, Subcommand};
-
-use crate::model::ids::{ClusterName, NodeId, RegionId};
-use crate::transport::certificates::{
+use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
+use atoll_net::certificates::{
     CertificateAuthority, CertificateDir, CertificateError, Overwrite, Validity, create_ca,
 };
+use clap::{Args, Subcommand};
 
 /// Manage the certificates that nodes use to authenticate each other.
 #[derive(Debug, Subcommand)]
-pub(crate) enum CertsCommand {
+pub enum CertsCommand {
     /// Create the CA for a new cluster: ca.pem, which every node needs, and ca.key, which must stay
     /// private
     Init(InitArgs),
@@ -28,7 +27,7 @@ pub(crate) enum CertsCommand {
 
 /// Arguments of `atoll certs init`.
 #[derive(Debug, Args)]
-pub(crate) struct InitArgs {
+pub struct InitArgs {
     /// Name of the cluster, as in regions.toml
     #[arg(long, value_name = "NAME")]
     cluster: ClusterName,
@@ -48,7 +47,7 @@ pub(crate) struct InitArgs {
 
 /// Arguments of `atoll certs retire`.
 #[derive(Debug, Args)]
-pub(crate) struct RetireArgs {
+pub struct RetireArgs {
     /// Directory containing ca.pem, ca.key and the node certificates
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -56,7 +55,7 @@ pub(crate) struct RetireArgs {
 
 /// Arguments of `atoll certs revoke`.
 #[derive(Debug, Args)]
-pub(crate) struct RevokeArgs {
+pub struct RevokeArgs {
     /// A node name, to revoke all certificates issued to it so far, or the SHA-256 fingerprint of
     /// one certificate
     #[arg(value_name = "NODE|FINGERPRINT")]
@@ -68,7 +67,7 @@ pub(crate) struct RevokeArgs {
 
 /// Arguments of `atoll certs issue`.
 #[derive(Debug, Args)]
-pub(crate) struct IssueArgs {
+pub struct IssueArgs {
     /// Region of the node, as in regions.toml
     #[arg(long, value_name = "REGION")]
     region: RegionId,
@@ -88,7 +87,7 @@ pub(crate) struct IssueArgs {
 
 /// Arguments of `atoll certs https`.
 #[derive(Debug, Args)]
-pub(crate) struct HttpsArgs {
+pub struct HttpsArgs {
     /// Host names and IP addresses that clients use to reach the nodes; a wildcard such as
     /// `*.example.org` matches one label
     #[arg(long = "host", value_name = "HOST", required = true, value_delimiter = ',')]
@@ -106,7 +105,7 @@ pub(crate) struct HttpsArgs {
 
 impl CertsCommand {
     /// Runs the command and returns a summary of the files written and the next steps.
-    pub(crate) fn run(self) -> Result<String, CertificateError> {
+    pub fn run(self) -> Result<String, CertificateError> {
         let now = SystemTime::now();
         match self {
             Self::Init(args) => init(&args, now),

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use atoll_api::v1::cluster::configuration::Configuration;
 use clap::Subcommand;
 
-use crate::api::v1::cluster::configuration::Configuration;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
 
 /// Interval between checks for whether a reload has taken effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum ConfigCommand {
+pub enum ConfigCommand {
     /// Show the active version of regions.toml
     Show,
     /// Reload the node's regions.toml without a restart
@@ -32,7 +32,7 @@ data are rejected. Reload one node at a time:
 }
 
 /// Runs `config`.
-pub(crate) async fn run(command: ConfigCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: ConfigCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (mut raw, mut current) = match command {
         ConfigCommand::Show => client.configuration().await?,

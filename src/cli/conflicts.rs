@@ -1,15 +1,15 @@
 //! `atoll conflicts`: lists and restores the losing versions in the conflict log.
 
+use atoll_core::model::ids::Namespace;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::pages::Paginator;
-use crate::cli::text;
-use crate::model::ids::Namespace;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
+use crate::pages::Paginator;
+use crate::text;
 
 /// Maximum number of characters to display from a losing value.
 const VALUE_CHARS_SHOWN: usize = 60;
@@ -23,7 +23,7 @@ const VALUE_CHARS_SHOWN: usize = 60;
 
 Prints one line per losing version, starting with its time and ID. --json prints one object per
 line, with the full value.")]
-pub(crate) struct ConflictsArgs {
+pub struct ConflictsArgs {
     /// Only show conflicts in this namespace
     #[arg(long)]
     namespace: Option<Namespace>,
@@ -44,7 +44,7 @@ enum ConflictsCommand {
 }
 
 /// Runs `conflicts`.
-pub(crate) async fn run(args: ConflictsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: ConflictsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     if let Some(ConflictsCommand::Restore { id }) = &args.command {
         client.restore_conflict(id).await?;

@@ -2,13 +2,13 @@
 
 use clap::Args;
 
-use crate::cli::client::options::RequestOptions;
-use crate::cli::client::{Client, ClientError};
-use crate::cli::endpoints::BaseUrl;
+use crate::client::options::RequestOptions;
+use crate::client::{Client, ClientError};
+use crate::endpoints::BaseUrl;
 
 /// Connection and output options.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct ConnectionArgs {
+pub struct ConnectionArgs {
     /// Node to connect to; may be repeated
     ///
     /// Data commands use the first endpoint. `status` and `digest` query all endpoints and reach
@@ -22,19 +22,19 @@ pub(crate) struct ConnectionArgs {
         global = true,
         help_heading = "Connection"
     )]
-    pub(crate) endpoints: Vec<BaseUrl>,
+    pub endpoints: Vec<BaseUrl>,
 
     /// Print structured output as JSON
     #[arg(long, global = true, help_heading = "Connection")]
-    pub(crate) json: bool,
+    pub json: bool,
 
     #[command(flatten)]
-    pub(crate) options: RequestOptions,
+    pub options: RequestOptions,
 }
 
 impl ConnectionArgs {
     /// Returns the configured endpoints, or the default endpoint if there are none.
-    pub(crate) fn nodes(&self) -> Vec<BaseUrl> {
+    pub fn nodes(&self) -> Vec<BaseUrl> {
         if self.endpoints.is_empty() {
             return vec![BaseUrl::default_node()];
         }
@@ -42,7 +42,7 @@ impl ConnectionArgs {
     }
 
     /// Creates a client for the first endpoint, which data commands use.
-    pub(crate) fn client(&self) -> Result<Client, ClientError> {
+    pub fn client(&self) -> Result<Client, ClientError> {
         Client::new(self.nodes().swap_remove(0), &self.options)
     }
 }

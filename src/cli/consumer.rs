@@ -1,18 +1,18 @@
 //! `atoll consumer`: lists and deletes durable log consumers.
 
+use atoll_api::v1::cluster::consumers::Consumers;
+use atoll_core::model::ids::Namespace;
 use clap::Subcommand;
 use indicatif::HumanBytes;
 
-use crate::api::v1::cluster::consumers::Consumers;
-use crate::cli::client::{Request, RequestPath};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::text;
-use crate::model::ids::Namespace;
+use crate::client::{Request, RequestPath};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
+use crate::text;
 
 /// Subcommands of `consumer`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum ConsumerCommand {
+pub enum ConsumerCommand {
     /// List the backups, sinks and named feed consumers for which logs are retained
     List {
         /// List only the named consumers of this namespace, which needs no admin key
@@ -30,7 +30,7 @@ pub(crate) enum ConsumerCommand {
 }
 
 /// Runs `consumer`.
-pub(crate) async fn run(command: ConsumerCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: ConsumerCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (ConsumerCommand::List { namespace } | ConsumerCommand::Delete { namespace, .. }) = &command;
     let path = match namespace {

@@ -3,14 +3,14 @@
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
+use atoll_api::v1::cluster::departures::RegionDetail;
+use atoll_core::model::ids::RegionId;
 use clap::Args;
 
-use crate::api::v1::cluster::departures::RegionDetail;
-use crate::cli::client::Client;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::{durability, text};
-use crate::model::ids::RegionId;
+use crate::client::Client;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::{durability, text};
 
 /// Interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -19,7 +19,7 @@ const HOMES_SHOWN_MAX: usize = 20;
 
 /// Arguments common to `decommission` and `evict`.
 #[derive(Debug, Args)]
-pub(crate) struct DepartureArgs {
+pub struct DepartureArgs {
     /// Name of the region
     region: RegionId,
     /// Region that takes over the homes; defaults to the endpoint's region, or to the first other
@@ -33,7 +33,7 @@ pub(crate) struct DepartureArgs {
 
 /// Arguments of `region decommission`.
 #[derive(Debug, Args)]
-pub(crate) struct DecommissionArgs {
+pub struct DecommissionArgs {
     #[command(flatten)]
     departure: DepartureArgs,
     /// Cancel a decommission that is in progress
@@ -46,7 +46,7 @@ pub(crate) struct DecommissionArgs {
 
 /// Arguments of `region evict`.
 #[derive(Debug, Args)]
-pub(crate) struct EvictArgs {
+pub struct EvictArgs {
     #[command(flatten)]
     departure: DepartureArgs,
     /// Skip the confirmation prompt
@@ -60,7 +60,7 @@ pub(crate) struct EvictArgs {
     abandon_objects: bool,
 }
 
-pub(crate) async fn decommission(args: DecommissionArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn decommission(args: DecommissionArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let DepartureArgs {
         region, successor, ..
@@ -89,7 +89,7 @@ pub(crate) async fn decommission(args: DecommissionArgs, context: &mut Context) 
     follow(&client, &args.departure, context).await
 }
 
-pub(crate) async fn evict(args: EvictArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn evict(args: EvictArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = durability::survey_client(context)?;
     let DepartureArgs {
         region, successor, ..
@@ -162,7 +162,11 @@ fn confirm(region: RegionId) -> Result<(), CliError> {
 }
 
 /// Prints the progress until the region has been removed and all its homes have moved.
-async fn follow(client: &Client, args: &DepartureArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+async fn follow(
+    client: &Client,
+    args: &DepartureArgs,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
     let (region, mut last_reported) = (args.region, String::new());
     loop {
         let (raw, detail) = client.region(region).await?;

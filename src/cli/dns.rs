@@ -5,29 +5,29 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use atoll_api::v1::cluster::dns::DnsStatus;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::ids::RegionId;
+use atoll_node::init_telemetry;
+use atoll_runtime::env::error_chain;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
-use crate::api::v1::cluster::dns::DnsStatus;
-use crate::cli::client::{Request, RequestPath};
-use crate::cli::client_command::{self, Context};
-use crate::cli::connection::ConnectionArgs;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::node::signals::{ServerSignal, ProcessSignals};
-use crate::cli::node::telemetry::LogFormat;
-use crate::cli::{node, text};
-use crate::config::ClusterConfig;
-use crate::dns::{DnsServer, Zone};
-use crate::model::ids::RegionId;
-use crate::node::init_telemetry;
-use crate::ports::error_chain;
+use crate::client::{Request, RequestPath};
+use crate::client_command::{self, Context};
+use crate::connection::ConnectionArgs;
+use crate::dns_server::{DnsServer, Zone};
+use crate::error::{CliError, CommandOutcome};
+use crate::node::signals::{ProcessSignals, ServerSignal};
+use crate::node::telemetry::LogFormat;
+use crate::{node, text};
 
 const PATH: &str = "/v1/cluster/dns";
 
 /// Subcommands of `dns`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum DnsCommand {
+pub enum DnsCommand {
     /// Run an authoritative name server that returns the nearest healthy region
     ///
     /// SIGHUP reloads regions.toml, the CA certificates and the GeoIP database.
@@ -48,7 +48,7 @@ pub(crate) enum DnsCommand {
 
 /// Arguments of `atoll dns serve`.
 #[derive(Debug, Args)]
-pub(crate) struct DnsServeArgs {
+pub struct DnsServeArgs {
     /// Cluster configuration file with a `dns` table
     #[arg(long, value_name = "FILE", default_value = "regions.toml")]
     config: PathBuf,
@@ -67,7 +67,7 @@ pub(crate) struct DnsServeArgs {
 }
 
 impl DnsCommand {
-    pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
+    pub fn run(self, connection: ConnectionArgs) -> ExitCode {
         match self {
             Self::Serve(args) => {
                 let is_json = args.log_format == LogFormat::Json;
@@ -166,7 +166,11 @@ async fn status(context: &mut Context) -> Result<CommandOutcome, CliError> {
     Ok(CommandOutcome::Success)
 }
 
-async fn set_drained(context: &mut Context, region: RegionId, drained: bool) -> Result<CommandOutcome, CliError> {
+async fn set_drained(
+    context: &mut Context,
+    region: RegionId,
+    drained: bool,
+) -> Result<CommandOutcome, CliError> {
     let (action, done) = if drained {
         ("drain", "drained")
     } else {

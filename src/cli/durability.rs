@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
+use atoll_cluster::health::durability::{DataDurability, DurabilityReport};
+use atoll_core::model::durability::DurabilityState;
+use atoll_core::model::health::Subject;
 use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::client::{Client, ClientError};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::nodes::POLL_INTERVAL;
-use crate::cli::text;
-use crate::health::durability::{DataDurability, DurabilityReport};
-use crate::model::durability::DurabilityState;
-use crate::model::health::Subject;
+use crate::client::{Client, ClientError};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::nodes::POLL_INTERVAL;
+use crate::text;
 
 /// Client-side timeout for a request that surveys all data of a region.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -43,7 +43,7 @@ Examples:
   atoll node check destroy us-east-2 us-east-5
   atoll node check destroy us-east-2:/mnt/hdd1"
 )]
-pub(crate) struct CheckArgs {
+pub struct CheckArgs {
     /// The planned operation
     #[arg(value_enum)]
     action: Action,

@@ -2,23 +2,23 @@
 
 use std::path::PathBuf;
 
+use atoll_api::v1::cluster::encryption::NodeEncryption;
+use atoll_node::add_root_key;
+use atoll_runtime::env::error_chain;
 use clap::Subcommand;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
-use crate::api::v1::cluster::encryption::NodeEncryption;
-use crate::cli::client::{Client, WithRawJson};
-use crate::cli::client_command::Context;
-use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::survey::{self, RegionInfo, NodeQueryResult};
-use crate::cli::text;
-use crate::node::add_root_key;
-use crate::ports::error_chain;
+use crate::client::{Client, WithRawJson};
+use crate::client_command::Context;
+use crate::endpoints::SurveyArgs;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::survey::{self, NodeQueryResult, RegionInfo};
+use crate::text;
 
 /// Subcommands of `encryption`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum EncryptionCommand {
+pub enum EncryptionCommand {
     /// Show the root key of each node, and the data that is not encrypted yet
     #[command(
         after_help = "Only the nodes named by --config or --endpoint are queried. The exit code is 0 if all of them have encrypted all their data and can use their root key."
@@ -52,7 +52,7 @@ impl RegionInfo for WithRawJson<NodeEncryption> {
 type Report = NodeQueryResult<WithRawJson<NodeEncryption>>;
 
 /// Runs `encryption`.
-pub(crate) async fn run(command: EncryptionCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: EncryptionCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (args, rewrap) = match command {
         EncryptionCommand::Status(args) => (args, None),
         EncryptionCommand::Rewrap { survey, force } => (survey, Some(force)),

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use atoll_api::v1::cluster::erasures::Erasure;
+use atoll_core::model::ids::{Key, Namespace, Tenant};
+use atoll_core::model::services::redaction::{ErasureId, ErasureIdError};
 use clap::{Args, Subcommand};
 
-use crate::api::v1::cluster::erasures::Erasure;
-use crate::cli::client::Client;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::pages::Paginator;
-use crate::cli::{args, text};
-use crate::model::erasure::{ErasureId, ErasureIdError};
-use crate::model::ids::{Key, Namespace, Tenant};
+use crate::client::Client;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::pages::Paginator;
+use crate::{args, text};
 
 /// Interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 Removes records of all types and objects, with their earlier versions, conflict log entries and log entries, and rewrites the files that held them. An erasure cannot be undone or canceled. It continues if this command is interrupted, and stays pending while a region or node is unreachable.
 
 Backups and the key name in the audit log are not covered: see docs/operations/erasure.md.")]
-pub(crate) enum EraseCommand {
+pub enum EraseCommand {
     /// Erase one key
     Key {
         /// The namespace or bucket
@@ -78,7 +78,7 @@ pub(crate) enum EraseCommand {
 
 /// Options of the subcommands that start an erasure.
 #[derive(Debug, Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Do not prompt for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -94,7 +94,7 @@ fn parse_id(text: &str) -> Result<String, ErasureIdError> {
 }
 
 /// Runs `erase`.
-pub(crate) async fn run(command: EraseCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: EraseCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (namespace, key, prefix, options) = match command {
         EraseCommand::Key {
@@ -114,7 +114,9 @@ pub(crate) async fn run(command: EraseCommand, context: &mut Context) -> Result<
         }
         EraseCommand::Status { id, wait } => {
             let erasure = client.erasure(&id).await?;
-            return show(&client, erasure, wait, context).await.map(CommandOutcome::from);
+            return show(&client, erasure, wait, context)
+                .await
+                .map(CommandOutcome::from);
         }
         EraseCommand::List => return list(&client, context).await,
     };

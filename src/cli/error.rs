@@ -8,13 +8,14 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::cli::client::{self, ClientError, DotSegment};
-use crate::cli::text;
-use crate::config::ConfigError;
+use atoll_core::config::ConfigError;
+
+use crate::client::{self, ClientError, DotSegment};
+use crate::text;
 
 /// The result of a command that completed without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CommandOutcome {
+pub enum CommandOutcome {
     /// The command succeeded (exit code 0).
     Success,
     /// The command completed with a negative result, such as "not found" or "not equal" (exit code
@@ -30,7 +31,7 @@ impl From<bool> for CommandOutcome {
 
 /// An error that terminates a command.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CliError {
+pub enum CliError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// A non-idempotent write failed but may have been applied.
@@ -63,7 +64,7 @@ impl From<DotSegment> for CliError {
 
 impl CliError {
     /// Creates an I/O error with the message "cannot `action`".
-    pub(crate) fn io(action: impl Into<String>, source: io::Error) -> Self {
+    pub fn io(action: impl Into<String>, source: io::Error) -> Self {
         Self::Io {
             action: action.into(),
             source,
@@ -71,12 +72,12 @@ impl CliError {
     }
 
     /// Creates an I/O error with the message "cannot `verb` `path`".
-    pub(crate) fn file(verb: &str, path: &Path, source: io::Error) -> Self {
+    pub fn file(verb: &str, path: &Path, source: io::Error) -> Self {
         Self::io(format!("{verb} {}", path.display()), source)
     }
 
     /// Prints the error with its causes and a hint, and returns the exit code.
-    pub(crate) fn report(&self) -> ExitCode {
+    pub fn report(&self) -> ExitCode {
         if matches!(self, Self::OutputClosed) {
             return ExitCode::SUCCESS;
         }
@@ -89,7 +90,7 @@ impl CliError {
     }
 
     /// The text that [`CliError::report`] prints.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let mut message = format!("atoll: {self}");
         let mut cause = self.source();
         while let Some(error) = cause {
@@ -127,7 +128,7 @@ impl CliError {
 }
 
 /// Prints a message to stderr, ignoring write errors.
-pub(crate) fn note(message: &str) {
+pub fn note(message: &str) {
     let _ = writeln!(io::stderr(), "{message}");
 }
 

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
 
+use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::limits::OPERATIONS_PER_REQUEST_MAX;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, ValueEnum as _};
@@ -10,15 +12,13 @@ use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::cli::client::types::{PageQuery, RecordKind, RecordName, RegisterResponse};
-use crate::cli::client::{Client, ClientError};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::load::line::{RecordLine, LineType};
-use crate::cli::pages::Paginator;
-use crate::cli::{backoff, limits, text};
-use crate::model::ids::{Key, Namespace};
-use crate::model::limits::OPERATIONS_PER_REQUEST_MAX;
+use crate::client::types::{PageQuery, RecordKind, RecordName, RegisterResponse};
+use crate::client::{Client, ClientError};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::load::line::{LineType, RecordLine};
+use crate::pages::Paginator;
+use crate::{backoff, limits, text};
 
 /// Number of records read concurrently. Each buffers at most one response.
 const READS_IN_FLIGHT: usize = 16;
@@ -36,7 +36,7 @@ const LINE_PARTS_BYTES: usize = 256 * 1024;
 Prints one JSON object per line for registers, counters, bounded counters, sets, maps and flags. Each sibling of a register has its own line, and a large set or map has several lines. To copy objects, use `atoll object get --recursive`.
 
 The export is not a snapshot: it may or may not include a write that happens while it runs. Exits with 1 if no record matches.")]
-pub(crate) struct ExportArgs {
+pub struct ExportArgs {
     /// The namespace
     namespace: Namespace,
     /// Only export keys with this prefix
@@ -68,7 +68,7 @@ struct Body {
 type LinePage = (Vec<RecordLine>, Option<String>);
 
 /// Runs `export`.
-pub(crate) async fn run(args: ExportArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: ExportArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let shows_progress = std::io::stderr().is_terminal() && !context.output.is_terminal();
     let (mut exported, mut skipped) = (0, 0);

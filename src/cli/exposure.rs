@@ -1,7 +1,8 @@
 //! Describes the data that is waiting to be replicated, for `status` and `digest`.
 
-use crate::api::v1::cluster::exposure::{Exposure, PendingData};
-use crate::cli::text;
+use atoll_api::v1::cluster::exposure::{Exposure, PendingData};
+
+use crate::text;
 
 const MIB: u64 = 1 << 20;
 /// Less than one MiB that is younger than this is ordinary traffic in flight, and is not shown.
@@ -72,8 +73,9 @@ fn progress(pending: &PendingData) -> String {
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::cluster::exposure::TransferBacklog;
+
     use super::*;
-    use crate::model::exposure::TransferBacklog;
 
     #[test]
     fn only_a_current_measurement_reports_safety() {

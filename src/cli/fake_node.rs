@@ -1,18 +1,18 @@
 //! A fake node for unit tests: an HTTP server on a free port that serves the test's router.
 
+use atoll_api::server::{ConnectionLimits, Server};
+use atoll_net::https::test_certificate::TestCertificate;
+use atoll_runtime::supervision::Supervisor;
 use axum::Router;
 use axum::body::Body;
 use axum::http::Request;
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
 
-use crate::api::server::{ConnectionLimits, Server};
-use crate::cli::endpoints::BaseUrl;
-use crate::supervision::Supervisor;
-use crate::transport::https::test_certificate::TestCertificate;
+use crate::endpoints::BaseUrl;
 
 /// Serves `router` until the test's runtime shuts down.
-pub(crate) async fn start(router: Router) -> BaseUrl {
+pub async fn start(router: Router) -> BaseUrl {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap())
         .parse()
@@ -22,8 +22,8 @@ pub(crate) async fn start(router: Router) -> BaseUrl {
 }
 
 /// Serves `router` over HTTPS, using the same server as a real node.
-#[cfg_attr(not(feature = "lab"), allow(dead_code, reason = "only `lab` calls this"))]
-pub(crate) async fn start_https(router: Router, certificate: &TestCertificate) -> BaseUrl {
+#[cfg_attr(not(feature = "devtools"), allow(dead_code, reason = "only `lab` calls this"))]
+pub async fn start_https(router: Router, certificate: &TestCertificate) -> BaseUrl {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap())
         .parse()
@@ -47,6 +47,6 @@ pub(crate) async fn start_https(router: Router, certificate: &TestCertificate) -
 ///
 /// Uses a privileged port, because a recently freed ephemeral port could be reassigned to another
 /// test.
-pub(crate) fn unreachable_url() -> BaseUrl {
+pub fn unreachable_url() -> BaseUrl {
     "http://127.0.0.1:1".parse().unwrap()
 }

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use clap_complete::Shell;
 
-use crate::cli::error::CliError;
-use crate::cli::output::Output;
+use crate::error::CliError;
+use crate::output::Output;
 
 pub(super) fn print_completions(definition: clap::Command, shell: Shell) -> Result<(), CliError> {
     let mut output = Output::stdout();
@@ -34,7 +34,7 @@ mod tests {
     use clap::{CommandFactory as _, ValueEnum as _};
 
     use super::*;
-    use crate::cli::{Cli, Command};
+    use crate::{Cli, Command};
 
     #[test]
     fn completions_include_subcommand_options() {

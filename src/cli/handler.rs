@@ -3,20 +3,20 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use atoll_api::v1::cluster::merge_handlers::{HandlerList, HandlerModule, HandlerReport, HandlerSamples};
+use atoll_core::model::ids::{HandlerName, Tenant};
+use atoll_services::merge_handlers::{Module, Program};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use indicatif::HumanBytes;
 
-use crate::api::v1::cluster::merge_handlers::{HandlerList, HandlerModule, HandlerReport, HandlerSamples};
-use crate::cli::args::ValueSource;
-use crate::cli::client::{Request, RequestPath};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::text;
-use crate::merge::{Module, Program};
-use crate::model::ids::{HandlerName, Tenant};
+use crate::args::ValueSource;
+use crate::client::{Request, RequestPath};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::text;
 
 /// Arguments of `handler`.
 #[derive(Debug, Args)]
@@ -24,7 +24,7 @@ use crate::model::ids::{HandlerName, Tenant};
   atoll handler test @cart.wasm '{"tea":1}' '{"tea":2,"jam":1}'
   atoll handler add cart cart.wasm
   atoll namespace put carts --conflict-policy custom:cart"#)]
-pub(crate) struct HandlerArgs {
+pub struct HandlerArgs {
     /// The tenant that owns the handlers; only for cluster admins
     #[arg(long, global = true)]
     tenant: Option<Tenant>,
@@ -59,7 +59,7 @@ enum HandlerCommand {
 }
 
 /// Runs `handler`.
-pub(crate) async fn run(args: HandlerArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: HandlerArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let tenant = args.tenant;
     match args.command {
         HandlerCommand::Add { name, file } => {

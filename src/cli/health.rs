@@ -5,16 +5,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use atoll_core::config::{ClusterConfig, ConfigError, HostPort};
+use atoll_core::model::ids::NodeId;
 use clap::Args;
 
-use crate::cli::client::Client;
-use crate::cli::client::cluster::{Health, Probe};
-use crate::cli::client_command::Context;
-use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::limits;
-use crate::config::{ClusterConfig, ConfigError, HostPort};
-use crate::model::ids::NodeId;
+use crate::client::Client;
+use crate::client::cluster::{Health, Probe};
+use crate::client_command::Context;
+use crate::endpoints::BaseUrl;
+use crate::error::{CliError, CommandOutcome};
+use crate::limits;
 
 /// Arguments of `health`.
 #[derive(Debug, Args)]
@@ -24,7 +24,7 @@ use crate::model::ids::NodeId;
 As a container health check:
   HEALTHCHECK CMD atoll health live"
 )]
-pub(crate) struct HealthArgs {
+pub struct HealthArgs {
     /// The probe to run
     #[arg(value_enum, default_value_t = Probe::Ready)]
     probe: Probe,
@@ -37,7 +37,7 @@ pub(crate) struct HealthArgs {
 }
 
 /// Runs `health`.
-pub(crate) async fn run(args: HealthArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: HealthArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let options = &context.connection.options;
     let endpoint = match (context.connection.endpoints.first(), &args.node) {
         (Some(given), _) => given.clone(),

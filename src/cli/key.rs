@@ -3,28 +3,28 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use atoll_api::v1::cluster::keys::{AccessKey, UnconfirmedRegion};
+use atoll_auth::AuthKey;
+use atoll_core::model::ids::{Namespace, Tenant};
+use atoll_core::model::limits;
+use atoll_runtime::env::error_chain;
 use clap::Subcommand;
 use clap::builder::RangedI64ValueParser;
 use comfy_table::presets;
 use serde_json::value::RawValue;
 
-use crate::api::v1::cluster::keys::{AccessKey, UnconfirmedRegion};
-use crate::auth::{self, AuthKey};
-use crate::cli::client::Client;
-use crate::cli::client::cluster::{ChangedKey, KeyLimit};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::text;
-use crate::model::ids::{Namespace, Tenant};
-use crate::model::limits;
-use crate::ports::error_chain;
+use crate::client::Client;
+use crate::client::cluster::{ChangedKey, KeyLimit};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::text;
 
 /// Interval between checks for which regions have applied a change.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Subcommands of `key`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum KeyCommand {
+pub enum KeyCommand {
     /// Create the cluster secret, auth.key, which grants admin access and enables authentication on
     /// nodes that have it
     #[command(
@@ -145,11 +145,11 @@ fn rate_parser() -> RangedI64ValueParser<u32> {
 
 /// Runs `key`.
 #[expect(clippy::too_many_lines, reason = "one match arm per subcommand")]
-pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: KeyCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     // This does not open a connection yet.
     let client = context.connection.client();
     let (client, changed, wait) = match command {
-        KeyCommand::Init { dir, add } => return init(&dir.join(auth::FILE_NAME), add, context),
+        KeyCommand::Init { dir, add } => return init(&dir.join(atoll_auth::FILE_NAME), add, context),
         KeyCommand::List => {
             let (raw, keys) = client?.access_keys(None).await?;
             context.show(&raw, &table(&keys.keys))?;
@@ -203,7 +203,7 @@ pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<Co
         }
         KeyCommand::Revoke { id, sessions, wait } => {
             let client = client?;
-            if sessions || id.starts_with(auth::temporary::ID_PREFIX) || id.starts_with("oidc-") {
+            if sessions || id.starts_with(atoll_auth::temporary::ID_PREFIX) || id.starts_with("oidc-") {
                 if wait {
                     return Err(CliError::Usage(
                         "--wait applies only to access keys: omit it".to_owned(),
@@ -343,8 +343,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cli::client::options::RequestOptions;
-    use crate::cli::fake_node;
+    use crate::client::options::RequestOptions;
+    use crate::fake_node;
 
     #[tokio::test]
     async fn wait_continues_after_response_from_stale_region() {

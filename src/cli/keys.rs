@@ -1,14 +1,14 @@
 //! `atoll keys`: lists keys in byte order, page by page.
 
+use atoll_core::model::ids::Namespace;
 use clap::Args;
 use serde::Deserialize;
 
-use crate::cli::client::types::{PageQuery, RecordKind};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::pages::Paginator;
-use crate::cli::text;
-use crate::model::ids::Namespace;
+use crate::client::types::{PageQuery, RecordKind};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
+use crate::pages::Paginator;
+use crate::text;
 
 /// Arguments of `keys`.
 #[derive(Debug, Args)]
@@ -18,7 +18,7 @@ use crate::model::ids::Namespace;
   atoll keys packages --null | xargs -0 -n 1 atoll get packages
 
 Prints one key per line, to both terminals and pipes. Control characters and backslashes are escaped (\\n, \\t, \\u{1b}, \\\\), so a key never spans lines. For unescaped keys, use --null, or --raw if no key contains a newline. --json prints one object per line with the size, content type and version.")]
-pub(crate) struct KeysArgs {
+pub struct KeysArgs {
     /// The namespace
     namespace: Namespace,
     /// Record type to list
@@ -47,7 +47,7 @@ struct KeyEntry {
 }
 
 /// Runs `keys`.
-pub(crate) async fn run(args: KeysArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: KeysArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let mut pages = Paginator::new(args.after.clone(), args.limit);
     while let Some(query) = pages.query() {

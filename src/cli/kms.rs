@@ -1,15 +1,15 @@
 //! `atoll kms`: manages the keys for S3 server-side encryption.
 
+use atoll_api::v1::cluster::kms::{KmsKey, KmsKeyList, KmsResealed};
+use atoll_core::model::ids::{KmsKeyName, Tenant};
 use clap::{Args, Subcommand};
 use hyper::Method;
 
-use crate::api::v1::cluster::kms::{KmsKey, KmsKeyList, KmsResealed};
-use crate::cli::args::confirm;
-use crate::cli::client::{Request, RequestPath};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::text;
-use crate::model::ids::{KmsKeyName, Tenant};
+use crate::args::confirm;
+use crate::client::{Request, RequestPath};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
+use crate::text;
 
 /// Arguments of `kms`.
 #[derive(Debug, Args)]
@@ -17,7 +17,7 @@ use crate::model::ids::{KmsKeyName, Tenant};
   atoll kms create payroll
   atoll kms list --tenant acme
   atoll kms destroy payroll --yes")]
-pub(crate) struct KmsArgs {
+pub struct KmsArgs {
     /// The tenant that owns the keys; only for cluster admins
     #[arg(long, global = true)]
     tenant: Option<Tenant>,
@@ -57,7 +57,7 @@ enum KmsCommand {
 }
 
 /// Runs `kms`.
-pub(crate) async fn run(args: KmsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: KmsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let request = |method, segments: &[&str]| -> Result<Request, CliError> {
         let root = RequestPath::new("/v1/cluster/kms/keys");
         let path = segments.iter().copied().try_fold(root, RequestPath::segment)?;

@@ -10,21 +10,21 @@ use std::io;
 
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _};
 
-use crate::cli::encoding::{NotText, strip_bom};
-use crate::cli::limits;
+use crate::encoding::{NotText, strip_bom};
+use crate::limits;
 
 /// One line of input.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Line {
+pub struct Line {
     /// One-based line number.
-    pub(crate) number: u64,
+    pub number: u64,
     /// Contents without the line terminator, or `None` if the line is too long.
-    pub(crate) bytes: Option<Vec<u8>>,
+    pub bytes: Option<Vec<u8>>,
 }
 
 /// Line reader with a bounded line length.
 #[derive(Debug)]
-pub(crate) struct LineReader<R> {
+pub struct LineReader<R> {
     input: R,
     line_bytes_max: usize,
     lines_read: u64,
@@ -32,7 +32,7 @@ pub(crate) struct LineReader<R> {
 }
 
 impl<R: AsyncBufRead + Unpin> LineReader<R> {
-    pub(crate) fn new(input: R) -> Self {
+    pub fn new(input: R) -> Self {
         Self {
             input,
             line_bytes_max: limits::LINE_BYTES_MAX,
@@ -42,17 +42,17 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
     }
 
     /// Returns the number of input bytes consumed so far.
-    pub(crate) fn bytes_read(&self) -> u64 {
+    pub fn bytes_read(&self) -> u64 {
         self.bytes_read
     }
 
     /// Returns the line number of the last line read.
-    pub(crate) fn lines_read(&self) -> u64 {
+    pub fn lines_read(&self) -> u64 {
         self.lines_read
     }
 
     /// Returns the next line, or `None` at the end of the input. The final line feed is optional.
-    pub(crate) async fn next(&mut self) -> io::Result<Option<Line>> {
+    pub async fn next(&mut self) -> io::Result<Option<Line>> {
         let mut bytes = Vec::new();
         let mut too_long = false;
         let mut is_empty = true;

@@ -1,14 +1,14 @@
 //! `atoll link`: pauses, resumes and caps the link between the endpoint's region and a peer region.
 
+use atoll_core::model::ids::RegionId;
 use clap::Subcommand;
 
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::model::ids::RegionId;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
 
 /// Subcommands of `link`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum LinkCommand {
+pub enum LinkCommand {
     /// Pause the link to REGION until it is resumed, even across restarts; changes still travel
     /// through other regions
     #[command(
@@ -49,7 +49,7 @@ fn parse_mbit(text: &str) -> Result<u32, &'static str> {
 }
 
 /// Runs `link`.
-pub(crate) async fn run(command: LinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: LinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     match command {
         LinkCommand::Pause { region } => client.link(region, "pause").await?,

@@ -2,14 +2,14 @@
 
 use std::time::UNIX_EPOCH;
 
+use atoll_core::model::objects::lock::{DefaultRetention, LockChange, Mode, Retention};
+use atoll_core::model::time::hlc::WallTime;
 use clap::{ArgGroup, Args, ValueEnum};
 use serde_json::json;
 
-use crate::cli::client::s3::{ObjectName, S3Client, parse_bucket};
-use crate::cli::client_command::Context;
-use crate::cli::error::CliError;
-use crate::model::hlc::WallTime;
-use crate::model::lock::{DefaultRetention, LockChange, Mode, Retention};
+use crate::client::s3::{ObjectName, S3Client, parse_bucket};
+use crate::client_command::Context;
+use crate::error::CliError;
 
 fn parse_mode(text: &str) -> Result<Mode, &'static str> {
     Mode::parse(&text.to_uppercase()).ok_or("use governance or compliance")
@@ -26,7 +26,7 @@ fn parse_time(text: &str) -> Result<WallTime, &'static str> {
 /// Arguments of `bucket lock`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("period").requires("mode")))]
-pub(crate) struct BucketLockArgs {
+pub struct BucketLockArgs {
     #[arg(value_parser = parse_bucket)]
     name: String,
     /// Enable Object Lock and versioning permanently
@@ -47,7 +47,7 @@ pub(crate) struct BucketLockArgs {
 }
 
 impl BucketLockArgs {
-    pub(crate) async fn run(self, s3: &S3Client, context: &mut Context) -> Result<(), CliError> {
+    pub async fn run(self, s3: &S3Client, context: &mut Context) -> Result<(), CliError> {
         if self.enable {
             let (mut mode, mut days, mut years) = (self.mode, self.days, self.years);
             if mode.is_none()
@@ -93,9 +93,9 @@ enum Hold {
 /// Arguments of `object lock`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("change").required(true)))]
-pub(crate) struct ObjectLockArgs {
+pub struct ObjectLockArgs {
     /// BUCKET/KEY
-    pub(crate) object: ObjectName,
+    pub object: ObjectName,
     /// Version to change [default: the current version]
     #[arg(long, value_name = "ID")]
     version_id: Option<String>,
@@ -117,7 +117,7 @@ pub(crate) struct ObjectLockArgs {
 }
 
 impl ObjectLockArgs {
-    pub(crate) async fn run(&self, s3: &S3Client) -> Result<(), CliError> {
+    pub async fn run(&self, s3: &S3Client) -> Result<(), CliError> {
         let retention = self
             .mode
             .zip(self.until)

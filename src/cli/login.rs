@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-use crate::cli::client::credentials::{self, KEY_VARIABLE, Login};
-use crate::cli::client::options::BearerKey;
-use crate::cli::client::{Client, sso};
-use crate::cli::client_command::Context;
-use crate::cli::endpoints::{BaseUrl, SurveyArgs};
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::text;
+use crate::client::credentials::{self, KEY_VARIABLE, Login};
+use crate::client::options::BearerKey;
+use crate::client::{Client, sso};
+use crate::client_command::Context;
+use crate::endpoints::{BaseUrl, SurveyArgs};
+use crate::error::{CliError, CommandOutcome, note};
+use crate::text;
 
 /// Maximum input length, larger than any access key or JWT.
 const KEY_BYTES_MAX: u64 = 64 * 1024;
@@ -27,7 +27,7 @@ const KEY_BYTES_MAX: u64 = 64 * 1024;
 The key is saved in ~/.config/atoll/keys, which only you can read, and is sent only to the nodes you logged in to. The ATOLL_KEY environment variable takes precedence.
 
 A copy of the CA file given with --ca is saved with the login. Log in again with --ca when the CA changes.")]
-pub(crate) struct LoginArgs {
+pub struct LoginArgs {
     #[command(flatten)]
     nodes: SurveyArgs,
     /// Sign in with an identity provider; the name is optional if there is only one
@@ -39,7 +39,7 @@ pub(crate) struct LoginArgs {
 }
 
 /// Runs `login`.
-pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: LoginArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = args.nodes.endpoints(&context.connection.endpoints)?.into_iter();
     let nodes: Vec<BaseUrl> = nodes.map(|node| node.url).collect();
     let options = &mut context.connection.options;
@@ -87,7 +87,7 @@ pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<Comman
 }
 
 /// Runs `logout`. Keeps the login if the revocation fails, so that the command can be repeated.
-pub(crate) async fn log_out(context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn log_out(context: &mut Context) -> Result<CommandOutcome, CliError> {
     for node in context.connection.nodes() {
         let Some(key) = credentials::saved_key(&node)? else {
             note(&format!("no login is saved for {node}"));

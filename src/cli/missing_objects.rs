@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use atoll_api::v1::cluster::missing_objects::MissingVersion;
+use atoll_objects::ScanDepth;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::api::v1::cluster::missing_objects::MissingVersion;
-use crate::cli::client::Client;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::pages::Paginator;
-use crate::cli::text;
-use crate::objects::ScanDepth;
+use crate::client::Client;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::pages::Paginator;
+use crate::text;
 
 /// Client-side timeout for one page. A page contains at least one object, which can have millions
 /// of chunks.

@@ -1,22 +1,22 @@
 //! `atoll namespace`: shows, configures and drops namespaces.
 
+use atoll_core::model::cluster::placement::{GLOBAL, PlacementName};
+use atoll_core::model::ids::{NameError, Namespace, RegionId};
+use atoll_core::model::namespaces::usage::parse_size;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value};
 
-use crate::cli::args::{self, IdempotencyArgs};
-use crate::cli::client::options::Consistency;
-use crate::cli::client::types::NamespaceUse;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::placement::{is_selected, reject_option};
-use crate::cli::text;
-use crate::model::ids::{NameError, Namespace, RegionId};
-use crate::model::placement::{GLOBAL, PlacementName};
-use crate::model::usage::parse_size;
+use crate::args::{self, IdempotencyArgs};
+use crate::client::options::Consistency;
+use crate::client::types::NamespaceUse;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::placement::{is_selected, reject_option};
+use crate::text;
 
 /// Subcommands of `namespace`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum NamespaceCommand {
+pub enum NamespaceCommand {
     /// Show a namespace's configuration and usage; an unconfigured namespace has the defaults
     #[command(visible_alias = "show")]
     Get {
@@ -40,7 +40,7 @@ pub(crate) enum NamespaceCommand {
   atoll namespace drop acme/ --yes
 
 The second example drops every namespace and bucket of the tenant acme and revokes its access keys.")]
-pub(crate) struct NamespaceDropArgs {
+pub struct NamespaceDropArgs {
     /// Namespace, or TENANT/ for a whole tenant
     #[arg(value_parser = parse_name)]
     namespace: String,
@@ -64,7 +64,7 @@ pub(crate) struct NamespaceDropArgs {
   atoll namespace put acme/ --quota-bytes 1TiB --rate 1000 --allowed-placements eu
 
 The last example applies to the whole tenant acme. It requires an access key that does not belong to a tenant.")]
-pub(crate) struct NamespacePutArgs {
+pub struct NamespacePutArgs {
     /// Namespace, or TENANT/ for a whole tenant
     #[arg(value_parser = parse_name)]
     namespace: String,
@@ -176,7 +176,7 @@ fn parse_limit(text: &str) -> Result<Value, String> {
 }
 
 /// Runs `namespace`.
-pub(crate) async fn run(command: NamespaceCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: NamespaceCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let placement = context.connection.options.placement.take();
     if !matches!(command, NamespaceCommand::Put(_) | NamespaceCommand::List) {
         reject_option(placement)?;

@@ -2,27 +2,27 @@
 
 use std::time::Duration;
 
+use atoll_api::v1::cluster::nodes::{Nodes, RegionGroup, RegionNode};
+use atoll_cluster::health::durability::DataDurability;
+use atoll_core::model::durability::DurabilityState;
+use atoll_core::model::health::Subject;
+use atoll_core::model::ids::NodeId;
 use clap::{Args, Subcommand};
 use comfy_table::{Cell, presets};
 
-use crate::api::v1::cluster::nodes::{Nodes, RegionGroup, RegionNode};
-use crate::cli::client::Client;
-use crate::cli::client_command::Context;
-use crate::cli::durability::{self, CheckArgs};
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::recover::{self, RecoverArgs};
-use crate::cli::text;
-use crate::health::durability::DataDurability;
-use crate::model::durability::DurabilityState;
-use crate::model::health::Subject;
-use crate::model::ids::NodeId;
+use crate::client::Client;
+use crate::client_command::Context;
+use crate::durability::{self, CheckArgs};
+use crate::error::{CliError, CommandOutcome, note};
+use crate::recover::{self, RecoverArgs};
+use crate::text;
 
 /// Interval between progress checks during a membership change.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum NodeCommand {
+pub enum NodeCommand {
     /// List the region's nodes with their replica, voter and leader counts, and its Raft groups
     List,
     /// Report whether nodes or disks can be stopped or destroyed safely
@@ -64,7 +64,7 @@ Example: add a second node to a single-node region
 
 /// Arguments common to all membership changes.
 #[derive(Debug, Args)]
-pub(crate) struct MembershipChangeArgs {
+pub struct MembershipChangeArgs {
     /// Name of the node
     node: NodeId,
     /// Return once the change is committed, without waiting for it to complete
@@ -73,7 +73,7 @@ pub(crate) struct MembershipChangeArgs {
 }
 
 /// Runs `node`.
-pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: NodeCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let mut client = match command {
         NodeCommand::List => context.connection.client()?,
         _ => durability::survey_client(context)?,

@@ -13,18 +13,18 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::cli::error::CliError;
-use crate::cli::text;
+use crate::error::CliError;
+use crate::text;
 
 /// Buffered standard output of a command. Call [`Output::flush`] at the end, because write errors
 /// are ignored when the buffer is dropped.
-pub(crate) struct Output {
+pub struct Output {
     writer: BufWriter<Box<dyn Write>>,
     terminal: bool,
 }
 
 impl Output {
-    pub(crate) fn stdout() -> Self {
+    pub fn stdout() -> Self {
         Self::new(Box::new(io::stdout()), io::stdout().is_terminal())
     }
 
@@ -35,33 +35,33 @@ impl Output {
         }
     }
 
-    pub(crate) fn is_terminal(&self) -> bool {
+    pub fn is_terminal(&self) -> bool {
         self.terminal
     }
 
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub fn bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.writer.write_all(bytes).map_err(write_error)
     }
 
     /// Writes a line without escaping.
-    pub(crate) fn raw_line(&mut self, line: &str) -> Result<(), CliError> {
+    pub fn raw_line(&mut self, line: &str) -> Result<(), CliError> {
         self.bytes(line.as_bytes())?;
         self.bytes(b"\n")
     }
 
-    pub(crate) fn line(&mut self, line: &str) -> Result<(), CliError> {
+    pub fn line(&mut self, line: &str) -> Result<(), CliError> {
         self.raw_line(&text::escape_lines(line))
     }
 
     /// Writes a value as JSON on one line.
-    pub(crate) fn json(&mut self, value: &impl Serialize) -> Result<(), CliError> {
+    pub fn json(&mut self, value: &impl Serialize) -> Result<(), CliError> {
         let json = serde_json::to_string(value).expect("output types are plain data with string keys");
         self.raw_line(&text::json_line(&json))
     }
 
     /// Writes a register value to stdout. Files and pipes receive the exact bytes. On a terminal,
     /// control characters are escaped and binary data is replaced with a notice.
-    pub(crate) fn value(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub fn value(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         if !self.terminal {
             return self.bytes(bytes);
         }
@@ -74,13 +74,13 @@ impl Output {
         }
     }
 
-    pub(crate) fn flush(&mut self) -> Result<(), CliError> {
+    pub fn flush(&mut self) -> Result<(), CliError> {
         self.writer.flush().map_err(write_error)
     }
 }
 
 /// Prints a line to stdout, for commands that do not connect to a node.
-pub(crate) fn print_line(text: &str) -> Result<(), CliError> {
+pub fn print_line(text: &str) -> Result<(), CliError> {
     let mut output = Output::stdout();
     output.line(text)?;
     output.flush()
@@ -88,7 +88,7 @@ pub(crate) fn print_line(text: &str) -> Result<(), CliError> {
 
 /// Returns the options for creating a temporary file that will replace `path`. The new file grants
 /// other users no more permissions than the existing file does.
-pub(crate) fn replacement_options(path: &Path) -> OpenOptions {
+pub fn replacement_options(path: &Path) -> OpenOptions {
     let mode = path
         .metadata()
         .map_or(0o666, |existing| existing.mode() & 0o777 | 0o600);

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
+use atoll_api::v1::cluster::placements::Placement;
+use atoll_core::model::cluster::placement::{PlacementName, Transit};
+use atoll_core::model::ids::RegionId;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
-use crate::api::v1::cluster::placements::Placement;
-use crate::cli::client::placements::PLACEMENTS;
-use crate::cli::client::{Request, RequestPath};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::{args, text};
-use crate::model::ids::RegionId;
-use crate::model::placement::{PlacementName, Transit};
+use crate::client::placements::PLACEMENTS;
+use crate::client::{Request, RequestPath};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::{args, text};
 
 /// Interval between progress checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,7 +29,7 @@ pub(super) const CREATE_TIMEOUT_MS: u64 = 30_000;
   atoll placement add-region eu eu-north
 
 Adding or removing a region continues if the command is interrupted.")]
-pub(crate) enum PlacementCommand {
+pub enum PlacementCommand {
     /// Create a placement; all of its regions must be reachable
     Create {
         /// Name of the placement, which must differ from all region names
@@ -84,7 +84,7 @@ pub(crate) enum PlacementCommand {
 
 /// Arguments that select a region of a placement.
 #[derive(Debug, Args)]
-pub(crate) struct MemberArgs {
+pub struct MemberArgs {
     /// Name of the placement
     name: PlacementName,
     /// Name of the region
@@ -99,7 +99,7 @@ fn parse_transit(text: &str) -> Result<Transit, &'static str> {
 }
 
 /// Runs `placement`.
-pub(crate) async fn run(command: PlacementCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: PlacementCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     match command {
         PlacementCommand::Create {
@@ -151,7 +151,7 @@ pub(crate) async fn run(command: PlacementCommand, context: &mut Context) -> Res
 }
 
 /// Rejects `--placement` for a command that would ignore it, and could thus write to all regions.
-pub(crate) fn reject_option(placement: Option<PlacementName>) -> Result<(), CliError> {
+pub fn reject_option(placement: Option<PlacementName>) -> Result<(), CliError> {
     placement.map_or(Ok(()), |name| {
         Err(CliError::Usage(format!(
             "--placement does not apply to this command: choose the placement once with `atoll \
@@ -162,7 +162,7 @@ pub(crate) fn reject_option(placement: Option<PlacementName>) -> Result<(), CliE
 }
 
 /// Returns whether `--placement` selects data that is in `placement`, or global if that is `None`.
-pub(crate) fn is_selected(placement: Option<PlacementName>, option: Option<PlacementName>) -> bool {
+pub fn is_selected(placement: Option<PlacementName>, option: Option<PlacementName>) -> bool {
     option.is_none() || placement == option.filter(|name| !name.is_global())
 }
 

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use atoll_api::v1::cluster::quarantine::Quarantine;
+use atoll_objects::ScanDepth;
 use indicatif::{HumanBytes, ProgressBar};
 
-use crate::api::v1::cluster::quarantine::Quarantine;
-use crate::cli::client::Client;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::{missing_objects, text};
-use crate::objects::ScanDepth;
+use crate::client::Client;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::{missing_objects, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of scans that may fail, for example during the election that follows a restart.

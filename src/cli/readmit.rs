@@ -7,21 +7,21 @@ use std::io::{BufWriter, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use atoll_core::format::manifest;
+use atoll_core::model::ids::RegionId;
 use clap::Args;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::cli::client::Client;
-use crate::cli::client_command::Context;
-use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::text;
-use crate::model::ids::RegionId;
-use crate::wire::manifest;
+use crate::client::Client;
+use crate::client_command::Context;
+use crate::endpoints::BaseUrl;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::text;
 
 /// Arguments of `region readmit`.
 #[derive(Debug, Args)]
-pub(crate) struct ReadmitArgs {
+pub struct ReadmitArgs {
     /// Name of the removed region
     region: RegionId,
     /// New JSON Lines file for the unshipped writes; defaults to `REGION-unshipped.jsonl`
@@ -50,7 +50,7 @@ struct Exported {
     unreachable: BTreeSet<String>,
 }
 
-pub(crate) async fn run(args: ReadmitArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: ReadmitArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (region, client) = (args.region, context.connection.client()?);
     let (_, detail) = client.region(region).await?;
     let mut exported = None;

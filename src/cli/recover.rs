@@ -2,17 +2,16 @@
 
 use std::io::{self, IsTerminal as _};
 
+use atoll_api::v1::cluster::recovery::{RecoveredGroup, Recovery};
+use atoll_core::model::ids::NodeId;
 use clap::Args;
 use comfy_table::{Cell, presets};
 
-use crate::api::v1::cluster::recovery::{RecoveredGroup, Recovery};
-use crate::cli::client::Client;
-use crate::cli::client_command::Context;
-use crate::cli::durability;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::nodes::POLL_INTERVAL;
-use crate::cli::text;
-use crate::model::ids::NodeId;
+use crate::client::Client;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::nodes::POLL_INTERVAL;
+use crate::{durability, text};
 
 /// Arguments of `node recover`.
 #[derive(Debug, Args)]
@@ -25,7 +24,7 @@ Example:
   atoll node recover us-east-2 us-east-3 --dry-run --endpoint http://127.0.0.1:8101"
 )]
 #[allow(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
-pub(crate) struct RecoverArgs {
+pub struct RecoverArgs {
     /// Names of all lost nodes
     #[arg(required = true, value_name = "NODE")]
     lost: Vec<NodeId>,
@@ -44,7 +43,7 @@ pub(crate) struct RecoverArgs {
 }
 
 /// Runs `node recover`.
-pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: RecoverArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = durability::survey_client(context)?;
     let (raw, plan) = client.recover_nodes(&args.lost, &[]).await?;
     if args.dry_run {

@@ -3,26 +3,26 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use atoll_api::v1::cluster::regions::{Region, Regions};
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::cluster::region_list::Secondary;
+use atoll_core::model::ids::RegionId;
 use clap::{Args, Subcommand};
 use comfy_table::presets;
 
-use crate::api::v1::cluster::regions::{Region, Regions};
-use crate::cli::client::Client;
-use crate::cli::client_command::Context;
-use crate::cli::departure::{self, DecommissionArgs, EvictArgs};
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::readmit::{self, ReadmitArgs};
-use crate::cli::text;
-use crate::config::ClusterConfig;
-use crate::model::ids::RegionId;
-use crate::model::region_list::Secondary;
+use crate::client::Client;
+use crate::client_command::Context;
+use crate::departure::{self, DecommissionArgs, EvictArgs};
+use crate::error::{CliError, CommandOutcome, note};
+use crate::readmit::{self, ReadmitArgs};
+use crate::text;
 
 /// Interval between progress checks during a membership change.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `region`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum RegionCommand {
+pub enum RegionCommand {
     /// List the regions with their state, role, epoch, incarnation and progress
     List,
     /// Add a region, which resyncs and then becomes active; no node needs a restart
@@ -88,7 +88,7 @@ Example:
 
 /// Arguments that describe a region that joins the cluster.
 #[derive(Debug, Args)]
-pub(crate) struct JoinArgs {
+pub struct JoinArgs {
     /// Name of the region
     pub(super) region: RegionId,
     /// A node of the region and its QUIC address; repeat for each node [default: the nodes in the
@@ -137,7 +137,7 @@ impl JoinArgs {
 }
 
 /// Runs `region`.
-pub(crate) async fn run(command: RegionCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: RegionCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     match command {
         RegionCommand::List => {}

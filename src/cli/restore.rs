@@ -3,21 +3,21 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use atoll_api::v1::cluster::backups::{Backup, BackupJob, RestoreStatus};
+use atoll_core::model::cluster::placement::{GLOBAL, PlacementName};
+use atoll_core::model::ids::Namespace;
 use clap::Args;
 use hyper::Method;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use crate::api::v1::cluster::backups::{Backup, BackupJob, RestoreStatus};
-use crate::cli::backup::{self, JobArgs, LIST_TIMEOUT, POLL_INTERVAL, flag};
-use crate::cli::client::{Request, RequestPath};
-use crate::cli::client_command::Context;
-use crate::cli::connection::ConnectionArgs;
-use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::{args, placement, text};
-use crate::model::ids::Namespace;
-use crate::model::placement::{GLOBAL, PlacementName};
+use crate::backup::{self, JobArgs, LIST_TIMEOUT, POLL_INTERVAL, flag};
+use crate::client::{Request, RequestPath};
+use crate::client_command::Context;
+use crate::connection::ConnectionArgs;
+use crate::endpoints::BaseUrl;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::{args, placement, text};
 
 /// Time for which the command waits for a cluster or placement that has just been started.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,7 +34,7 @@ const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(30);
 With --at, a namespace is rolled back, so keys that were created later are deleted. Any other restore needs --force to delete or overwrite a key.
 An incomplete restore restores everything else, lists the missing data and exits with 1.")]
 #[command(group = clap::ArgGroup::new("scope").args(["all", "namespace", "lost"]).required(true).multiple(true))]
-pub(crate) struct RestoreArgs {
+pub struct RestoreArgs {
     #[command(flatten)]
     job: JobArgs,
     /// A UTC time, a duration ago such as `10m`, or `end` for all archived changes [default: the

@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_api::v1::cluster::scrub::Scrub;
 use clap::Args;
 use serde_json::Value;
 
-use crate::api::v1::cluster::scrub::Scrub;
-use crate::cli::client::{Client, WithRawJson};
-use crate::cli::client_command::Context;
-use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::survey::{self, NodeQueryResult, SurveyTarget};
-use crate::cli::text;
+use crate::client::{Client, WithRawJson};
+use crate::client_command::Context;
+use crate::endpoints::SurveyArgs;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::survey::{self, NodeQueryResult, SurveyTarget};
+use crate::text;
 
 /// Interval between progress checks with `--now`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 Each node periodically reads all its rows ([storage] scrub_interval_ms in regions.toml). It repairs rows from another node if they are corrupt on disk, or if they differ from the majority of its region's nodes or the majority of regions. `atoll conflicts` shows the replaced values.
 
 Only the nodes named by --config or --endpoint are queried. The exit code is 1 if a node does not respond or has unreadable or unrepaired rows. A replica that could not be compared is reported but does not affect the exit code; run the command again once `atoll status` shows it as healthy.")]
-pub(crate) struct ScrubArgs {
+pub struct ScrubArgs {
     #[command(flatten)]
     survey: SurveyArgs,
     /// Scrub all rows now, as fast as the disks allow while serving clients, and wait for the
@@ -44,7 +44,7 @@ pub(crate) struct ScrubArgs {
 Use this when `atoll scrub` reports that regions differ despite having applied the same changes. If two of three regions agree, the third is repaired automatically. `atoll conflicts` shows the replaced values. Only the nodes named by --config or --endpoint are repaired, so name all of them.
 
 Also use this for a counter that was updated while its row was corrupt. All regions then have the same value, but it may be wrong. The node's log identifies the counter. Correct it by adding or subtracting the difference, then confirm the value with this command.")]
-pub(crate) struct RepairArgs {
+pub struct RepairArgs {
     #[command(flatten)]
     survey: SurveyArgs,
     /// Region whose rows are authoritative
@@ -55,7 +55,7 @@ pub(crate) struct RepairArgs {
 type Report = NodeQueryResult<WithRawJson<Scrub>>;
 
 /// Runs `scrub`.
-pub(crate) async fn run(args: ScrubArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: ScrubArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     if context.connection.options.placement.is_none() {
         for placement in survey::placements(&nodes).await.unwrap_or_default() {
@@ -73,7 +73,7 @@ pub(crate) async fn run(args: ScrubArgs, context: &mut Context) -> Result<Comman
 }
 
 /// Runs `repair`.
-pub(crate) async fn repair(args: RepairArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn repair(args: RepairArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     show(&scrub_now(&nodes, Some(&args.from)).await, true, context)
 }
@@ -99,7 +99,11 @@ async fn scrub_now(nodes: &[SurveyTarget], trusted: Option<&str>) -> Vec<Report>
 
 /// Prints the scrub reports. If `require_completed` is set, a node without a completed scrub counts
 /// as a failure. This happens if the node restarted during the scrub.
-fn show(reports: &[Report], require_completed: bool, context: &mut Context) -> Result<CommandOutcome, CliError> {
+fn show(
+    reports: &[Report],
+    require_completed: bool,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
     let json: Vec<Value> = reports.iter().map(|report| report.to_json("scrub")).collect();
     let lines: Vec<String> = reports.iter().map(format_report).collect();
     context.show(&json, &lines.join("\n"))?;

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use atoll_api::v1::cluster::sinks::{DeadLetters, Sinks};
+use atoll_core::model::ids::SinkName;
 use clap::{Args, Subcommand};
 use hyper::Method;
 
-use crate::api::v1::cluster::sinks::{DeadLetters, Sinks};
-use crate::cli::client::{Client, Request, RequestPath};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::{args, text};
-use crate::model::ids::SinkName;
+use crate::client::{Client, Request, RequestPath};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::{args, text};
 
 const PATH: &str = "/v1/cluster/sinks";
 /// Allows for a delivery that times out.
@@ -18,7 +18,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Subcommands of `sink`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum SinkCommand {
+pub enum SinkCommand {
     /// List the sinks with their ARNs
     List,
     /// List the events that a sink has rejected
@@ -37,7 +37,7 @@ pub(crate) enum SinkCommand {
 
 /// Selects dead letters.
 #[derive(Debug, Args)]
-pub(crate) struct DeadLetterSelection {
+pub struct DeadLetterSelection {
     /// Name of the sink
     sink: SinkName,
     /// ID of one dead letter [default: all]
@@ -45,7 +45,7 @@ pub(crate) struct DeadLetterSelection {
 }
 
 /// Runs `sink`.
-pub(crate) async fn run(command: SinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: SinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (selection, method, verb) = match command {
         SinkCommand::List => return list(&client, context).await,

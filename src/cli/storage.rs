@@ -2,19 +2,19 @@
 
 use std::path::PathBuf;
 
+use atoll_api::v1::cluster::storage::{RegionStorage, TierBytes};
+use atoll_storage::permit_adoption;
 use clap::Subcommand;
 use indicatif::HumanBytes;
 
-use crate::api::v1::cluster::storage::{RegionStorage, TierBytes};
-use crate::cli::backup::claim_cold_store;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::{quarantine, text};
-use crate::storage::permit_adoption;
+use crate::backup::claim_cold_store;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::{quarantine, text};
 
 /// Subcommands of `storage`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum StorageCommand {
+pub enum StorageCommand {
     /// Show a region's space usage by tier, the redundancy of its stripes, and its disks
     #[command(
         after_help = "Shows the region of the --endpoint node, as of its latest background scans. The exit code is 0 if all nodes, disks and stripes are healthy and the cold store is available."
@@ -55,7 +55,7 @@ pub(crate) enum StorageCommand {
 }
 
 /// Runs `storage`.
-pub(crate) async fn run(command: StorageCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: StorageCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         StorageCommand::Status => status(context).await,
         StorageCommand::Claim { force } => claim_cold_store(force, context).await,

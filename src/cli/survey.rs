@@ -6,39 +6,39 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::v1::cluster::digest::Digest;
+use atoll_api::v1::cluster::placements::Placement;
+use atoll_api::v1::cluster::scrub::Scrub;
+use atoll_api::v1::cluster::workers::Workers;
+use atoll_core::model::cluster::placement::PlacementError;
 use futures_util::future::{join_all, select_ok};
 use serde_json::{Value, json};
 
-use crate::api::v1::cluster::digest::Digest;
-use crate::api::v1::cluster::placements::Placement;
-use crate::api::v1::cluster::scrub::Scrub;
-use crate::api::v1::cluster::workers::Workers;
-use crate::cli::client::cluster::NodeStatus;
-use crate::cli::client::options::RequestOptions;
-use crate::cli::client::{Client, ClientError, WithRawJson, credentials};
-use crate::cli::client_command::Context;
-use crate::cli::endpoints::{NodeEndpoint, SurveyArgs};
-use crate::cli::error::CliError;
-use crate::cli::{limits, text};
-use crate::model::placement::PlacementError;
+use crate::client::cluster::NodeStatus;
+use crate::client::options::RequestOptions;
+use crate::client::{Client, ClientError, WithRawJson, credentials};
+use crate::client_command::Context;
+use crate::endpoints::{NodeEndpoint, SurveyArgs};
+use crate::error::CliError;
+use crate::{limits, text};
 
 /// A node to query, with an HTTP client that is reused for repeated queries.
-pub(crate) struct SurveyTarget {
-    pub(crate) endpoint: NodeEndpoint,
-    pub(crate) client: Client,
+pub struct SurveyTarget {
+    pub endpoint: NodeEndpoint,
+    pub client: Client,
 }
 
 /// Response or error from one node.
-pub(crate) struct NodeQueryResult<T> {
-    pub(crate) endpoint: NodeEndpoint,
+pub struct NodeQueryResult<T> {
+    pub endpoint: NodeEndpoint,
     /// Whether the result is for a query that the contacted node forwarded to another region,
     /// `endpoint.region`.
-    pub(crate) is_forwarded: bool,
-    pub(crate) result: Result<T, ClientError>,
+    pub is_forwarded: bool,
+    pub result: Result<T, ClientError>,
 }
 
 /// A response that identifies the regions of the cluster.
-pub(crate) trait RegionInfo {
+pub trait RegionInfo {
     /// Returns the region that responded.
     fn region(&self) -> Option<&str>;
 
@@ -53,7 +53,7 @@ where
     WithRawJson<T>: RegionInfo,
 {
     /// Returns the result as JSON: either the response under the key `field`, or the error.
-    pub(crate) fn to_json(&self, field: &str) -> Value {
+    pub fn to_json(&self, field: &str) -> Value {
         let endpoint = self.endpoint.url.to_string();
         match &self.result {
             Ok(response) => {
@@ -102,7 +102,7 @@ impl RegionInfo for (Option<String>, Digest) {
 }
 
 /// Describes a failed query of the node `name` in one line.
-pub(crate) fn failure_line(name: &str, error: &ClientError) -> String {
+pub fn failure_line(name: &str, error: &ClientError) -> String {
     let status = match error {
         ClientError::Rejected { .. } => "rejected",
         _ => "unreachable",
@@ -115,7 +115,7 @@ pub(crate) fn failure_line(name: &str, error: &ClientError) -> String {
 }
 
 /// Returns the nodes to query, which `--placement` can restrict.
-pub(crate) async fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, CliError> {
+pub async fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, CliError> {
     let nodes = connect(args, context)?;
     let Some(name) = context
         .connection
@@ -132,14 +132,14 @@ pub(crate) async fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<
 }
 
 /// Returns the placements from the first node that responds. `nodes` must not be empty.
-pub(crate) async fn placements(nodes: &[SurveyTarget]) -> Result<Vec<Placement>, ClientError> {
+pub async fn placements(nodes: &[SurveyTarget]) -> Result<Vec<Placement>, ClientError> {
     let ((_, list), _) = select_ok(nodes.iter().map(|node| Box::pin(node.client.placements()))).await?;
     Ok(list.placements)
 }
 
 /// Returns targets that query a placement. Nodes of other regions would only forward the query, so
 /// they are omitted unless no node would remain.
-pub(crate) fn within(nodes: &[SurveyTarget], placement: &Placement) -> Vec<SurveyTarget> {
+pub fn within(nodes: &[SurveyTarget], placement: &Placement) -> Vec<SurveyTarget> {
     let is_serving = |region: &String| placement.state(region) == Some("active");
     let may_serve = |node: &SurveyTarget| node.endpoint.region.as_ref().is_none_or(is_serving);
     let has_member = nodes.iter().any(may_serve);
@@ -185,7 +185,7 @@ fn connect(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, Cl
 /// `query` receives the target region, or `None` for the node's local region. Direct results come
 /// first, in node order, followed by forwarded results in region order. The number of queries is
 /// bounded by the number of configured nodes and regions.
-pub(crate) async fn query_all<T: RegionInfo>(
+pub async fn query_all<T: RegionInfo>(
     nodes: &[SurveyTarget],
     query: impl AsyncFn(&Client, Option<&str>) -> Result<T, ClientError>,
 ) -> Vec<NodeQueryResult<T>> {

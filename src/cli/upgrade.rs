@@ -1,15 +1,15 @@
 //! `atoll upgrade`: monitors and finalizes a rolling upgrade.
 
+use atoll_api::v1::cluster::upgrade::{Upgrade, UpgradeState};
 use clap::Subcommand;
 
-use crate::api::v1::cluster::upgrade::{Upgrade, UpgradeState};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::text;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
+use crate::text;
 
 /// Subcommands of `upgrade`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum UpgradeCommand {
+pub enum UpgradeCommand {
     /// Show the cluster's feature level and the version of every node
     Status,
     /// Enable the formats of the new version; afterward, no node can be downgraded
@@ -20,7 +20,7 @@ pub(crate) enum UpgradeCommand {
 }
 
 /// Runs `upgrade`.
-pub(crate) async fn run(command: UpgradeCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: UpgradeCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (raw, upgrade) = match command {
         UpgradeCommand::Status => client.upgrade().await?,

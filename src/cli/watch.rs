@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use atoll_client::node::feed::rejection;
+use atoll_core::model::ids::{ConsumerName, Namespace};
 use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::client::{Client, RequestPath};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::{args, backoff, text};
-use crate::model::ids::{ConsumerName, Namespace};
+use crate::client::{Client, RequestPath};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::{args, backoff, text};
 
 const VALUE_CHARS_MAX: usize = 120;
 /// Minimum interval between updates of a named consumer.
@@ -27,7 +27,7 @@ const IDLE_STORE_INTERVAL: Duration = Duration::from_secs(30);
   atoll watch shop --from 10m --no-follow
   atoll watch shop --from snapshot --consumer indexer --json
 The command reconnects after failures, to each --endpoint in turn. Events can repeat after that.")]
-pub(crate) struct WatchArgs {
+pub struct WatchArgs {
     /// Namespace or bucket
     namespace: Namespace,
     /// Show only keys with this prefix
@@ -59,7 +59,7 @@ struct Line {
 }
 
 /// Runs `watch`.
-pub(crate) async fn run(mut args: WatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(mut args: WatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (nodes, mut has_connected, mut failures) = (context.connection.nodes(), false, 0);
     for node in nodes.iter().cycle() {
         let (client, cursor) = (

@@ -3,33 +3,33 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
-use crate::catalog::iam_values;
-use crate::coordinator::executor::Executor;
-use crate::model::change::Content;
-use crate::model::errors::RequestError;
-use crate::model::feed::Cursor;
-use crate::model::hlc::WallTime;
-use crate::model::ids::Namespace;
-use crate::model::record::RecordId;
-use crate::model::request::{
+use atoll_cluster::metadata::iam_values;
+use atoll_core::format::consumer::{ConsumerId, ConsumerRecord};
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::records::change::Content;
+use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::rows::{RegisterRow, RegisterVersion, Row};
+use atoll_core::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
 };
-use crate::model::results::QueryResult;
-use crate::model::rows::{RegisterRow, RegisterVersion, Row};
-use crate::model::session::Consistency;
-use crate::ports::clock::{Clock as _, ClusterClock};
-use crate::wire::consumer::{ConsumerRecord, ConsumerId};
+use atoll_core::model::results::QueryResult;
+use atoll_core::model::services::feed::Cursor;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use bytes::Bytes;
+
+use crate::request::executor::Executor;
 
 /// Reads and conditionally writes `_iam` registers. All writes to the namespace use this type.
-pub(crate) struct IamRecords {
-    pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) executor: Arc<Executor>,
+pub struct IamRecords {
+    pub clock: Arc<ClusterClock>,
+    pub executor: Arc<Executor>,
 }
 
 impl IamRecords {
-    pub(super) async fn read(&self, record: RecordId) -> Result<RegisterRow, RequestError> {
+    pub async fn read(&self, record: RecordId) -> Result<RegisterRow, RequestError> {
         match self.execute(Action::Get(record.row())).await? {
             QueryResult::Row(Row::Register(row)) => Ok(row),
             _ => Err(RequestError::unexpected()),
@@ -37,7 +37,7 @@ impl IamRecords {
     }
 
     /// Writes an `_iam` record, provided that its row still matches `expected`.
-    pub(super) async fn write(
+    pub async fn write(
         &self,
         record: RecordId,
         payload: Bytes,
@@ -72,7 +72,7 @@ impl IamRecords {
 
     /// Replaces the versions in `observed`, or deletes them if `payload` is `None`. Versions that
     /// were written in the meantime remain as siblings.
-    pub(super) async fn replace(
+    pub async fn replace(
         &self,
         record: RecordId,
         payload: Option<Bytes>,
@@ -95,7 +95,7 @@ impl IamRecords {
     }
 
     /// Stores the cursor of a durable consumer, creating the consumer if necessary.
-    pub(crate) async fn store_consumer(
+    pub async fn store_consumer(
         &self,
         id: ConsumerId,
         cursor: Cursor,
@@ -113,7 +113,7 @@ impl IamRecords {
     }
 
     /// Applies writes to `_iam` records atomically.
-    pub(crate) async fn write_all(&self, writes: Vec<WriteRequest>) -> Result<(), RequestError> {
+    pub async fn write_all(&self, writes: Vec<WriteRequest>) -> Result<(), RequestError> {
         let transaction = Transaction {
             writes,
             idempotency: None,

@@ -11,12 +11,12 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use atoll_core::format::chunks::SEALED_OVERHEAD_BYTES;
 use data_encoding::HEXLOWER;
 use parking_lot::{Mutex, RwLock};
 
-use crate::crypto::gcm::{Gcm, TAG_BYTES};
-use crate::crypto::{KeyBytes, NONCE_BYTES, random};
-use crate::wire::chunks::SEALED_OVERHEAD_BYTES;
+use crate::gcm::{Gcm, TAG_BYTES};
+use crate::{KeyBytes, NONCE_BYTES, random};
 
 const SALT_BYTES: usize = 12;
 const HEADER_BYTES: usize = SEALED_OVERHEAD_BYTES - TAG_BYTES;
@@ -131,7 +131,7 @@ impl Cipher {
     /// Like [`Self::seal`], but equal inputs have equal outputs, so that the result can be looked up.
     /// The nonce is a keyed hash of both inputs, as in the SIV construction (Rogaway and Shrimpton,
     /// 2006).
-    pub(crate) fn seal_deterministic(&self, context: &[u8], plain: &[u8], output: &mut Vec<u8>) {
+    pub fn seal_deterministic(&self, context: &[u8], plain: &[u8], output: &mut Vec<u8>) {
         let mut hasher = blake3::Hasher::new_keyed(&self.nonce_secret);
         hasher.update(&(context.len() as u64).to_be_bytes());
         let hash = hasher.update(context).update(plain).finalize();
@@ -142,7 +142,7 @@ impl Cipher {
 
     /// Returns `context` followed by the plaintext of the output of [`Self::seal_deterministic`], or
     /// `None` if authentication fails.
-    pub(crate) fn open_deterministic(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+    pub fn open_deterministic(&self, context: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, ciphertext) = sealed.split_first_chunk()?;
         let mut buffer = Vec::with_capacity(context.len() + ciphertext.len());
         buffer.extend_from_slice(ciphertext);

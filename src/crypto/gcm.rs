@@ -3,7 +3,7 @@
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
-use crate::crypto::{KeyBytes, NONCE_BYTES};
+use crate::{KeyBytes, NONCE_BYTES};
 
 pub(super) const TAG_BYTES: usize = 16;
 

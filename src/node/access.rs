@@ -4,13 +4,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::auth::oidc::Providers;
-use crate::auth::{self, AuthKey};
-use crate::catalog::access::AccessRules;
-use crate::config::{ClusterConfig, HostPort, NodeConfig};
-use crate::model::access::Role;
-use crate::node::options::NodeOptions;
-use crate::node::start_error::StartError;
+use atoll_auth::AuthKey;
+use atoll_auth::oidc::Providers;
+use atoll_cluster::metadata::access::AccessRules;
+use atoll_core::config::{ClusterConfig, HostPort, NodeConfig};
+use atoll_core::model::security::access::Role;
+
+use crate::options::NodeOptions;
+use crate::start_error::StartError;
 
 /// Builds the access rules for a node that serves HTTP on `address`.
 ///
@@ -23,7 +24,7 @@ pub(super) fn access_rules(
     address: SocketAddr,
 ) -> Result<AccessRules, StartError> {
     let (_, node) = cluster.node(&options.node)?;
-    let auth_key = AuthKey::load(&options.certificates.join(auth::FILE_NAME))?;
+    let auth_key = AuthKey::load(&options.certificates.join(atoll_auth::FILE_NAME))?;
     if auth_key.is_none() && !cluster.oidc.is_empty() {
         return Err(StartError::OidcWithoutAuthKey {
             dir: options.certificates.clone(),
@@ -77,13 +78,14 @@ fn exposed_address(node: &NodeConfig, http: SocketAddr) -> Option<HostPort> {
 
 #[cfg(test)]
 mod tests {
+    use atoll_runtime::telemetry::tracer::TraceOptions;
+
     use super::*;
-    use crate::telemetry::tracer::TraceOptions;
 
     fn rules(http: &str, address: &str, tables: &str, has_key: bool) -> Result<AccessRules, StartError> {
         let dir = tempfile::tempdir().unwrap();
         if has_key {
-            AuthKey::create(&dir.path().join(auth::FILE_NAME)).unwrap();
+            AuthKey::create(&dir.path().join(atoll_auth::FILE_NAME)).unwrap();
         }
         let text = format!(
             "cluster = 'test'\nregion = [{{ id = 'us', node = [{{ id = 'us-1', http = '{http}', quic = 'a:1' }}] }}]\n{tables}"

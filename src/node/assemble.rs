@@ -1,43 +1,42 @@
-//! Assembles a node's components on top of abstract ports. [`Node`](crate::node::Node) supplies the
+//! Assembles a node's components on top of abstract ports. [`Node`](crate::Node) supplies the
 //! real ports, and the simulator supplies simulated ports.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::{ApiService, RequestObserver};
+use atoll_cluster::engine_state::EngineStateParts;
+use atoll_cluster::rpc::Peers;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_coordinator::request::executor::Executor;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::errors::RequestError;
+use atoll_replication::maintenance::reclaim;
+use atoll_replication::maintenance::watch::LagObserver;
+use atoll_replication::multiraft::GroupTasks;
+use atoll_replication::partition::PartitionHandle;
+use atoll_runtime::env::clock::Clock;
+use atoll_runtime::env::link::{CredentialsFn, Network};
+use atoll_runtime::supervision::Supervisor;
+use atoll_services::access::kms_keys::KmsKeys;
+use atoll_services::admin::configuration::{ConfigProvider, ConfigurationView};
+use atoll_services::admin::encryption::EncryptionAdmin;
+use atoll_storage::Identity;
+use atoll_storage::partition::{finish_drops, finish_installs};
 use futures_util::future::{OptionFuture, join};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::api::{ApiService, RequestObserver};
-use crate::config::ClusterConfig;
-use crate::coordinator::configuration::{ConfigProvider, ConfigurationView};
-use crate::coordinator::encryption::EncryptionAdmin;
-use crate::coordinator::executor::Executor;
-use crate::coordinator::kms_keys::KmsKeys;
-use crate::health::engine_state::EngineStateParts;
-use crate::maintenance::reclaim;
-use crate::maintenance::watch::LagObserver;
-use crate::model::errors::RequestError;
-use crate::node::bootstrap::{Joined, join_region};
-use crate::node::cold;
-use crate::node::peers::stored_pauses;
-use crate::node::placements::{HostParts, PlacementHost};
-use crate::node::ports::NodePorts;
-use crate::node::start_error::StartError;
-use crate::node::wiring;
-use crate::node::wiring::coordinator::{Coordinator, CoordinatorParts};
-use crate::node::wiring::erasure::ErasureParts;
-use crate::node::wiring::handles::Handles;
-use crate::node::wiring::metrics::MetricsHook;
-use crate::partition::PartitionHandle;
-use crate::peers::Peers;
-use crate::ports::clock::Clock;
-use crate::ports::link::{CredentialsFn, Network};
-use crate::region::GroupTasks;
-use crate::storage::Identity;
-use crate::storage::partition::{finish_drops, finish_installs};
-use crate::supervision::Supervisor;
-use crate::topology::group_table::GroupTable;
-use crate::topology::identity::NodeIdentity;
+use crate::bootstrap::{Joined, join_region};
+use crate::peers::stored_pauses;
+use crate::placements::{HostParts, PlacementHost};
+use crate::ports::NodePorts;
+use crate::start_error::StartError;
+use crate::wiring::coordinator::{Coordinator, CoordinatorParts};
+use crate::wiring::handles::Handles;
+use crate::wiring::metrics::MetricsHook;
+use crate::wiring::redaction::ErasureParts;
+use crate::{cold, wiring};
 
 /// Generous estimate of the round-trip time to the farthest region.
 const REGION_ROUND_TRIP: Duration = Duration::from_millis(500);
@@ -146,7 +145,7 @@ impl Engine {
         wiring::net::report_host_limit(&handles, ports.network.as_ref());
         let shippers = Arc::default();
 
-        let groups = wiring::region::build(
+        let groups = wiring::multiraft::build(
             cluster,
             &handles,
             &partitions,
@@ -157,7 +156,8 @@ impl Engine {
         let raft = groups.as_ref().map(|groups| groups.handles.clone());
         let requests = Arc::clone(&hooks.requests);
         let engine_hooks = hooks.without_metrics();
-        let packs = wiring::packs::build(cluster, &handles, &partitions, raft.clone(), ports.cold.clone())?;
+        let packs =
+            wiring::erasure_coding::build(cluster, &handles, &partitions, raft.clone(), ports.cold.clone())?;
         let parts = CoordinatorParts {
             packs: Arc::clone(&packs),
             handles: Arc::clone(&partitions),
@@ -175,7 +175,7 @@ impl Engine {
         };
         let coordinator = Arc::new(wiring::coordinator::build(&handles, parts));
         let objects = wiring::objects::build(&handles, &coordinator, cluster);
-        let erasures = wiring::erasure::build(&handles, &coordinator, raft.as_ref());
+        let erasures = wiring::redaction::build(&handles, &coordinator, raft.as_ref());
         let consumers = wiring::consumers::build(
             cluster,
             &handles,
@@ -226,11 +226,11 @@ impl Engine {
             erasures,
             redactor: wiring::maintenance::redactor(&handles, cluster, &partitions),
             sweeper: wiring::objects::start(&handles, &coordinator, cluster, &subtrees.objects),
-            compactor: wiring::packs::start(&handles, &packs, &subtrees.packs),
+            compactor: wiring::erasure_coding::start(&handles, &packs, &subtrees.packs),
             handles: Arc::clone(&partitions),
             raft,
         };
-        wiring::erasure::start(&handles, &coordinator, parts, &subtrees.erasure);
+        wiring::redaction::start(&handles, &coordinator, parts, &subtrees.erasure);
         surface.start_access_logs(&subtrees.objects);
         consumers.feeds.start(&subtrees.feeds);
         consumers.sinks.start(&subtrees.feeds);
@@ -289,7 +289,7 @@ impl Engine {
         &self.coordinator.kms_keys
     }
 
-    pub(crate) fn coordinator(&self) -> &Arc<Coordinator> {
+    pub fn coordinator(&self) -> &Arc<Coordinator> {
         &self.coordinator
     }
 
@@ -430,7 +430,7 @@ fn load_handles(
     let handles = Handles::new(parts, ports.parent.clone())?;
     handles.local_replica.load_declared_loss(ports.store.as_ref())?;
     // A node with a full disk or a corrupt system record must still start.
-    if let Err(error) = crate::erasure::track_rollbacks(ports.store.as_ref(), &handles.identity) {
+    if let Err(error) = atoll_services::redaction::track_rollbacks(ports.store.as_ref(), &handles.identity) {
         tracing::warn!(%error, "cannot track erasures; if this node was just restored from a snapshot, repeat the later erasures");
     }
     if ports.new_incarnation {

@@ -10,37 +10,38 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::config::ClusterConfig;
-use crate::model::consensus::{
-    BootstrapState, Layout, LocalMembership, MemberId, NodeRole, REGION_GROUP, SplitLevel,
-};
-use crate::model::feature_level::FeatureLevel;
-use crate::model::ids::{Incarnation, NodeId};
-use crate::model::raft::{RaftIndex, RaftNodeId, Term};
-use crate::node::peers::load_regions;
-use crate::node::ports::NodePorts;
-use crate::node::start_error::StartError;
-use crate::peers::fencing::Fencing;
-use crate::peers::{Handshaker, Peers};
-use crate::ports::clock::ClusterClock;
-use crate::ports::link::DialTarget;
-use crate::ports::store::{Durability, Family, Store, WriteSet, commit};
-use crate::region::bootstrap::{BootstrapParts, bootstrap_region};
-use crate::region::peers::RegionPeers;
-use crate::storage::partition::{ReadError, is_synced, set_all_synced};
-use crate::storage::{IDENTITY_KEY, Identity};
-use crate::topology::fenced_nodes::FencedNodes;
-use crate::topology::node_table::NodeTable;
-use crate::topology::region_table::RegionTable;
-use crate::wire::bootstrap::{decode_bootstrap, encode_bootstrap};
-use crate::wire::keys::{meta, raft};
-use crate::wire::messages::Introduction;
-use crate::wire::raft::{
+use atoll_cluster::rpc::fencing::Fencing;
+use atoll_cluster::rpc::{Handshaker, Peers};
+use atoll_cluster::state::fenced_nodes::FencedNodes;
+use atoll_cluster::state::node_table::NodeTable;
+use atoll_cluster::state::region_table::RegionTable;
+use atoll_core::config::ClusterConfig;
+use atoll_core::format::bootstrap::{decode_bootstrap, encode_bootstrap};
+use atoll_core::format::keys::{meta, raft};
+use atoll_core::format::messages::Introduction;
+use atoll_core::format::raft::{
     StoredApplied, StoredLogId, StoredMembers, decode_applied, encode_applied, encode_log_id,
 };
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
+use atoll_core::model::consensus::{
+    BootstrapState, Layout, LocalMembership, MemberId, NodeRole, REGION_GROUP, SplitLevel,
+};
+use atoll_core::model::ids::{Incarnation, NodeId};
+use atoll_replication::multiraft::bootstrap::{BootstrapParts, bootstrap_region};
+use atoll_replication::multiraft::peers::RegionPeers;
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::env::link::DialTarget;
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet, commit};
+use atoll_storage::partition::{ReadError, is_synced, set_all_synced};
+use atoll_storage::{IDENTITY_KEY, Identity};
+
+use crate::peers::load_regions;
+use crate::ports::NodePorts;
+use crate::start_error::StartError;
 
 /// State of a node that has joined its region.
-pub(super) struct Joined {
+pub struct Joined {
     /// Connections to the region's other nodes. Empty in a single-node region.
     pub(super) peers: Peers,
     pub(super) regions: Arc<RegionTable>,
@@ -61,7 +62,7 @@ pub(super) struct Joined {
 
 /// Joins the node to its region. If the region is not bootstrapped yet, waits until all of its
 /// nodes are reachable. The future can safely be dropped while waiting.
-pub(super) async fn join_region(
+pub async fn join_region(
     cluster: &ClusterConfig,
     identity: &Identity,
     ports: &NodePorts,
@@ -128,7 +129,7 @@ pub(super) async fn join_region(
 
 /// Prepares the store of a node that is not yet a Raft member, and returns the bootstrap state.
 /// `first_nodes` is the number of nodes that would take part in a bootstrap.
-async fn prepare_store(
+pub async fn prepare_store(
     cluster: &ClusterConfig,
     identity: &Identity,
     ports: &NodePorts,
@@ -304,7 +305,3 @@ fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
     }
     Ok(found)
 }
-
-#[cfg(test)]
-#[path = "bootstrap_test.rs"]
-mod tests;

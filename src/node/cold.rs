@@ -4,23 +4,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::cluster::placement::CopyId;
+use atoll_core::model::ids::{NodeId, RegionId};
+use atoll_core::model::objects::chunk::{ChunkId, ChunkScope};
+use atoll_core::model::objects::storage_class::Tier;
+use atoll_runtime::env::cold::{ColdError, ColdTier};
+use atoll_runtime::env::store::Store;
+use atoll_services::backup::{OwnedColdStore, S3ColdStore};
+use atoll_storage::pack_catalog::PackCatalog;
+use atoll_storage::partition::ReadError;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use tokio::time::timeout;
 
-use crate::backup::{OwnedColdStore, S3ColdStore};
-use crate::config::ClusterConfig;
-use crate::model::chunk::{ChunkId, ChunkScope};
-use crate::model::ids::{NodeId, RegionId};
-use crate::model::placement::CopyId;
-use crate::model::storage_class::Tier;
-use crate::node::options::NodeOptions;
-use crate::node::ports::NodePorts;
-use crate::node::start_error::StartError;
-use crate::ports::cold::{ColdError, ColdTier};
-use crate::ports::store::Store;
-use crate::storage::pack_catalog::PackCatalog;
-use crate::storage::partition::ReadError;
+use crate::options::NodeOptions;
+use crate::ports::NodePorts;
+use crate::start_error::StartError;
 
 /// File in the data directory with a hash of the settings that last passed the check.
 const CHECKED_FILE: &str = "cold-tier";

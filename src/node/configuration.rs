@@ -5,16 +5,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use atoll_auth::AuthKey;
+use atoll_core::config::{ClusterConfig, ConfigError};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{NodeId, RegionId};
+use atoll_net::certificates::{CertificateDir, CertificateFiles, NodeCertificates, NodeName};
+use atoll_runtime::env::error_chain;
+use atoll_services::admin::configuration::{ConfigProvider, ConfigurationView};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::auth::{self, AuthKey};
-use crate::config::{ClusterConfig, ConfigError};
-use crate::coordinator::configuration::{ConfigProvider, ConfigurationView};
-use crate::model::errors::RequestError;
-use crate::model::ids::{NodeId, RegionId};
-use crate::ports::error_chain;
-use crate::transport::certificates::{CertificateDir, CertificateFiles, NodeCertificates, NodeName};
 
 /// Callback that rereads the configuration.
 pub type LoadConfig = Box<dyn Fn() -> Result<ClusterConfig, ConfigError> + Send + Sync>;
@@ -69,7 +68,7 @@ impl ConfigFile {
         load: LoadConfig,
     ) -> Arc<Self> {
         let certificates = CertificateDir::new(dir).node(node);
-        let auth_key = dir.join(auth::FILE_NAME);
+        let auth_key = dir.join(atoll_auth::FILE_NAME);
         let state = State {
             version: version_of(&config),
             config,

@@ -3,14 +3,13 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use parking_lot::RwLock;
-
-use crate::ports::store::{
+use atoll_core::format::keys::row::KeyRange;
+use atoll_runtime::env::store::{
     Committer, Completion, DiskSpace, Durability, Family, ReserveShare, Store, StoreError, StoreView, Visit,
     WriteSet, commit,
 };
-use crate::wire::keys::row::KeyRange;
+use bytes::Bytes;
+use parking_lot::RwLock;
 
 /// A committer that forwards write sets until it is closed.
 pub struct CommitGate {
@@ -121,8 +120,9 @@ impl Store for GatedStore {
 
 #[cfg(test)]
 mod tests {
+    use atoll_storage::{CommitterThread, MemoryStore, NoopCommitObserver};
+
     use super::*;
-    use crate::storage::{CommitterThread, MemoryStore, NoopCommitObserver};
 
     #[tokio::test]
     async fn close_flushes_earlier_writes_and_rejects_later_writes() {

@@ -3,18 +3,19 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::config::ClusterConfig;
-use crate::model::hlc::WallTime;
-use crate::node::bootstrap::stored_bootstrap;
-use crate::node::encryption::ActiveDataKey;
-use crate::node::options::NodeOptions;
-use crate::node::start_error::{StartError, with_component};
-use crate::ports::clock::{Clock, SystemClock};
-use crate::storage::{
+use atoll_cluster::state::continuity::Continuity;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::{Clock, SystemClock};
+use atoll_storage::{
     DiskError, Disks, ExpectedIdentity, FileChunks, FileShards, Identity, OpenReport, RocksConfig,
     RocksStore, bump_incarnation, check_format, check_or_create,
 };
-use crate::topology::continuity::Continuity;
+
+use crate::bootstrap::stored_bootstrap;
+use crate::encryption::ActiveDataKey;
+use crate::options::NodeOptions;
+use crate::start_error::{StartError, with_component};
 
 /// The subdirectory of the data directory for temporary files.
 pub(super) const SCRATCH_DIRECTORY: &str = "backup-scratch";

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
+use atoll_api::server::ConnectionLimits;
+use atoll_core::config::{ClusterConfig, HttpOptions};
+use atoll_core::model::limits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
-use crate::api::server::ConnectionLimits;
-use crate::config::{ClusterConfig, HttpOptions};
-use crate::model::limits;
 
 /// Returns the configured connection limits, reduced if necessary to fit an equal share of the open
 /// file limit for each of `nodes` nodes. First raises the process's soft open file limit to the

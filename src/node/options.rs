@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::api::DevCluster;
-use crate::model::ids::{NodeId, RegionId};
-use crate::telemetry::tracer::TraceOptions;
+use atoll_api::DevCluster;
+use atoll_core::model::ids::{NodeId, RegionId};
+use atoll_runtime::telemetry::tracer::TraceOptions;
 
 /// Node startup options that are not part of the cluster configuration.
 #[derive(Clone)]

@@ -4,6 +4,9 @@
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_net::https::{self, ClientTls, TrustError, http_client};
+use atoll_runtime::env::spans::{FinishedSpan, SpanKind, SpanSink, SpanValue};
 use http_body_util::{BodyExt as _, Full, Limited};
 use opentelemetry::trace::{
     SpanContext, SpanId, SpanKind as OtelKind, Status, TraceFlags, TraceId, TraceState,
@@ -14,10 +17,6 @@ use opentelemetry_otlp::{SpanExporter, WithExportConfig as _, WithHttpConfig as 
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{BatchSpanProcessor, SpanData, SpanEvents, SpanLinks, SpanProcessor as _};
 use tokio::runtime::Handle;
-
-use crate::model::hlc::WallTime;
-use crate::ports::spans::{FinishedSpan, SpanKind, SpanSink, SpanValue};
-use crate::transport::https::{self, ClientTls, TrustError, http_client};
 
 /// Timeout for exporting one batch.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
+use atoll_core::model::trace::{SpanId as OwnSpanId, TraceContext, TraceId as OwnTraceId};
+use atoll_runtime::env::spans::SpanValue;
 use axum::Router;
 use axum::routing::post;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
@@ -11,8 +13,6 @@ use prost::Message as _;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::model::trace::{SpanId as OwnSpanId, TraceContext, TraceId as OwnTraceId};
-use crate::ports::spans::SpanValue;
 
 type Batches = Arc<Mutex<Vec<(String, ExportTraceServiceRequest)>>>;
 

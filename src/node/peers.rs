@@ -5,23 +5,24 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::config::{ClusterConfig, NodeConfig, RegionConfig};
-use crate::model::hubs::routes::PeerNode;
-use crate::model::ids::RegionId;
-use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::pauses::{LinkPause, LinkPauses};
-use crate::model::region_list::{NodeAddress, RegionList};
-use crate::node::ports::NodePorts;
-use crate::node::start_error::StartError;
-use crate::ports::clock::ClusterClock;
-use crate::ports::store::{Durability, Family, Store, WriteSet, commit};
-use crate::storage::partition::{ReadError, is_synced};
-use crate::storage::{self, Identity};
-use crate::topology::feature_levels::FeatureLevels;
-use crate::topology::region_table::{RegionTable, RegionTableParts};
-use crate::wire::keys::meta;
-use crate::wire::pauses::decode_pause;
-use crate::wire::region_list::{decode_region_list, encode_region_list};
+use atoll_cluster::state::feature_levels::FeatureLevels;
+use atoll_cluster::state::region_table::{RegionTable, RegionTableParts};
+use atoll_core::config::{ClusterConfig, NodeConfig, RegionConfig};
+use atoll_core::format::keys::meta;
+use atoll_core::format::pauses::decode_pause;
+use atoll_core::format::region_list::{decode_region_list, encode_region_list};
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::cluster::pauses::{LinkPause, LinkPauses};
+use atoll_core::model::cluster::region_list::{NodeAddress, RegionList};
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet, commit};
+use atoll_storage::Identity;
+use atoll_storage::partition::{ReadError, is_synced};
+
+use crate::ports::NodePorts;
+use crate::start_error::StartError;
 
 /// Loads the stored region list, or creates a list from `regions.toml` on a new node.
 ///
@@ -96,7 +97,7 @@ fn load_levels(identity: &Identity, ports: &NodePorts) -> Result<Arc<FeatureLeve
         return Ok(Arc::clone(&parent.handles.peers.levels));
     }
     // After a configuration reload, the stored identity can have a higher level than `identity`.
-    let stored = storage::read(ports.store.as_ref(), Path::new("of this node"))?;
+    let stored = atoll_storage::read(ports.store.as_ref(), Path::new("of this node"))?;
     let level = stored.as_ref().unwrap_or(identity).level();
     Ok(Arc::new(FeatureLevels::new(level, ports.supported_level)))
 }
@@ -116,11 +117,12 @@ pub(super) fn stored_pauses(store: &dyn Store) -> Result<LinkPauses, StartError>
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::format::pauses::encode_pause;
+    use atoll_core::model::time::hlc::WallTime;
+    use atoll_storage::MemoryStore;
+
     use super::*;
-    use crate::model::hlc::WallTime;
-    use crate::node::kit;
-    use crate::storage::MemoryStore;
-    use crate::wire::pauses::encode_pause;
+    use crate::test_kit;
 
     const THREE_REGIONS: &str = r#"
         cluster = "test"
@@ -141,11 +143,11 @@ mod tests {
         let mut paused = LinkPauses::default();
         let (east, local) = ("east".parse().unwrap(), "west-1".parse().unwrap());
         let pause = paused.decide(east, true, WallTime::from_millis(1), local);
-        let ports = kit::ports_on(&Arc::new(MemoryStore::new()));
+        let ports = test_kit::ports_on(&Arc::new(MemoryStore::new()));
         let mut set = WriteSet::new();
         set.put(Family::Meta, &meta::paused_link(&east), &encode_pause(&pause));
         ports.store.write(&[set], Durability::Synced).unwrap();
-        let expected = crate::storage::ExpectedIdentity {
+        let expected = atoll_storage::ExpectedIdentity {
             cluster: cluster.cluster,
             region: "west".parse().unwrap(),
             node: local,
@@ -153,7 +155,7 @@ mod tests {
             now: WallTime::from_millis(1),
         };
         let identity =
-            crate::storage::check_or_create(&MemoryStore::new(), "memory".as_ref(), &expected).unwrap();
+            atoll_storage::check_or_create(&MemoryStore::new(), "memory".as_ref(), &expected).unwrap();
         let clock = Arc::new(ClusterClock::new(
             Arc::clone(&ports.clock),
             std::time::Duration::ZERO,

@@ -3,22 +3,23 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::auth::audit::AuditLog;
-use crate::catalog::access::AccessRules;
-use crate::model::feature_level::FeatureLevel;
-use crate::node::placements::{ParentEngine, PlacementStorage};
-use crate::ports::blocking::BlockingWork;
-use crate::ports::chunks::ChunkStore;
-use crate::ports::clock::Clock;
-use crate::ports::cold::ColdTier;
-use crate::ports::entropy::Entropy;
-use crate::ports::link::Network;
-use crate::ports::shards::ShardStore;
-use crate::ports::store::{Committer, Store};
-use crate::storage::{Database, DirectoryFingerprint};
-use crate::supervision::Supervisor;
-use crate::telemetry::tracer::TraceOptions;
-use crate::topology::continuity::Continuity;
+use atoll_auth::audit::AuditLog;
+use atoll_cluster::metadata::access::AccessRules;
+use atoll_cluster::state::continuity::Continuity;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_runtime::env::blocking::BlockingWork;
+use atoll_runtime::env::chunks::ChunkStore;
+use atoll_runtime::env::clock::Clock;
+use atoll_runtime::env::cold::ColdTier;
+use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::env::link::Network;
+use atoll_runtime::env::shards::ShardStore;
+use atoll_runtime::env::store::{Committer, Store};
+use atoll_runtime::supervision::Supervisor;
+use atoll_runtime::telemetry::tracer::TraceOptions;
+use atoll_storage::{Database, DirectoryFingerprint};
+
+use crate::placements::{ParentEngine, PlacementStorage};
 
 /// External dependencies and startup options of a node.
 #[derive(Clone)]
@@ -45,7 +46,7 @@ pub struct NodePorts {
     /// [`limits::RAFT_ENTRIES_RETAINED`]. A lower value forces truncation of logs that receive few
     /// writes.
     ///
-    /// [`limits::RAFT_ENTRIES_RETAINED`]: crate::model::limits::RAFT_ENTRIES_RETAINED
+    /// [`limits::RAFT_ENTRIES_RETAINED`]: atoll_core::model::limits::RAFT_ENTRIES_RETAINED
     pub raft_entries_kept: u64,
     /// The highest feature level that the node supports. Tests lower it to emulate an earlier release.
     pub supported_level: FeatureLevel,

@@ -4,6 +4,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::ApiService;
+use atoll_api::problem::Problem;
+use atoll_core::model::limits;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
@@ -13,10 +16,6 @@ use parking_lot::RwLock;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tower::{Service, ServiceExt as _};
-
-use crate::api::ApiService;
-use crate::api::problem::Problem;
-use crate::model::limits;
 
 /// Maximum time that a request stays queued. A reload normally takes one or two seconds.
 const TIMEOUT: Duration = Duration::from_secs(20);

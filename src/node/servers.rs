@@ -4,19 +4,19 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use atoll_api::s3::S3Port;
+use atoll_api::server::{ConnectionLimits, Server};
+use atoll_core::config::{ClusterConfig, HostPort, NodeConfig};
+use atoll_core::model::ids::NodeId;
+use atoll_net::certificates::HttpsCertificate;
+use atoll_runtime::supervision::Supervisor;
 use axum::extract::Request;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use crate::api::s3::S3Port;
-use crate::api::server::{ConnectionLimits, Server};
-use crate::config::{ClusterConfig, HostPort, NodeConfig};
-use crate::model::ids::NodeId;
-use crate::node::open_files::connection_limits;
-use crate::node::reloadable_server::ReloadableServer;
-use crate::node::start_error::{StartError, with_component};
-use crate::supervision::Supervisor;
-use crate::transport::certificates::HttpsCertificate;
+use crate::open_files::connection_limits;
+use crate::reloadable_server::ReloadableServer;
+use crate::start_error::{StartError, with_component};
 
 /// Listeners that are bound but not yet serving.
 pub(super) struct Listeners {

@@ -4,42 +4,43 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::auth::audit::{AuditLog, AuditCall};
-use crate::catalog::access::AccessRules;
-use crate::config::ClusterConfig;
-use crate::coordinator::configuration::ConfigProvider;
-use crate::coordinator::encryption::EncryptionAdmin;
-use crate::model::feature_level::FeatureLevel;
-use crate::model::ids::{NodeId, RegionId};
-use crate::model::limits;
-use crate::node::access::access_rules;
-use crate::node::assemble::{Engine, NodeHooks};
-use crate::node::cold;
-use crate::node::encryption::ActiveDataKey;
-use crate::node::fence::CommitGate;
-use crate::node::metrics::NodeMetrics;
-use crate::node::open::{SCRATCH_DIRECTORY, open_store, retire_incarnation};
-use crate::node::options::NodeOptions;
-use crate::node::placements::DiskStorage;
-use crate::node::ports::NodePorts;
-use crate::node::reloadable_server::ReloadableServer;
-use crate::node::servers::{Listeners, Servers};
-use crate::node::start_error::{StartError, with_component};
-use crate::node::wiring::net::{bind, https_certificate, rebind, watch_disks, watch_threads};
-use crate::ports::blocking::BlockingWork;
-use crate::ports::clock::{Clock as _, SystemClock};
-use crate::ports::entropy::SystemEntropy;
-use crate::ports::error_chain;
-use crate::ports::link::Network as _;
-use crate::ports::store::{Store, StoreError};
-use crate::storage::{
-    CommitterThread, DiskOwner, Disks, FileChunks, FileShards, DirectoryFingerprint, Identity, RocksStore,
+use atoll_auth::audit::{AuditCall, AuditLog};
+use atoll_cluster::metadata::access::AccessRules;
+use atoll_cluster::state::continuity::Continuity;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::ids::{NodeId, RegionId};
+use atoll_core::model::limits;
+use atoll_net::QuicNetwork;
+use atoll_net::certificates::HttpsCertificate;
+use atoll_runtime::env::blocking::BlockingWork;
+use atoll_runtime::env::clock::{Clock as _, SystemClock};
+use atoll_runtime::env::entropy::SystemEntropy;
+use atoll_runtime::env::error_chain;
+use atoll_runtime::env::link::Network as _;
+use atoll_runtime::env::store::{Store, StoreError};
+use atoll_runtime::supervision::Supervisor;
+use atoll_services::admin::configuration::ConfigProvider;
+use atoll_services::admin::encryption::EncryptionAdmin;
+use atoll_storage::{
+    CommitterThread, DirectoryFingerprint, DiskOwner, Disks, FileChunks, FileShards, Identity, RocksStore,
     permissions, read as read_identity,
 };
-use crate::supervision::Supervisor;
-use crate::topology::continuity::Continuity;
-use crate::transport::QuicNetwork;
-use crate::transport::certificates::HttpsCertificate;
+
+use crate::access::access_rules;
+use crate::assemble::{Engine, NodeHooks};
+use crate::cold;
+use crate::encryption::ActiveDataKey;
+use crate::fence::CommitGate;
+use crate::metrics::NodeMetrics;
+use crate::open::{SCRATCH_DIRECTORY, open_store, retire_incarnation};
+use crate::options::NodeOptions;
+use crate::placements::DiskStorage;
+use crate::ports::NodePorts;
+use crate::reloadable_server::ReloadableServer;
+use crate::servers::{Listeners, Servers};
+use crate::start_error::{StartError, with_component};
+use crate::wiring::net::{bind, https_certificate, rebind, watch_disks, watch_threads};
 
 /// Resources that survive a configuration reload.
 struct NodeResources {
@@ -291,7 +292,7 @@ impl Node {
 
     /// Returns the registry of the node's supervision tree.
     #[cfg(test)]
-    pub(super) fn workers(&self) -> &crate::supervision::Registry {
+    pub(super) fn workers(&self) -> &atoll_runtime::supervision::Registry {
         self.resources.supervisor.registry()
     }
 
@@ -383,7 +384,10 @@ impl NodeResources {
             access,
             audit: Some(Arc::clone(&self.audit)),
             scratch: self.options.data.join(SCRATCH_DIRECTORY),
-            fingerprint: with_component("the data directory", DirectoryFingerprint::read(&self.options.data))?,
+            fingerprint: with_component(
+                "the data directory",
+                DirectoryFingerprint::read(&self.options.data),
+            )?,
             placements: Some(Arc::<DiskStorage>::clone(&self.placements)),
             parent: None,
         };

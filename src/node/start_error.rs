@@ -3,18 +3,19 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::auth::AuthKeyError;
-use crate::config::{ConfigError, HostPort};
-use crate::model::ids::{KmsKeyName, NodeId, RegionId};
-use crate::node::encryption::KeyError;
-use crate::ports::cold::ColdError;
-use crate::ports::error_chain;
-use crate::ports::store::StoreError;
-use crate::region::bootstrap::BootstrapRegionError;
-use crate::storage::partition::{ReadError, SnapshotError};
-use crate::storage::{DiskError, IdentityError};
-use crate::transport::BindError;
-use crate::transport::certificates::CertificateError;
+use atoll_auth::AuthKeyError;
+use atoll_core::config::{ConfigError, HostPort};
+use atoll_core::model::ids::{KmsKeyName, NodeId, RegionId};
+use atoll_net::BindError;
+use atoll_net::certificates::CertificateError;
+use atoll_replication::multiraft::bootstrap::BootstrapRegionError;
+use atoll_runtime::env::cold::ColdError;
+use atoll_runtime::env::error_chain;
+use atoll_runtime::env::store::StoreError;
+use atoll_storage::partition::{ReadError, SnapshotError};
+use atoll_storage::{DiskError, IdentityError};
+
+use crate::encryption::KeyError;
 
 /// Error returned when a node fails to start. Messages should state how to fix the problem.
 #[derive(Debug, thiserror::Error)]

@@ -5,10 +5,9 @@
 
 use std::io::IsTerminal as _;
 
+use atoll_core::model::limits;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::EnvFilter;
-
-use crate::model::limits;
 
 /// Filter used if `RUST_LOG` is not set: `info` for Atoll and `warn` for dependencies. Excludes
 /// openraft, which warns during normal elections, and s3s, which logs every rejected request as an

@@ -18,34 +18,34 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::crypto::Cipher;
-use crate::model::digest::{DigestTree, RowHasher};
-use crate::model::hlc::WallTime;
-use crate::model::ids::{LogIndex, PartitionCount, PartitionId};
-use crate::model::limits::GC_PASSES_PER_GRACE_PERIOD;
-use crate::model::partition::PartitionState;
-use crate::model::placement::CopyId;
-use crate::model::record::{RecordId, RecordType};
-use crate::model::rows::{Row, Summary, TombstoneTally, chunks_of};
-use crate::model::usage::{Growth, NamespaceUsage, UsageChanges};
-use crate::ports::clock::{Clock as _, SystemClock};
-use crate::ports::store::{Family, Store, StoreError};
-use crate::storage::partition::{
+use atoll_core::format::codec::DecodeError;
+use atoll_core::format::idempotency::{decode_record, decode_tally};
+use atoll_core::format::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
+use atoll_core::format::keys::log::LogKey;
+use atoll_core::format::keys::names::NameKey;
+use atoll_core::format::keys::references::{ReferenceKey, Referrer};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::{purge, search};
+use atoll_core::format::values;
+use atoll_core::model::cluster::placement::CopyId;
+use atoll_core::model::ids::{LogIndex, PartitionCount, PartitionId};
+use atoll_core::model::limits::GC_PASSES_PER_GRACE_PERIOD;
+use atoll_core::model::namespaces::usage::{Growth, NamespaceUsage, UsageChanges};
+use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
+use atoll_core::model::partitions::partition::PartitionState;
+use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::rows::{Row, Summary, TombstoneTally, chunks_of};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_crypto::Cipher;
+use atoll_runtime::env::clock::{Clock as _, SystemClock};
+use atoll_runtime::env::store::{Family, Store, StoreError};
+use atoll_storage::partition::{
     LoadError, PurgeEntries, ReadError, SearchIndex, SnapshotError, StoredRows, finish_drops, load,
 };
-use crate::storage::{
+use atoll_storage::{
     DiskError, Disks, FileShards, Identity, IdentityError, PLACEMENTS_DIRECTORY, RocksConfig, RocksStore,
     VerifiedChunks, check_format, read, verify_chunks,
 };
-use crate::wire::codec::DecodeError;
-use crate::wire::idempotency::{decode_record, decode_tally};
-use crate::wire::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
-use crate::wire::keys::log::LogKey;
-use crate::wire::keys::names::NameKey;
-use crate::wire::keys::references::{ReferenceKey, Referrer};
-use crate::wire::keys::row::RowKey;
-use crate::wire::keys::{purge, search};
-use crate::wire::values;
 
 /// Maximum number of findings to report.
 const FINDINGS_MAX: usize = 100;
@@ -491,7 +491,7 @@ fn verify_names_count(store: &dyn Store, report: &mut VerifyReport) -> Result<()
 }
 
 /// Checks that the search indexes match the rows and have no other postings.
-pub(super) fn verify_search_indexes(
+pub fn verify_search_indexes(
     store: &dyn Store,
     count: PartitionCount,
     mut add_finding: impl FnMut(String),

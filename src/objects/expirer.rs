@@ -8,31 +8,33 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::catalog::namespaces::NamespaceCatalog;
-use crate::coordinator::admitter::Admitter;
-use crate::coordinator::executor::Executor;
-use crate::coordinator::regions::ClusterRegions;
-use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
-use crate::model::errors::RequestError;
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Key, Namespace};
-use crate::model::lifecycle::{ExpirationCandidate, ExpiredKind, ExpirationRule, TransitionMinimum};
-use crate::model::limits;
-use crate::model::notification::{Cause, EventType, Notification};
-use crate::model::object::upload_part;
-use crate::model::partition_set::PartitionSet;
-use crate::model::partitioning::partition_of;
-use crate::model::record::Version;
-use crate::model::request::{
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_coordinator::request::admitter::Admitter;
+use atoll_coordinator::request::executor::Executor;
+use atoll_coordinator::routing::regions::ClusterRegions;
+use atoll_core::model::causality::session::{Consistency, SessionToken};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
+use atoll_core::model::objects::lifecycle::{
+    ExpirationCandidate, ExpirationRule, ExpiredKind, TransitionMinimum,
+};
+use atoll_core::model::objects::notification::{Cause, EventType, Notification};
+use atoll_core::model::objects::object::upload_part;
+use atoll_core::model::objects::storage_class::{ObjectStorage, StorageClass};
+use atoll_core::model::partitions::partition_set::PartitionSet;
+use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::records::record::Version;
+use atoll_core::model::records::rows::ObjectSummary;
+use atoll_core::model::request::{
     Action, Operation, Origin, Precondition, Query, Request, Transaction, WriteRequest,
 };
-use crate::model::results::QueryResult;
-use crate::model::rows::ObjectSummary;
-use crate::model::session::{Consistency, SessionToken};
-use crate::model::storage_class::{ObjectStorage, StorageClass};
-use crate::topology::identity::NodeIdentity;
-use crate::topology::partition_table::PartitionTable;
-use crate::topology::peer_regions::PeerRegions;
+use atoll_core::model::results::QueryResult;
+use atoll_core::model::time::hlc::WallTime;
 
 /// Maximum number of upload parts removed per write. One operation is reserved for part 0, which
 /// holds the upload's metadata.
@@ -62,14 +64,14 @@ impl ExpiryContext<'_> {
 }
 
 /// Executes the requests of lifecycle scans.
-pub(crate) struct Expirer {
-    pub(crate) identity: NodeIdentity,
-    pub(crate) executor: Arc<Executor>,
-    pub(crate) admitter: Arc<Admitter>,
-    pub(crate) regions: Arc<ClusterRegions>,
-    pub(crate) namespaces: Arc<NamespaceCatalog>,
-    pub(crate) partitions: Arc<PartitionTable>,
-    pub(crate) peers: Arc<PeerRegions>,
+pub struct Expirer {
+    pub identity: NodeIdentity,
+    pub executor: Arc<Executor>,
+    pub admitter: Arc<Admitter>,
+    pub regions: Arc<ClusterRegions>,
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub partitions: Arc<PartitionTable>,
+    pub peers: Arc<PeerRegions>,
 }
 
 impl Expirer {

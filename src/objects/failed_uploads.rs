@@ -7,15 +7,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_runtime::env::chunks::ChunkPin;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::model::ids::NodeId;
-use crate::model::limits;
-use crate::model::object::ChunkId;
-use crate::packs::PackRegion;
-use crate::ports::chunks::ChunkPin;
+use crate::erasure_coding::PackRegion;
 
 /// Maximum number of chunks that wait for unreachable holders, which take 3 MiB of memory.
 const RETRIED_CHUNKS_MAX: usize = 65_536;
@@ -55,7 +55,7 @@ impl FailedUpload {
 
 /// The uploads on this node that have stored chunks but no row.
 #[derive(Default)]
-pub(crate) struct FailedUploads {
+pub struct FailedUploads {
     /// The chunk references of each complete upload whose row has not been written yet.
     unwritten: Mutex<BTreeSet<Vec<ChunkId>>>,
     queue: Mutex<Vec<FailedUpload>>,

@@ -1,8 +1,8 @@
 //! Decides which chunk store errors of a background job count against the node's health.
 
-use crate::ports::chunks::ChunkError;
-use crate::ports::store::StoreError;
-use crate::supervision::{Failure, external};
+use atoll_runtime::env::chunks::ChunkError;
+use atoll_runtime::env::store::StoreError;
+use atoll_runtime::supervision::{Failure, external};
 
 /// Converts a chunk store error. Errors that overload or a full disk can cause are external.
 pub(super) fn chunk_failure(error: ChunkError) -> Failure {

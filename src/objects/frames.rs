@@ -6,14 +6,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use atoll_auth::envelope::Secret;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::objects::object::ObjectVersion;
+use atoll_core::model::objects::sse::{FRAME_BYTES, Segment, TAG_BYTES, frame_count, sealed_size};
+use atoll_crypto::{FrameOpener, FrameSealer, KeyBytes, SingleUseKey};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
-
-use crate::auth::envelope::Secret;
-use crate::crypto::{FrameOpener, FrameSealer, KeyBytes, SingleUseKey};
-use crate::model::errors::RequestError;
-use crate::model::object::ObjectVersion;
-use crate::model::sse::{FRAME_BYTES, Segment, TAG_BYTES, frame_count, sealed_size};
 
 fn segment_key(key: &Secret, segment: Segment) -> KeyBytes {
     let salt = [&segment.number.to_be_bytes()[..], &segment.salt].concat();
@@ -58,14 +57,14 @@ impl<S: Stream<Item = Result<Bytes, E>> + Unpin, E> Input<S> {
 }
 
 /// Encrypts one segment. Sealing consumes the value, so a key and nonce cannot be used twice.
-pub(crate) struct Sealer {
+pub struct Sealer {
     pub(super) segment: Segment,
     cipher: FrameSealer,
 }
 
 impl Sealer {
     /// Creates a sealer for part `number`, or for an object without parts if `number` is 0.
-    pub(crate) fn new(data_key: &Secret, number: u16) -> Self {
+    pub fn new(data_key: &Secret, number: u16) -> Self {
         let (key, salt) =
             SingleUseKey::generate(|salt: &[u8; 12]| segment_key(data_key, Segment { number, salt: *salt }));
         Self {
@@ -220,10 +219,10 @@ impl Opener {
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::objects::sse::{Encryption, Envelope};
     use futures_util::TryStreamExt as _;
 
     use super::*;
-    use crate::model::sse::{Encryption, Envelope};
 
     const FRAME: usize = FRAME_BYTES as usize;
     const SEALED_FRAME: usize = FRAME + TAG_BYTES as usize;

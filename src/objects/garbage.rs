@@ -4,40 +4,40 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::metadata::consumers::ConsumerCatalog;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::objects::quarantine::{Amount, UnknownKind};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::chunks::ChunkError;
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle};
+use atoll_storage::{Garbage, NodeChunks};
 use tokio::time::Instant;
 
-use crate::catalog::consumers::ConsumerCatalog;
-use crate::coordinator::chunk_replicator::ChunkReplicator;
-use crate::model::hlc::WallTime;
-use crate::model::limits;
-use crate::model::object::ChunkId;
-use crate::model::quarantine::{Amount, UnknownKind};
-use crate::objects::failure::chunk_failure;
-use crate::ports::chunks::ChunkError;
-use crate::ports::clock::ClusterClock;
-use crate::storage::{Garbage, NodeChunks};
-use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle};
-use crate::topology::group_table::GroupTable;
-use crate::topology::identity::NodeIdentity;
+use crate::chunks::replicator::ChunkReplicator;
+use crate::failure::chunk_failure;
 
 /// Maximum delay before the first pass, so that a node that restarts frequently still collects
 /// garbage.
 const FIRST_PASS_DELAY_MAX: Duration = Duration::from_secs(300);
 
 /// Removes chunks that have been unreferenced for the grace period.
-pub(crate) struct GarbageCollector {
-    pub(crate) identity: NodeIdentity,
+pub struct GarbageCollector {
+    pub identity: NodeIdentity,
     /// Retention time of unreferenced chunks.
-    pub(crate) grace: Duration,
-    pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) chunks: Arc<NodeChunks>,
-    pub(crate) replicator: Arc<ChunkReplicator>,
-    pub(crate) groups: Arc<GroupTable>,
-    pub(crate) consumers: Arc<ConsumerCatalog>,
+    pub grace: Duration,
+    pub clock: Arc<ClusterClock>,
+    pub chunks: Arc<NodeChunks>,
+    pub replicator: Arc<ChunkReplicator>,
+    pub groups: Arc<GroupTable>,
+    pub consumers: Arc<ConsumerCatalog>,
 }
 
 impl GarbageCollector {
-    pub(crate) fn start(self, supervisor: &Supervisor) {
+    pub fn start(self, supervisor: &Supervisor) {
         let interval = self.grace / limits::GC_PASSES_PER_GRACE_PERIOD;
         let schedule = Schedule::every(interval).first_after(interval.min(FIRST_PASS_DELAY_MAX));
         supervisor.spawn_periodic(Spec::new("gc"), schedule, Arc::new(self), Self::run);
@@ -89,7 +89,7 @@ impl GarbageCollector {
 
     /// Runs one garbage collection pass and returns the number of chunks removed. `on_progress`
     /// receives the approximate numbers of scanned and total chunks.
-    pub(crate) async fn collect_once(
+    pub async fn collect_once(
         &self,
         now: WallTime,
         on_progress: impl Fn(u64, u64),

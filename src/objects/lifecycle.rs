@@ -1,5 +1,5 @@
 //! Periodic expiration and transition of object versions, and expiration of uploads, according to
-//! [lifecycle rules](crate::model::lifecycle).
+//! [lifecycle rules](atoll_core::model::objects::lifecycle).
 //!
 //! Objects are expired by the bucket's home region, and uploads by the region that stores their
 //! records. Within that region, each partition leader handles its keys.
@@ -8,39 +8,39 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_core::config::ObjectsOptions;
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Namespace, Tenant};
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket::{
+    self, Bucket, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
+};
+use atoll_core::model::objects::lifecycle::{
+    Day, ExpirationCandidate, ExpirationRule, ExpiredKind, TransitionMinimum, VersionScanState,
+    common_rule_prefix, is_upload_expired,
+};
+use atoll_core::model::partitions::partition_set::PartitionSet;
+use atoll_core::model::records::record::Version;
+use atoll_core::model::request::{Action, Query};
+use atoll_core::model::results::{ListedObject, ObjectPage, QueryResult};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::admission::Admissions;
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
+use atoll_runtime::telemetry::counts::NodeCounters;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use tokio::time::Instant;
 
-use crate::admission::Admissions;
-use crate::catalog::namespaces::NamespaceCatalog;
-use crate::config::ObjectsOptions;
-use crate::model::bucket::{
-    self, Bucket, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
-};
-use crate::model::errors::RequestError;
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Namespace, Tenant};
-use crate::model::lifecycle::{
-    ExpirationCandidate, Day, ExpiredKind, ExpirationRule, TransitionMinimum, VersionScanState, common_rule_prefix,
-    is_upload_expired,
-};
-use crate::model::limits;
-use crate::model::partition_set::PartitionSet;
-use crate::model::record::Version;
-use crate::model::request::{Action, Query};
-use crate::model::results::{ListedObject, ObjectPage, QueryResult};
-use crate::model::session::Consistency;
-use crate::objects::expirer::{Expirer, ExpiryContext};
-use crate::ports::clock::ClusterClock;
-use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
-use crate::telemetry::counts::NodeCounters;
-use crate::topology::group_table::GroupTable;
-use crate::topology::identity::NodeIdentity;
+use crate::expirer::{Expirer, ExpiryContext};
 
 /// Parses a bucket's lifecycle rules from their protocol-specific format. Returns `None` if they
 /// are invalid.
-pub(crate) type ParseRules = fn(&str) -> Option<Vec<ExpirationRule>>;
+pub type ParseRules = fn(&str) -> Option<Vec<ExpirationRule>>;
 
 /// Progress of a lifecycle scan through one bucket.
 struct Walk {
@@ -142,20 +142,20 @@ impl Walks {
 }
 
 /// Applies lifecycle rules to the partitions that this node leads.
-pub(crate) struct Lifecycle {
-    pub(crate) identity: NodeIdentity,
-    pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) namespaces: Arc<NamespaceCatalog>,
-    pub(crate) groups: Arc<GroupTable>,
-    pub(crate) admissions: Arc<Admissions>,
-    pub(crate) counters: Arc<NodeCounters>,
-    pub(crate) expirer: Expirer,
-    pub(crate) parse_rules: ParseRules,
-    pub(crate) options: ObjectsOptions,
+pub struct Lifecycle {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub groups: Arc<GroupTable>,
+    pub admissions: Arc<Admissions>,
+    pub counters: Arc<NodeCounters>,
+    pub expirer: Expirer,
+    pub parse_rules: ParseRules,
+    pub options: ObjectsOptions,
 }
 
 impl Lifecycle {
-    pub(crate) fn start(self: Arc<Self>, interval: Duration, supervisor: &Supervisor) {
+    pub fn start(self: Arc<Self>, interval: Duration, supervisor: &Supervisor) {
         // Add jitter, so that nodes that start together do not scan together.
         let jitter = Duration::from_millis(
             self.identity.boot_id % u64::try_from(interval.as_millis()).unwrap_or(u64::MAX),
@@ -187,7 +187,7 @@ impl Lifecycle {
     /// # Errors
     /// Scans all buckets, then returns the last error. Every error is external, so that one
     /// tenant's bucket cannot degrade the node.
-    pub(crate) async fn expire_at(
+    pub async fn expire_at(
         &self,
         buckets: Vec<Namespace>,
         now: WallTime,

@@ -7,24 +7,24 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace, NodeId, SubKey};
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
+use atoll_core::model::objects::object::{ChunkId, ObjectBytes};
+use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::request::{Action, Query, Request};
+use atoll_core::model::results::{ListedObject, ObjectEntry, ObjectPage, QueryResult};
+use atoll_runtime::admission::Admission;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::admission::Admission;
-use crate::coordinator::chunk_replicator::ChunkSource;
-use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
-use crate::model::errors::RequestError;
-use crate::model::ids::{Key, Namespace, NodeId, SubKey};
-use crate::model::limits;
-use crate::model::object::{ChunkId, ObjectBytes};
-use crate::model::partitioning::partition_of;
-use crate::model::request::{Action, Query, Request};
-use crate::model::results::{ListedObject, ObjectEntry, ObjectPage, QueryResult};
-use crate::model::session::Consistency;
-use crate::objects::service::Objects;
+use crate::chunks::replicator::ChunkSource;
+use crate::service::Objects;
 
 /// Number of versions that are checked concurrently, which hides the latency of other nodes.
 const CONCURRENT_VERSIONS_MAX: usize = 16;
@@ -33,7 +33,7 @@ const PAGE_DURATION: Duration = Duration::from_secs(2);
 
 /// The position after which a scan continues.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ScanPosition {
+pub struct ScanPosition {
     bucket: Namespace,
     /// The last checked entry, or `None` if the whole bucket has been checked.
     entry: Option<ObjectPosition>,
@@ -41,7 +41,7 @@ pub(crate) struct ScanPosition {
 
 /// The extent to which a scan checks each version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ScanDepth {
+pub enum ScanDepth {
     Locate,
     /// Also reads every chunk, and checks it against its hash.
     Read,
@@ -49,34 +49,34 @@ pub(crate) enum ScanDepth {
 
 /// An object version with at least one chunk that no responding node can supply.
 #[derive(Debug)]
-pub(crate) struct MissingObject {
-    pub(crate) bucket: Namespace,
-    pub(crate) key: Key,
-    pub(crate) version: SubKey,
-    pub(crate) size: u64,
-    pub(crate) is_current: bool,
+pub struct MissingObject {
+    pub bucket: Namespace,
+    pub key: Key,
+    pub version: SubKey,
+    pub size: u64,
+    pub is_current: bool,
     /// Nodes that did not respond and may have the data. If there are none, the data is lost.
-    pub(crate) unreachable: BTreeSet<NodeId>,
+    pub unreachable: BTreeSet<NodeId>,
     /// Whether all chunks seem to exist, although a read has failed.
-    pub(crate) is_located: bool,
+    pub is_located: bool,
 }
 
 /// The result of checking one page of versions.
 #[derive(Debug, Default)]
-pub(crate) struct ScannedPage {
-    pub(crate) missing: Vec<MissingObject>,
+pub struct ScannedPage {
+    pub missing: Vec<MissingObject>,
     /// Number of checked versions, including delete markers.
-    pub(crate) checked: usize,
+    pub checked: usize,
     /// `None` once all buckets have been checked.
-    pub(crate) next: Option<ScanPosition>,
+    pub next: Option<ScanPosition>,
 }
 
 /// Scans the region's objects for missing data.
-pub(crate) struct MissingObjects(pub(crate) Objects);
+pub struct MissingObjects(pub Objects);
 
 impl MissingObjects {
     /// Checks up to `limit` versions of one bucket.
-    pub(crate) async fn scan(
+    pub async fn scan(
         &self,
         after: Option<ScanPosition>,
         limit: usize,

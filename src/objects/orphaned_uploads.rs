@@ -5,18 +5,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::catalog::namespaces::NamespaceCatalog;
-use crate::model::ids::Namespace;
-use crate::model::limits;
-use crate::objects::lifecycle::Lifecycle;
-use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::limits;
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
+
+use crate::lifecycle::Lifecycle;
 
 /// Minimum delay between deleting a bucket and aborting its multipart uploads. If an object was
 /// written concurrently with the deletion, the bucket is restored within this delay.
 const ORPHANED_UPLOAD_DELAY: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
 /// Runs a lifecycle scan of each bucket shortly after its deletion.
-pub(crate) struct OrphanedUploads {
+pub struct OrphanedUploads {
     lifecycle: Arc<Lifecycle>,
     namespaces: Arc<NamespaceCatalog>,
     /// Buckets that were deleted before the previous run ended. Must start empty, because a
@@ -25,11 +26,7 @@ pub(crate) struct OrphanedUploads {
 }
 
 impl OrphanedUploads {
-    pub(crate) fn start(
-        lifecycle: Arc<Lifecycle>,
-        namespaces: Arc<NamespaceCatalog>,
-        supervisor: &Supervisor,
-    ) {
+    pub fn start(lifecycle: Arc<Lifecycle>, namespaces: Arc<NamespaceCatalog>, supervisor: &Supervisor) {
         let schedule = Schedule::every(ORPHANED_UPLOAD_DELAY).first_after(Duration::ZERO);
         supervisor.spawn_worker(Spec::new("orphaned-uploads"), schedule, move || Self {
             lifecycle: Arc::clone(&lifecycle),

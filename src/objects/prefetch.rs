@@ -4,20 +4,20 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::objects::object::{ChunkId, ChunkRef};
+use atoll_core::model::objects::transfer_window::TransferWindow;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::pools::{Permit, Queue};
 use bytes::Bytes;
-use futures_util::stream::{BoxStream, Fuse};
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream, Fuse};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::admission::Admission;
-use crate::admission::pools::{Permit, Queue};
-use crate::model::errors::RequestError;
-use crate::model::ids::PartitionId;
-use crate::model::object::{ChunkId, ChunkRef};
-use crate::model::transfer_window::TransferWindow;
-use crate::objects::replicas::ChunkReplicas;
+use crate::replicas::ChunkReplicas;
 
 /// A byte range within a chunk.
 pub(super) type Piece = (ChunkRef, Range<u64>);

@@ -9,28 +9,28 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_runtime::admission::Admissions;
+use atoll_runtime::env::chunks::ChunkError;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::link::Priority;
+use atoll_runtime::env::store::Store;
+use atoll_runtime::supervision::Throttle;
+use atoll_storage::NodeChunks;
+use atoll_storage::new_references::NewReferences;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep};
 
-use crate::admission::Admissions;
-use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
-use crate::coordinator::local_chunks::LocalChunks;
-use crate::model::chunk::Chunk;
-use crate::model::ids::NodeId;
-use crate::model::object::ChunkId;
-use crate::objects::exposure::find_losses;
-use crate::objects::pull_queue::{Pull, PullPlan};
-use crate::ports::chunks::ChunkError;
-use crate::ports::clock::{Clock as _, ClusterClock};
-use crate::ports::link::Priority;
-use crate::ports::store::Store;
-use crate::storage::NodeChunks;
-use crate::storage::new_references::NewReferences;
-use crate::supervision::Throttle;
-use crate::topology::group_table::GroupTable;
+use crate::chunks::local::LocalChunks;
+use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
+use crate::exposure::find_losses;
+use crate::pull_queue::{Pull, PullPlan};
 
 /// Throttles scans and fetches within the region while client requests are in flight.
 const THROTTLE: Throttle = Throttle::new(3).at_most(Duration::from_millis(50));
@@ -69,14 +69,14 @@ fn costs(sources: &[ChunkSource], is_behind_hub: impl Fn(&ChunkSource) -> bool) 
 }
 
 /// Finds, locates and downloads missing chunks.
-pub(crate) struct ChunkPuller {
-    pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) store: Arc<dyn Store>,
-    pub(crate) chunks: Arc<NodeChunks>,
-    pub(crate) local_chunks: Arc<LocalChunks>,
-    pub(crate) replicator: Arc<ChunkReplicator>,
-    pub(crate) groups: Arc<GroupTable>,
-    pub(crate) admissions: Arc<Admissions>,
+pub struct ChunkPuller {
+    pub clock: Arc<ClusterClock>,
+    pub store: Arc<dyn Store>,
+    pub chunks: Arc<NodeChunks>,
+    pub local_chunks: Arc<LocalChunks>,
+    pub replicator: Arc<ChunkReplicator>,
+    pub groups: Arc<GroupTable>,
+    pub admissions: Arc<Admissions>,
 }
 
 impl ChunkPuller {
@@ -297,9 +297,10 @@ impl ChunkPuller {
 
 #[cfg(test)]
 mod tests {
+    use atoll_cluster::rpc::test_kit::MemoryConnection;
+    use atoll_core::model::cluster::hubs::routes::PeerNode;
+
     use super::*;
-    use crate::model::hubs::routes::PeerNode;
-    use crate::peers::kit_test::MemoryConnection;
 
     #[test]
     fn leaders_of_other_regions_precede_their_followers() {

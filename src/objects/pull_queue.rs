@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::coordinator::chunk_replicator::ChunkSource;
-use crate::model::ids::PartitionId;
-use crate::model::limits;
-use crate::model::object::ChunkId;
-use crate::model::tick::Tick;
-use crate::model::transfer_window::TransferWindow;
-use crate::ports::link::Priority;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::objects::transfer_window::TransferWindow;
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::env::link::Priority;
+
+use crate::chunks::replicator::ChunkSource;
 
 /// Duration of a failed request that indicates starvation. A lost connection fails a request sooner.
 const STARVATION: Duration = Duration::from_secs(30);

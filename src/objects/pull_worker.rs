@@ -5,22 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::model::ids::{NodeId, PartitionId};
+use atoll_core::model::limits;
+use atoll_core::model::objects::missing_chunks::DueChunk;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::objects::transfer_window;
+use atoll_runtime::env::chunks::ChunkError;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Worker};
+use atoll_storage::new_references::NewReferences;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{JoinError, JoinSet};
 
-use crate::coordinator::chunk_replicator::ChunkSource;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::limits;
-use crate::model::missing_chunks::DueChunk;
-use crate::model::object::ChunkId;
-use crate::model::transfer_window;
-use crate::objects::failure::chunk_failure;
-use crate::objects::pull::{ChunkPuller, Download};
-use crate::objects::pull_queue::{Pull, PullPlan, PullQueue};
-use crate::ports::chunks::ChunkError;
-use crate::ports::clock::Clock as _;
-use crate::storage::new_references::NewReferences;
-use crate::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Worker};
+use crate::chunks::replicator::ChunkSource;
+use crate::failure::chunk_failure;
+use crate::pull::{ChunkPuller, Download};
+use crate::pull_queue::{Pull, PullPlan, PullQueue};
 
 /// Delay before retrying after a store error, and interval between checks for reconnected nodes.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ const SEARCHES_MAX: usize = 128;
 const BYPASS_MS: u64 = 3000;
 
 /// The supervised instance of a [`ChunkPuller`]. Dropping it cancels its requests.
-pub(crate) struct PullWorker {
+pub struct PullWorker {
     puller: Arc<ChunkPuller>,
     /// References that were received since the previous run.
     new_references: Option<NewReferences>,
@@ -108,7 +108,7 @@ impl Worker for PullWorker {
 }
 
 impl PullWorker {
-    pub(crate) fn start(puller: ChunkPuller, supervisor: &Supervisor) {
+    pub fn start(puller: ChunkPuller, supervisor: &Supervisor) {
         let schedule = Schedule::every(IDLE_TIMEOUT)
             .first_after(Duration::ZERO)
             .retry(Backoff::new(RETRY_DELAY, RETRY_DELAY));

@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::{ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::pools::{Permit, Queue};
+use atoll_runtime::env::chunks::{ChunkPin, ChunkStore};
 use bytes::Bytes;
-use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt as _};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::admission::Admission;
-use crate::admission::pools::{Permit, Queue};
-use crate::model::errors::RequestError;
-use crate::model::ids::PartitionId;
-use crate::model::limits;
-use crate::model::object::{ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
-use crate::objects::frames::Opener;
-use crate::objects::prefetch::{Piece, Prefetch, Prefetcher};
-use crate::objects::replicas::ChunkReplicas;
-use crate::ports::chunks::{ChunkPin, ChunkStore};
+use crate::frames::Opener;
+use crate::prefetch::{Piece, Prefetch, Prefetcher};
+use crate::replicas::ChunkReplicas;
 
 /// Maximum time that a download waits for a permit to read its first chunk. S3 clients time out
 /// after a minute.
@@ -36,7 +36,7 @@ const REFETCH_TIME_MAX: Duration = Duration::from_secs(30);
 const CHECKED_MANIFESTS: usize = 8;
 
 /// An ordered stream of object data. Items after an error must be ignored.
-pub(crate) struct ObjectReader {
+pub struct ObjectReader {
     first: Option<Bytes>,
     rest: BoxStream<'static, Result<Bytes, RequestError>>,
     /// Protects the chunks from garbage collection if the object is deleted during the read.

@@ -4,31 +4,31 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::peer_region::PeerRegion;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_coordinator::consistency::global_quorum::GlobalQuorum;
+use atoll_coordinator::consistency::sessions::Sessions;
+use atoll_coordinator::request::executor::Executor;
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::{ChunkId, ObjectBytes, ObjectVersion};
+use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::request::{Action, Operation, Request};
+use atoll_core::model::results::QueryResult;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::env::link::Connection;
 use futures_util::StreamExt as _;
 use futures_util::future::{OptionFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::admission::Admission;
-use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
-use crate::coordinator::executor::Executor;
-use crate::coordinator::global_quorum::GlobalQuorum;
-use crate::coordinator::sessions::Sessions;
-use crate::model::errors::{Committed, RequestError};
-use crate::model::feature_level::FeatureLevel;
-use crate::model::ids::PartitionId;
-use crate::model::limits;
-use crate::model::object::{ChunkId, ObjectBytes, ObjectVersion};
-use crate::model::partitioning::partition_of;
-use crate::model::request::{Action, Operation, Request};
-use crate::model::results::QueryResult;
-use crate::model::session::Consistency;
-use crate::objects::replicas::ChunkReplicas;
-use crate::ports::link::Connection;
-use crate::topology::identity::NodeIdentity;
-use crate::topology::peer_region::PeerRegion;
-use crate::topology::peer_regions::PeerRegions;
+use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
+use crate::replicas::ChunkReplicas;
 
 /// Interval between checks for whether another region has received an object's chunks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -38,14 +38,14 @@ const PAGES_IN_FLIGHT: usize = 32;
 
 /// Executes requests for object records, and extends their consistency level to the object data.
 #[derive(Clone)]
-pub(crate) struct RecordExecutor {
-    pub(crate) identity: NodeIdentity,
-    pub(crate) executor: Arc<Executor>,
-    pub(crate) sessions: Arc<Sessions>,
-    pub(crate) global_quorum: Arc<GlobalQuorum>,
-    pub(crate) peers: Arc<PeerRegions>,
-    pub(crate) replicator: Arc<ChunkReplicator>,
-    pub(crate) replicas: Arc<ChunkReplicas>,
+pub struct RecordExecutor {
+    pub identity: NodeIdentity,
+    pub executor: Arc<Executor>,
+    pub sessions: Arc<Sessions>,
+    pub global_quorum: Arc<GlobalQuorum>,
+    pub peers: Arc<PeerRegions>,
+    pub replicator: Arc<ChunkReplicator>,
+    pub replicas: Arc<ChunkReplicas>,
 }
 
 impl RecordExecutor {

@@ -7,29 +7,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::format::manifest;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{NodeId, PartitionId};
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::objects::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion};
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::env::clock::Clock as _;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
+use futures_util::stream::{self, FuturesUnordered};
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::admission::Admission;
-use crate::admission::pools::Queue;
-use crate::coordinator::chunk_reads::ChunkReads;
-use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
-use crate::coordinator::local_chunks::LocalChunks;
-use crate::model::chunk::Chunk;
-use crate::model::errors::RequestError;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::limits;
-use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion};
-use crate::model::tick::Tick;
-use crate::packs::PackReader;
-use crate::ports::clock::Clock as _;
-use crate::topology::group_table::GroupTable;
-use crate::topology::peer_regions::PeerRegions;
-use crate::wire::manifest;
+use crate::chunks::local::LocalChunks;
+use crate::chunks::reads::ChunkReads;
+use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
+use crate::erasure_coding::PackReader;
 
 /// Time to wait for this region's nodes to report whether they have an object's chunks, before
 /// other regions are queried as well.
@@ -96,7 +96,7 @@ async fn chunk_unavailable(packs: &PackReader, id: ChunkId) -> RequestError {
 type Fetch = BoxFuture<'static, Result<Bytes, RequestError>>;
 
 /// Access to chunks on whichever nodes store them.
-pub(crate) struct ChunkReplicas {
+pub struct ChunkReplicas {
     node: NodeId,
     local_chunks: Arc<LocalChunks>,
     replicator: Arc<ChunkReplicator>,
@@ -106,7 +106,7 @@ pub(crate) struct ChunkReplicas {
 }
 
 impl ChunkReplicas {
-    pub(crate) fn new(
+    pub fn new(
         node: NodeId,
         local_chunks: Arc<LocalChunks>,
         replicator: Arc<ChunkReplicator>,

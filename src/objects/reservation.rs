@@ -8,24 +8,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::metadata::quotas::Quotas;
+use atoll_coordinator::request::executor::Executor;
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace, Tenant};
+use atoll_core::model::limits;
+use atoll_core::model::namespaces::usage::Growth;
+use atoll_core::model::objects::bucket::ObjectQuery;
+use atoll_core::model::objects::chunk::{ChunkOwner, ChunkScope};
+use atoll_core::model::objects::object::null_version;
+use atoll_core::model::request::{Action, Query, Request};
+use atoll_core::model::results::QueryResult;
+use atoll_runtime::admission::Admission;
+use atoll_storage::NodeChunks;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
-
-use crate::admission::Admission;
-use crate::catalog::namespaces::NamespaceCatalog;
-use crate::catalog::quotas::Quotas;
-use crate::coordinator::executor::Executor;
-use crate::model::bucket::ObjectQuery;
-use crate::model::chunk::{ChunkOwner, ChunkScope};
-use crate::model::errors::RequestError;
-use crate::model::ids::{Key, Namespace, Tenant};
-use crate::model::limits;
-use crate::model::object::null_version;
-use crate::model::request::{Action, Query, Request};
-use crate::model::results::QueryResult;
-use crate::model::session::Consistency;
-use crate::model::usage::Growth;
-use crate::storage::NodeChunks;
 
 /// Maximum time that an upload waits for space under its quota. Space can become available when
 /// other uploads finish or unreferenced chunks are collected.
@@ -35,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Whether an upload writes a whole object or one part of a multipart upload.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum UploadKind {
+pub enum UploadKind {
     /// An object version, which replaces the `null` version unless the bucket keeps versions.
     Object { keeps_versions: bool },
     /// An object version from a backup, which may exceed the size limit of a single upload.
@@ -46,12 +45,12 @@ pub(crate) enum UploadKind {
 
 /// Describes where uploaded bytes go.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct UploadDestination<'a> {
-    pub(crate) bucket: &'a Namespace,
-    pub(crate) key: &'a Key,
+pub struct UploadDestination<'a> {
+    pub bucket: &'a Namespace,
+    pub key: &'a Key,
     /// The tenant of the client.
-    pub(crate) writer: Option<Tenant>,
-    pub(crate) kind: UploadKind,
+    pub writer: Option<Tenant>,
+    pub kind: UploadKind,
 }
 
 /// Space reserved by in-flight uploads, in bytes.
@@ -116,7 +115,7 @@ impl Drop for UploadReservation {
 
 /// Reserves quota and disk space for this node's uploads.
 #[derive(Clone)]
-pub(crate) struct Reservations {
+pub struct Reservations {
     executor: Arc<Executor>,
     namespaces: Arc<NamespaceCatalog>,
     quotas: Arc<Quotas>,
@@ -125,7 +124,7 @@ pub(crate) struct Reservations {
 }
 
 impl Reservations {
-    pub(crate) fn new(
+    pub fn new(
         executor: Arc<Executor>,
         namespaces: Arc<NamespaceCatalog>,
         quotas: Arc<Quotas>,

@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_runtime::supervision::{
+    Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker,
+};
+use atoll_storage::NodeChunks;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::model::ids::RegionId;
-use crate::model::object::ChunkId;
-use crate::objects::failure::chunk_failure;
-use crate::storage::NodeChunks;
-use crate::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker};
+use crate::failure::chunk_failure;
 
 /// Bytes that the scrubber reads between pauses.
 const BATCH_BYTES: u64 = 8 * 1024 * 1024;
@@ -27,7 +29,7 @@ struct Cursor {
 }
 
 /// Verifies one batch of chunks per run.
-pub(crate) struct ChunkScrubber {
+pub struct ChunkScrubber {
     region: RegionId,
     chunks: Arc<NodeChunks>,
     interval: Duration,
@@ -37,12 +39,7 @@ pub(crate) struct ChunkScrubber {
 
 impl ChunkScrubber {
     /// Starts verifying all chunks once per `interval`, or less often if throttled.
-    pub(crate) fn start(
-        region: RegionId,
-        chunks: Arc<NodeChunks>,
-        interval: Duration,
-        supervisor: &Supervisor,
-    ) {
+    pub fn start(region: RegionId, chunks: Arc<NodeChunks>, interval: Duration, supervisor: &Supervisor) {
         let schedule = Schedule::every(interval).first_after(Duration::ZERO).retry(RETRY);
         let cursor = Arc::new(Mutex::new(Cursor::default()));
         supervisor.spawn_worker(Spec::new("scrubber"), schedule, move || Self {

@@ -5,35 +5,35 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_auth::envelope::Secret;
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::metadata::quotas::Quotas;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::ids::{Key, Namespace, PartitionId};
+use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::objects::object::{ChunkId, ObjectVersion};
+use atoll_core::model::objects::sse;
+use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::request::{Action, Operation, Request};
+use atoll_core::model::results::QueryResult;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_storage::NodeChunks;
+use atoll_storage::chunk_sweeps::InDoubt;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use tokio::time::Instant;
 
-use crate::admission::Admission;
-use crate::admission::pools::Queue;
-use crate::auth::envelope::Secret;
-use crate::catalog::namespaces::NamespaceCatalog;
-use crate::catalog::quotas::Quotas;
-use crate::coordinator::local_chunks::LocalChunks;
-use crate::model::chunk::Chunk;
-use crate::model::errors::{Committed, RequestError};
-use crate::model::ids::{Key, Namespace, PartitionId};
-use crate::model::object::{ChunkId, ObjectVersion};
-use crate::model::partitioning::partition_of;
-use crate::model::request::{Action, Operation, Request};
-use crate::model::results::QueryResult;
-use crate::model::session::Consistency;
-use crate::model::sse;
-use crate::objects::frames::{Opener, Sealer};
-use crate::objects::read::ObjectReader;
-use crate::objects::records::RecordExecutor;
-use crate::objects::replicas::ChunkReplicas;
-use crate::objects::reservation::UploadDestination;
-use crate::objects::upload::{StoreFailure, Stored, Uploader};
-use crate::ports::clock::{Clock as _, ClusterClock};
-use crate::storage::NodeChunks;
-use crate::storage::chunk_sweeps::InDoubt;
-use crate::topology::identity::NodeIdentity;
+use crate::chunks::local::LocalChunks;
+use crate::frames::{Opener, Sealer};
+use crate::read::ObjectReader;
+use crate::records::RecordExecutor;
+use crate::replicas::ChunkReplicas;
+use crate::reservation::UploadDestination;
+use crate::upload::{StoreFailure, Stored, Uploader};
 
 /// Maximum time for which a write that has already timed out may still arrive at a partition
 /// leader.
@@ -74,21 +74,21 @@ fn may_still_commit(error: &RequestError) -> bool {
 
 /// A node's handle to the object storage of its region. Clones share all state.
 #[derive(Clone)]
-pub(crate) struct Objects {
-    pub(crate) identity: NodeIdentity,
-    pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) namespaces: Arc<NamespaceCatalog>,
-    pub(crate) quotas: Arc<Quotas>,
-    pub(crate) chunks: Arc<NodeChunks>,
-    pub(crate) local_chunks: Arc<LocalChunks>,
-    pub(crate) replicas: Arc<ChunkReplicas>,
-    pub(crate) uploader: Uploader,
-    pub(crate) records: RecordExecutor,
+pub struct Objects {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub quotas: Arc<Quotas>,
+    pub chunks: Arc<NodeChunks>,
+    pub local_chunks: Arc<LocalChunks>,
+    pub replicas: Arc<ChunkReplicas>,
+    pub uploader: Uploader,
+    pub records: RecordExecutor,
 }
 
 impl Objects {
     /// Stores a request body with [`Uploader::store`]. [`Self::execute`] then writes its record.
-    pub(crate) async fn store<S, E>(
+    pub async fn store<S, E>(
         &self,
         to: &UploadDestination<'_>,
         declared_size: Option<u64>,
@@ -107,7 +107,7 @@ impl Objects {
 
     /// Like [`Self::store`], but encrypts the body if there is a `sealer`. The sizes and the bytes
     /// passed to `on_data` are those of the plaintext.
-    pub(crate) async fn store_sealed<S, E>(
+    pub async fn store_sealed<S, E>(
         &self,
         to: &UploadDestination<'_>,
         declared_size: Option<u64>,
@@ -138,7 +138,7 @@ impl Objects {
     }
 
     /// Concatenates `parts` into one object with [`Uploader::join`].
-    pub(crate) async fn join(
+    pub async fn join(
         &self,
         to: &UploadDestination<'_>,
         parts: &[Arc<ObjectVersion>],
@@ -152,7 +152,7 @@ impl Objects {
     ///
     /// # Errors
     /// Fails if any chunk in the range is stored only on unreachable nodes.
-    pub(crate) async fn open(
+    pub async fn open(
         &self,
         bucket: &Namespace,
         key: &Key,
@@ -178,7 +178,7 @@ impl Objects {
     }
 
     /// Checks that every chunk of a version is stored on a reachable node.
-    pub(crate) async fn check_readable(
+    pub async fn check_readable(
         &self,
         bucket: &Namespace,
         key: &Key,
@@ -198,7 +198,7 @@ impl Objects {
     }
 
     /// Reads a chunk that a row of `partition` refers to, from any node that has it.
-    pub(crate) async fn read_chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RequestError> {
+    pub async fn read_chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RequestError> {
         match self.replicas.read_local(id).await {
             Some(bytes) => Ok(bytes),
             None => self.replicas.fetch(partition, id).await,
@@ -206,7 +206,7 @@ impl Objects {
     }
 
     /// Like [`Self::read_chunk`], but bypasses this node's cache, which can hide a lost pack.
-    pub(crate) async fn read_stored_chunk(
+    pub async fn read_stored_chunk(
         &self,
         partition: PartitionId,
         id: ChunkId,
@@ -216,7 +216,7 @@ impl Objects {
     }
 
     /// Stores a lost chunk of `partition` on a majority of its replicas, and reads the chunk back.
-    pub(crate) async fn restore_chunk(
+    pub async fn restore_chunk(
         &self,
         partition: PartitionId,
         chunk: &Chunk,
@@ -231,7 +231,7 @@ impl Objects {
     }
 
     /// Reads every chunk of a version, and checks it against its hash.
-    pub(crate) async fn read_back(
+    pub async fn read_back(
         &self,
         bucket: &Namespace,
         key: &Key,
@@ -251,7 +251,7 @@ impl Objects {
     /// Executes a record read or write. Conditional writes go to the bucket's home region. Other
     /// requests use their own consistency level, or else the bucket's default. At `global_quorum`,
     /// a region counts toward the quorum only once it also has the object data.
-    pub(crate) async fn execute(
+    pub async fn execute(
         &self,
         request: Request,
         admission: &Admission,
@@ -342,7 +342,7 @@ impl Objects {
     /// Waits until the data of a previously written version is replicated as `level` or the
     /// bucket's level requires. This is the guarantee that [`Self::execute`] gives for a new
     /// write.
-    pub(crate) async fn confirm_replication(
+    pub async fn confirm_replication(
         &self,
         bucket: &Namespace,
         key: &Key,

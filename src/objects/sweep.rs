@@ -8,23 +8,25 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::metadata::quotas::Quotas;
+use atoll_coordinator::request::writer::Writer;
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
+use atoll_core::model::objects::quarantine::Remainder;
+use atoll_runtime::env::chunks::ChunkError;
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::supervision::{
+    Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external,
+};
+use atoll_storage::{Garbage, NodeChunks};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Mutex, RwLock};
 use tokio::time::{Instant, sleep};
 
-use crate::catalog::quotas::Quotas;
-use crate::coordinator::chunk_replicator::ChunkReplicator;
-use crate::coordinator::writer::Writer;
-use crate::model::chunk::{ChunkId, ChunkOwner};
-use crate::model::limits;
-use crate::model::quarantine::Remainder;
-use crate::objects::failed_uploads::FailedUploads;
-use crate::packs::PackRegion;
-use crate::ports::chunks::ChunkError;
-use crate::ports::clock::ClusterClock;
-use crate::storage::{Garbage, NodeChunks};
-use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external};
+use crate::chunks::replicator::ChunkReplicator;
+use crate::erasure_coding::PackRegion;
+use crate::failed_uploads::FailedUploads;
 
 const UNREFERENCED_MIN: Duration = Duration::from_millis(limits::UNREFERENCED_MS_MIN);
 /// Interval between checks for low disk space.
@@ -52,20 +54,20 @@ enum Cause {
 }
 
 /// Keeps the chunks of each namespace or tenant within its chunk budget.
-pub(crate) struct Sweeper {
-    pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) chunks: Arc<NodeChunks>,
-    pub(crate) replicator: Arc<ChunkReplicator>,
-    pub(crate) quotas: Arc<Quotas>,
-    pub(crate) writer: Arc<Writer>,
-    pub(crate) region: Arc<PackRegion>,
-    pub(crate) failed_uploads: Arc<FailedUploads>,
+pub struct Sweeper {
+    pub clock: Arc<ClusterClock>,
+    pub chunks: Arc<NodeChunks>,
+    pub replicator: Arc<ChunkReplicator>,
+    pub quotas: Arc<Quotas>,
+    pub writer: Arc<Writer>,
+    pub region: Arc<PackRegion>,
+    pub failed_uploads: Arc<FailedUploads>,
     /// Shared only by budget sweeps, because two sweeps must not share a candidate.
-    pub(crate) running: RwLock<()>,
+    pub running: RwLock<()>,
 }
 
 impl Sweeper {
-    pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
+    pub fn start(self: Arc<Self>, supervisor: &Supervisor) {
         supervisor.spawn_task(Spec::new("sweeps"), Arc::clone(&self), Self::run);
         let create = move || SpaceWorker(Arc::clone(&self));
         supervisor.spawn_worker(Spec::new("space"), Schedule::every(SPACE_INTERVAL), create);
@@ -150,7 +152,7 @@ impl Sweeper {
     }
 
     /// Returns the owners that have chunks on this node or in the region's packs.
-    pub(crate) async fn owners(&self) -> Result<BTreeSet<ChunkOwner>, ChunkError> {
+    pub async fn owners(&self) -> Result<BTreeSet<ChunkOwner>, ChunkError> {
         let (mut owners, mut after) = (BTreeSet::new(), None);
         while let Some(first) = self.chunks.list_with_packs(after).await?.ids.first() {
             owners.insert(first.owner());
@@ -161,7 +163,7 @@ impl Sweeper {
 
     /// Copies the release records that only other nodes have, for example because the partition of a
     /// chunk has moved there.
-    pub(crate) async fn import_releases(&self, owners: &BTreeSet<ChunkOwner>) -> Result<(), Failure> {
+    pub async fn import_releases(&self, owners: &BTreeSet<ChunkOwner>) -> Result<(), Failure> {
         for &owner in owners {
             let mut after = Some(ChunkId::lower_bound(owner));
             while after.is_some_and(|after| after.owner() == owner) {
@@ -193,7 +195,7 @@ impl Sweeper {
     ///
     /// `remaining` tracks those chunks between calls and must start as `None`. Later uploads are
     /// not tracked, so they cannot delay the erasure.
-    pub(crate) async fn remove_unreferenced(
+    pub async fn remove_unreferenced(
         &self,
         owners: &BTreeSet<ChunkOwner>,
         remaining: &mut Option<BTreeSet<ChunkId>>,

@@ -5,30 +5,30 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_core::format::manifest;
+use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::ids::{NodeId, PartitionId};
+use atoll_core::model::limits;
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::objects::chunk::{Chunk, ChunkScope};
+use atoll_core::model::objects::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
+use atoll_core::model::objects::sse::{self, Segment};
+use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::env::chunks::ChunkPin;
+use atoll_storage::NodeChunks;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
-use crate::admission::Admission;
-use crate::admission::pools::Queue;
-use crate::coordinator::chunk_replicator::ChunkReplicator;
-use crate::model::chunk::{Chunk, ChunkScope};
-use crate::model::errors::{Committed, RequestError};
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::limits;
-use crate::model::mutation::{self, Mutation};
-use crate::model::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
-use crate::model::partitioning::partition_of;
-use crate::model::sse::{self, Segment};
-use crate::objects::failed_uploads::{FailedUploads, UploadGuard};
-use crate::objects::replicas::ChunkReplicas;
-use crate::objects::reservation::{UploadDestination, UploadReservation, Reservations, UploadKind};
-use crate::ports::chunks::ChunkPin;
-use crate::storage::NodeChunks;
-use crate::topology::identity::NodeIdentity;
-use crate::wire::manifest;
+use crate::chunks::replicator::ChunkReplicator;
+use crate::failed_uploads::{FailedUploads, UploadGuard};
+use crate::replicas::ChunkReplicas;
+use crate::reservation::{Reservations, UploadDestination, UploadKind, UploadReservation};
 
 /// Maximum time that an upload waits for a permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,11 +38,11 @@ const HASH_YIELD_BYTES: usize = 64 * 1024;
 /// Uploaded object data, either inline or in chunks that are durable on a majority of the
 /// partition's replicas. The chunks are pinned until this value is dropped, and then retained for
 /// the grace period.
-pub(crate) struct Stored {
-    pub(crate) size: u64,
-    pub(crate) bytes: ObjectBytes,
+pub struct Stored {
+    pub size: u64,
+    pub bytes: ObjectBytes,
     /// Set if the data was sealed. `size` is then the size of the plaintext.
-    pub(crate) segment: Option<Segment>,
+    pub segment: Option<Segment>,
     _pins: Vec<ChunkPin>,
     _reservation: Option<UploadReservation>,
     _guard: Option<Box<UploadGuard>>,
@@ -63,7 +63,7 @@ impl Stored {
 
 /// Error returned when object data cannot be stored.
 #[derive(Debug)]
-pub(crate) enum StoreFailure<E> {
+pub enum StoreFailure<E> {
     /// Reading the request body failed.
     Body(E),
     /// The body exceeds [`limits::OBJECT_UPLOAD_BYTES_MAX`].
@@ -79,15 +79,15 @@ impl<E> From<RequestError> for StoreFailure<E> {
 
 /// Stores the data of new objects and upload parts.
 #[derive(Clone)]
-pub(crate) struct Uploader {
-    pub(crate) identity: NodeIdentity,
+pub struct Uploader {
+    pub identity: NodeIdentity,
     /// Retention time of unreferenced chunks.
-    pub(crate) grace: Duration,
-    pub(crate) chunks: Arc<NodeChunks>,
-    pub(crate) replicator: Arc<ChunkReplicator>,
-    pub(crate) replicas: Arc<ChunkReplicas>,
-    pub(crate) reservations: Reservations,
-    pub(crate) failed: Arc<FailedUploads>,
+    pub grace: Duration,
+    pub chunks: Arc<NodeChunks>,
+    pub replicator: Arc<ChunkReplicator>,
+    pub replicas: Arc<ChunkReplicas>,
+    pub reservations: Reservations,
+    pub failed: Arc<FailedUploads>,
 }
 
 impl Uploader {

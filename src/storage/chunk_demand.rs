@@ -3,23 +3,24 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use crate::model::chunk::ChunkId;
-use crate::model::hlc::WallTime;
-use crate::model::ids::PartitionId;
-use crate::model::limits;
-use crate::model::partition_set::PartitionSet;
-use crate::model::rows::{ObjectSummary, Row, chunked_versions, manifests_of};
-use crate::model::storage_class::{Demand, Tier};
-use crate::model::workspace::RowSource as _;
-use crate::ports::store::{Family, Store, WriteSet};
-use crate::storage::chunk_references::{all_needed_by, reference_key};
-use crate::storage::pack_catalog::{PackCatalog, continue_if};
-use crate::storage::partition::{ObjectRowReader, ReadError, StoredRows, read_value, scan};
-use crate::wire::keys::chunks as keys;
-use crate::wire::keys::exposure::Unconfirmed;
-use crate::wire::keys::references::Referrer;
-use crate::wire::keys::row::{KeyRange, RowKey};
-use crate::wire::packs::decode;
+use atoll_core::format::keys::chunks as keys;
+use atoll_core::format::keys::exposure::Unconfirmed;
+use atoll_core::format::keys::references::Referrer;
+use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::format::packs::decode;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::ChunkId;
+use atoll_core::model::objects::storage_class::{Demand, Tier};
+use atoll_core::model::partitions::partition_set::PartitionSet;
+use atoll_core::model::records::overlay::RowSource as _;
+use atoll_core::model::records::rows::{ObjectSummary, Row, chunked_versions, manifests_of};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::{Family, Store, WriteSet};
+
+use crate::chunk_references::{all_needed_by, reference_key};
+use crate::pack_catalog::{PackCatalog, continue_if};
+use crate::partition::{ObjectRowReader, ReadError, StoredRows, read_value, scan};
 
 /// Maximum number of rows that are read for one chunk. A chunk with more references stays hot.
 const ROWS_MAX: usize = 10_000;

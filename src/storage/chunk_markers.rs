@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
-use crate::model::hlc::WallTime;
-use crate::model::object::ChunkId;
-use crate::model::quarantine::{HeldChunk, ChunkRelease, Uptime};
-use crate::ports::store::{Store, StoreError};
-use crate::storage::chunk_references::{PART_MARKER, ReferenceStatus, reference_key};
-use crate::wire::keys::references::Referrer;
-use crate::wire::values::encode_held_chunk;
+use atoll_core::format::keys::references::Referrer;
+use atoll_core::format::values::encode_held_chunk;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::objects::quarantine::{ChunkRelease, HeldChunk, Uptime};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::{Store, StoreError};
+
+use crate::chunk_references::{PART_MARKER, ReferenceStatus, reference_key};
 
 /// An index key and its new value. `None` deletes the key.
 pub(super) type MarkerUpdate = (Vec<u8>, Option<Vec<u8>>);

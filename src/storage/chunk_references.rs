@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use crate::model::hlc::WallTime;
-use crate::model::limits;
-use crate::model::object::ChunkId;
-use crate::model::quarantine::Uptime;
-use crate::model::record::RowId;
-use crate::model::steady_time::STEP_MAX;
-use crate::ports::store::{Family, Store, StoreError, WriteSet};
-use crate::wire::keys::references::{ReferenceKey, Referrer};
-use crate::wire::keys::row::RowKey;
-use crate::wire::manifest;
-use crate::wire::values::{decode_held_chunk, decode_unused_since, encode_unused_since};
+use atoll_core::format::keys::references::{ReferenceKey, Referrer};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::manifest;
+use atoll_core::format::values::{decode_held_chunk, decode_unused_since, encode_unused_since};
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::objects::quarantine::Uptime;
+use atoll_core::model::records::record::RowId;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::steady_time::STEP_MAX;
+use atoll_runtime::env::store::{Family, Store, StoreError, WriteSet};
 
 pub(super) fn reference_key(chunk: ChunkId, referrer: Referrer) -> Vec<u8> {
     ReferenceKey { chunk, referrer }.encode()
@@ -187,7 +187,7 @@ pub(super) fn referenced_after(
 }
 
 /// Returns the next page of the chunks that rows need, and the cursor of the following page.
-pub(crate) fn needed_after(
+pub fn needed_after(
     store: &dyn Store,
     after: Option<ChunkId>,
 ) -> Result<(Vec<ChunkId>, Option<ChunkId>), StoreError> {
@@ -203,7 +203,7 @@ pub(crate) fn needed_after(
 }
 
 /// Returns up to `limit` rows that need any of `chunks`.
-pub(crate) fn rows_needing(
+pub fn rows_needing(
     store: &dyn Store,
     chunks: &[ChunkId],
     limit: usize,

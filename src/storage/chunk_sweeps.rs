@@ -6,14 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
+use atoll_core::model::ids::{PartitionId, RegionId};
+use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::env::chunks::{ChunkPin, ChunkStore};
+use atoll_runtime::telemetry::counts::Counter;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::model::chunk::{ChunkId, ChunkOwner};
-use crate::model::ids::{PartitionId, RegionId};
-use crate::model::tick::Tick;
-use crate::ports::chunks::{ChunkPin, ChunkStore};
-use crate::telemetry::counts::Counter;
 
 /// A chunk of a write whose outcome is unknown. The write may still commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

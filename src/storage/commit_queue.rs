@@ -10,9 +10,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-use crate::model::limits;
-use crate::ports::store::{Committer, Completion, Durability, ReserveShare, Store, StoreError, WriteSet};
-use crate::supervision::panic_text;
+use atoll_core::model::limits;
+use atoll_runtime::env::store::{
+    Committer, Completion, Durability, ReserveShare, Store, StoreError, WriteSet,
+};
+use atoll_runtime::supervision::panic_text;
 
 struct QueuedSet {
     set: WriteSet,

@@ -2,9 +2,10 @@
 
 use std::sync::mpsc;
 
+use atoll_runtime::env::store::Family;
+
 use super::*;
-use crate::ports::store::Family;
-use crate::storage::MemoryStore;
+use crate::MemoryStore;
 
 type Outcome = (usize, Result<(), StoreError>);
 

@@ -14,9 +14,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::ports::store::{Committer, Completion, Durability, Store, WriteSet};
-use crate::storage::commit_queue::{CommitBatch, CommitQueue};
-use crate::supervision::{ThreadExit, panic_text, spawn_thread};
+use atoll_runtime::env::store::{Committer, Completion, Durability, Store, WriteSet};
+use atoll_runtime::supervision::{ThreadExit, panic_text, spawn_thread};
+
+use crate::commit_queue::{CommitBatch, CommitQueue};
 
 /// Statistics for one batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

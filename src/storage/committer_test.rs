@@ -3,11 +3,12 @@
 
 use std::sync::mpsc;
 
+use atoll_runtime::env::link_conformance::within;
+use atoll_runtime::env::store::{Family, StoreError};
+use atoll_runtime::supervision::{Spec, Supervisor};
+
 use super::*;
-use crate::ports::link_conformance::within;
-use crate::ports::store::{Family, StoreError};
-use crate::storage::MemoryStore;
-use crate::supervision::{Spec, Supervisor};
+use crate::MemoryStore;
 
 #[derive(Default)]
 struct Reports(Mutex<Vec<CommitReport>>);

@@ -2,12 +2,11 @@
 
 use std::ops::ControlFlow;
 
+use atoll_runtime::env::store::{Durability, Family, Store, StoreView, WriteSet};
 use bytes::Bytes;
 
-use crate::ports::store::{Durability, Family, Store, StoreView, WriteSet};
-
 /// A store under test that can be closed or crashed, and then reopened.
-pub(crate) trait StoreHarness {
+pub trait StoreHarness {
     fn store(&self) -> &dyn Store;
     /// Closes or crashes the store and reopens it.
     fn reopen(&mut self);
@@ -38,7 +37,7 @@ const CHECKS: &[Check] = &[
 ];
 
 /// Runs each check against a fresh store.
-pub(crate) fn check(new_harness: &dyn Fn() -> Box<dyn StoreHarness>) {
+pub fn check(new_harness: &dyn Fn() -> Box<dyn StoreHarness>) {
     for check in CHECKS {
         check(new_harness().as_mut());
     }

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
+use atoll_runtime::env::blocking::{BlockingTaskError, BlockingWork};
+use atoll_runtime::env::store::{Committer, Durability, Store, StoreError, WriteSet};
 use tokio::sync::oneshot;
-
-use crate::ports::blocking::{BlockingTaskError, BlockingWork};
-use crate::ports::store::{Committer, Durability, Store, StoreError, WriteSet};
 
 /// A store, its single writer and the executor for slow reads. Cheap to clone. The store stays open
 /// until all clones are dropped.

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::model::limits;
-use crate::ports::store::{DiskSpace, ReserveShare, StoreError, WriteSet};
+use atoll_core::model::limits;
+use atoll_runtime::env::store::{DiskSpace, ReserveShare, StoreError, WriteSet};
 
 #[derive(Debug, Clone, Copy)]
 struct Reading {
@@ -195,8 +195,9 @@ fn is_fresh(reading: &Reading) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use atoll_runtime::env::store::Family;
+
     use super::*;
-    use crate::ports::store::Family;
 
     fn set_with_size(bytes: usize) -> WriteSet {
         let mut set = WriteSet::new();

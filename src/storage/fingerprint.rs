@@ -20,7 +20,7 @@ pub struct DirectoryFingerprint {
 
 impl DirectoryFingerprint {
     /// Reads the fingerprint of a data directory.
-    pub(crate) fn read(path: &Path) -> std::io::Result<Self> {
+    pub fn read(path: &Path) -> std::io::Result<Self> {
         let metadata = fs::metadata(path)?;
         let created = metadata.created().ok();
         let created = created.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
@@ -38,13 +38,13 @@ impl DirectoryFingerprint {
     }
 
     /// Returns whether a file was created after its last modification, as by `cp -a` or `tar`.
-    pub(crate) fn is_copied_file(path: &Path) -> bool {
+    pub fn is_copied_file(path: &Path) -> bool {
         let times = fs::metadata(path).and_then(|file| Ok((file.created()?, file.modified()?)));
         times.is_ok_and(|(created, modified)| created > modified + Duration::from_millis(100))
     }
 
     /// Combines values into a hash that is the same in all releases.
-    pub(crate) fn hash(parts: &[&[u8]]) -> u64 {
+    pub fn hash(parts: &[&[u8]]) -> u64 {
         let hash = blake3::hash(&parts.concat());
         u64::from_be_bytes(std::array::from_fn(|index| hash.as_bytes()[index]))
     }

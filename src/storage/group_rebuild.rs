@@ -1,16 +1,17 @@
 //! Rewrites the stored state of a Raft group that has lost its quorum, so that this node becomes
 //! the only voter (decision 0067).
 
-use crate::model::consensus::GroupId;
-use crate::model::consensus::lost_quorum::Rebuild;
-use crate::model::raft::{RaftIndex, RaftNodeId, Term};
-use crate::ports::store::{Family, Store, WriteSet};
-use crate::storage::partition::{SnapshotError, read_applied, read_checkpoint, read_value};
-use crate::wire::keys::raft::{self, RaftEntryKey};
-use crate::wire::raft::{
+use atoll_core::format::keys::raft::{self, RaftEntryKey};
+use atoll_core::format::raft::{
     StoredApplied, StoredEntry, StoredLogId, StoredMembers, StoredPayload, StoredVote, decode_entry,
     decode_log_id, decode_vote, encode_applied, encode_entry, encode_log_id, encode_vote,
 };
+use atoll_core::model::consensus::GroupId;
+use atoll_core::model::consensus::lost_quorum::Rebuild;
+use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
+use atoll_runtime::env::store::{Family, Store, WriteSet};
+
+use crate::partition::{SnapshotError, read_applied, read_checkpoint, read_value};
 
 /// Returns the single write that rebuilds a group, or `None` if that write has already been made.
 /// The group and its partitions must be stopped. Blocks on disk I/O.
@@ -121,12 +122,13 @@ fn restart_at(set: &mut WriteSet, group: GroupId, id: StoredLogId, members: Stor
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::consensus::{LeaderEpoch, NodeRole};
+    use atoll_core::model::ids::PartitionId;
+    use atoll_core::model::samples::member;
+    use atoll_runtime::env::store::Durability;
+
     use super::*;
-    use crate::model::consensus::{LeaderEpoch, NodeRole};
-    use crate::model::ids::PartitionId;
-    use crate::model::samples_test::member;
-    use crate::ports::store::Durability;
-    use crate::storage::MemoryStore;
+    use crate::MemoryStore;
 
     const GROUP: GroupId = GroupId {
         first: PartitionId(1),

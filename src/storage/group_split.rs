@@ -9,20 +9,21 @@
 
 use std::ops::ControlFlow;
 
-use crate::model::consensus::{GroupId, Layout, SplitLevel};
-use crate::model::limits;
-use crate::model::mutation::{self, Mutation};
-use crate::model::raft::RaftIndex;
-use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::partition::{ReadError, SnapshotError, read_checkpoint, read_value, scan};
-use crate::wire::codec::DecodeError;
-use crate::wire::group::ProposalBatch;
-use crate::wire::keys::meta;
-use crate::wire::keys::raft::{self, RaftEntryKey};
-use crate::wire::raft::{
+use atoll_core::format::codec::DecodeError;
+use atoll_core::format::group::ProposalBatch;
+use atoll_core::format::keys::meta;
+use atoll_core::format::keys::raft::{self, RaftEntryKey};
+use atoll_core::format::raft::{
     StoredEntry, StoredLogId, StoredPayload, decode_entry, decode_log_id, decode_split_level, encode_applied,
     encode_entry, encode_log_id, encode_split_level,
 };
+use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::consensus::{GroupId, Layout, SplitLevel};
+use atoll_core::model::limits;
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
+
+use crate::partition::{ReadError, SnapshotError, read_checkpoint, read_value, scan};
 
 /// Size at which a step ends. With small writes, one step copies all groups.
 const STEP_BYTES: usize = 4 * 1024 * 1024;

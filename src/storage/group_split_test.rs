@@ -1,15 +1,15 @@
 //! Tests for splitting stored Raft state, including a crash after each step and a full disk.
 
+use atoll_core::format::group::PartitionProposal;
+use atoll_core::format::raft::StoredApplied;
+use atoll_core::model::consensus::raft::Term;
+use atoll_core::model::consensus::{LeaderEpoch, REGION_GROUP};
+use atoll_core::model::ids::{PartitionCount, PartitionId};
+use atoll_core::model::samples::member;
 use bytes::Bytes;
 
 use super::*;
-use crate::model::consensus::{LeaderEpoch, REGION_GROUP};
-use crate::model::ids::{PartitionCount, PartitionId};
-use crate::model::raft::Term;
-use crate::model::samples_test::member;
-use crate::storage::MemoryStore;
-use crate::wire::group::PartitionProposal;
-use crate::wire::raft::StoredApplied;
+use crate::MemoryStore;
 
 fn layout(level: u8) -> Layout {
     Layout::new(PartitionCount::new(16).unwrap(), SplitLevel(level))

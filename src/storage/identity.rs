@@ -9,17 +9,17 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use atoll_core::format::keys::meta;
+use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
+use atoll_core::model::ids::{ClusterName, Incarnation, NodeId, PartitionCount, RegionId};
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::steady_time::is_far_future;
+use atoll_crypto::Cipher;
+use atoll_runtime::env::store::{CORRUPTION_ADVICE, Durability, Family, Store, StoreError, WriteSet};
 use serde::{Deserialize, Serialize};
 
-use crate::crypto::Cipher;
-use crate::model::feature_level::{FeatureLevel, LevelState};
-use crate::model::hlc::WallTime;
-use crate::model::ids::{ClusterName, Incarnation, NodeId, PartitionCount, RegionId};
-use crate::model::mutation::{self, Mutation};
-use crate::model::steady_time::is_far_future;
-use crate::ports::store::{CORRUPTION_ADVICE, Durability, Family, Store, StoreError, WriteSet};
-use crate::storage::rocks_open;
-use crate::wire::keys::meta;
+use crate::rocks::open;
 
 /// The newest data directory format that this version reads.
 pub const FORMAT_VERSION: u32 = FeatureLevel::LATEST.directory_format();
@@ -208,7 +208,7 @@ pub fn check_or_create(
 /// [`IdentityError::Newer`], [`IdentityError::Older`] or [`IdentityError::Unreadable`]. A database
 /// that cannot be read passes the check, because opening it reports the cause.
 pub fn check_format(dir: &Path, cipher: Option<Arc<Cipher>>) -> Result<(), IdentityError> {
-    let stored = rocks_open::peek(dir, cipher, Family::Meta, IDENTITY_KEY);
+    let stored = open::peek(dir, cipher, Family::Meta, IDENTITY_KEY);
     stored.map_or(Ok(()), |bytes| decode(dir, &bytes).map(drop))
 }
 
@@ -277,12 +277,12 @@ fn compare(dir: &Path, found: &Identity, expected: &ExpectedIdentity) -> Result<
 }
 
 /// Serializes an identity as JSON.
-pub(crate) fn encode(identity: &Identity) -> Vec<u8> {
+pub fn encode(identity: &Identity) -> Vec<u8> {
     serde_json::to_vec(identity).expect("an identity always serializes to JSON")
 }
 
 /// Parses the output of [`encode`].
-pub(crate) fn decode(dir: &Path, bytes: &[u8]) -> Result<Identity, IdentityError> {
+pub fn decode(dir: &Path, bytes: &[u8]) -> Result<Identity, IdentityError> {
     /// The only field that every format version is guaranteed to have.
     #[derive(Deserialize)]
     struct FormatHeader {

@@ -1,7 +1,7 @@
 //! Tests for the encoding of the node identity and for detecting a mismatched data directory.
 
 use super::*;
-use crate::storage::MemoryStore;
+use crate::MemoryStore;
 
 const GOLDEN: &str = r#"{"format_version":10,"cluster":"atoll","region":"us-east","node":"us-east-1","partitions":64,"incarnation":1800000000}"#;
 

@@ -10,13 +10,12 @@ use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
-
-use crate::ports::store::{
+use atoll_runtime::env::store::{
     Durability, Family, Page, PageBuilder, ReserveShare, Store, StoreError, StoreView, Update, Visit,
     WriteSet,
 };
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 
 type Rows = BTreeMap<Bytes, Bytes>;
 /// The previous values of the keys that a write changed, in the order it changed them.
@@ -302,7 +301,7 @@ impl StoreView for MemoryView {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::conformance::{self, StoreHarness};
+    use crate::conformance::{self, StoreHarness};
 
     struct MemoryFixture(MemoryStore);
 

@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::chunk::{ChunkId, ChunkOwner};
-use crate::model::partition_set::PartitionSet;
-use crate::model::quarantine::Uptime;
-use crate::storage::chunk_demand::Unexpanded;
-use crate::storage::quarantine::QuarantineStore;
+use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
+use atoll_core::model::objects::quarantine::Uptime;
+use atoll_core::model::partitions::partition_set::PartitionSet;
+
+use crate::chunk_demand::Unexpanded;
+use crate::quarantine::QuarantineStore;
 
 /// Time after which a missing manifest counts as lost. Allows for several attempts to fetch it.
 const TRANSIT_MAX: Duration = Duration::from_secs(20);
@@ -34,7 +35,11 @@ pub struct MissingManifests {
 pub(super) struct ManifestAges(BTreeMap<ChunkId, Uptime>);
 
 impl ManifestAges {
-    pub(super) fn observe(&mut self, unexpanded: Unexpanded, quarantine: &QuarantineStore) -> MissingManifests {
+    pub(super) fn observe(
+        &mut self,
+        unexpanded: Unexpanded,
+        quarantine: &QuarantineStore,
+    ) -> MissingManifests {
         let now = quarantine.now();
         let previous = std::mem::take(&mut self.0);
         let mut missing = MissingManifests::default();

@@ -1,11 +1,10 @@
 //! Queue of newly referenced chunks, consumed by the task that fetches missing chunks. Nothing is
 //! queued until the consumer first polls.
 
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ChunkId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::model::limits;
-use crate::model::object::ChunkId;
 
 /// Additions to the chunk reference index.
 #[derive(Debug, Clone, PartialEq, Eq)]

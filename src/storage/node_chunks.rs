@@ -14,34 +14,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::format::keys::references::Referrer;
+use atoll_core::format::manifest;
+use atoll_core::model::cluster::exposure::ExposureState;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::{Chunk, ChunkOwner};
+use atoll_core::model::objects::missing_chunks::MissingChunks;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::objects::quarantine::{ChunkRelease, Evidence};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
+use atoll_runtime::env::clock::Clock;
+use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet, commit};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::RwLock;
 
-use crate::model::chunk::{Chunk, ChunkOwner};
-use crate::model::exposure::ExposureState;
-use crate::model::hlc::WallTime;
-use crate::model::ids::PartitionId;
-use crate::model::limits;
-use crate::model::missing_chunks::MissingChunks;
-use crate::model::object::ChunkId;
-use crate::model::quarantine::{Evidence, ChunkRelease};
-use crate::ports::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
-use crate::ports::clock::Clock;
-use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet, commit};
-use crate::storage::chunk_demand::{DemandReader, is_expanded, partitions_that_had, unexpanded_manifests};
-use crate::storage::chunk_markers::{MarkerUpdate, Garbage, GarbageScan, marker, read_releases, release_unknown};
-use crate::storage::chunk_references::{
+use crate::chunk_demand::{DemandReader, is_expanded, partitions_that_had, unexpanded_manifests};
+use crate::chunk_markers::{Garbage, GarbageScan, MarkerUpdate, marker, read_releases, release_unknown};
+use crate::chunk_references::{
     PART_MARKER, ReferenceStatus, Referrers, manifest_references, needed_by, reference_key, referenced_after,
 };
-use crate::storage::chunk_sweeps::ChunkSweeps;
-use crate::storage::database::Database;
-use crate::storage::missing_manifests::{ManifestAges, MissingManifests};
-use crate::storage::new_references::ReferenceQueue;
-use crate::storage::pack_catalog::PackCatalog;
-use crate::storage::partition::ReadError;
-use crate::storage::quarantine::QuarantineStore;
-use crate::wire::keys::references::Referrer;
-use crate::wire::manifest;
+use crate::chunk_sweeps::ChunkSweeps;
+use crate::database::Database;
+use crate::missing_manifests::{ManifestAges, MissingManifests};
+use crate::new_references::ReferenceQueue;
+use crate::pack_catalog::PackCatalog;
+use crate::partition::ReadError;
+use crate::quarantine::QuarantineStore;
 
 /// Maximum number of index changes per write set. Sets this small are accepted even on a full disk
 /// ([`WriteSet::is_trim`]).

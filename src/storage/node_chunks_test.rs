@@ -4,21 +4,19 @@
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use atoll_core::format::keys::references::ReferenceKey;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::model::ids::Key;
+use atoll_core::model::objects::object::{ChunkRef, null_version};
+use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_runtime::env::blocking::BlockingWork;
+use atoll_runtime::env::store::{Committer, Completion};
+use bytes::Bytes;
 use futures_util::future::join_all;
 
-use bytes::Bytes;
-
 use super::*;
-use crate::model::ids::Key;
-use crate::model::object::{ChunkRef, null_version};
-use crate::model::record::{RecordId, RecordType};
-use crate::ports::blocking::BlockingWork;
-use crate::ports::store::{Committer, Completion};
-use crate::storage::Disks;
-use crate::storage::chunks::conformance::ManualClock;
-use crate::storage::{ChunkMemory, FailedWrite, FileChunks, MemoryChunks, MemoryStore, verify_chunks};
-use crate::wire::keys::references::ReferenceKey;
-use crate::wire::keys::row::RowKey;
+use crate::chunks::conformance::ManualClock;
+use crate::{ChunkMemory, Disks, FailedWrite, FileChunks, MemoryChunks, MemoryStore, verify_chunks};
 
 const GRACE: Duration = Duration::from_secs(3600);
 const P: PartitionId = PartitionId(5);

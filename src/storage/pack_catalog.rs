@@ -3,23 +3,23 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use atoll_core::format::keys::row::KeyRange;
+use atoll_core::format::keys::{chunks, packs as keys};
+use atoll_core::format::packs::{decode, encode};
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::ChunkId;
+use atoll_core::model::objects::pack::{CatalogTotals, Extent, Pack, PackChange, PackContents, PackId};
+use atoll_runtime::env::store::{Family, Store, WriteSet};
 use serde::de::DeserializeOwned;
 
-use crate::model::chunk::ChunkId;
-use crate::model::limits;
-use crate::model::pack::{CatalogTotals, PackContents, Extent, Pack, PackChange, PackId};
-use crate::ports::store::{Family, Store, WriteSet};
-use crate::storage::partition::{ReadError, read_value, scan};
-use crate::wire::keys::row::KeyRange;
-use crate::wire::keys::{chunks, packs as keys};
-use crate::wire::packs::{decode, encode};
+use crate::partition::{ReadError, read_value, scan};
 
 /// Number of deletion records per key. The catalog thus keeps about the latest million records, in
 /// 9 MiB and without a clock. Data whose record has been dropped is quarantined.
 const DELETIONS_PER_KEY: usize = 16;
 
 /// The stored location of a packed chunk.
-pub(crate) type IndexEntry = (PackId, Extent);
+pub type IndexEntry = (PackId, Extent);
 
 /// The pack catalog in a store.
 #[derive(Clone, Copy)]
@@ -204,7 +204,12 @@ impl PackCatalog<'_> {
         Ok(affected.into_iter().map(|(chunk, _)| chunk).collect())
     }
 
-    fn put(self, pack: &Pack, contents: &PackContents, set: &mut WriteSet) -> Result<PackContents, ReadError> {
+    fn put(
+        self,
+        pack: &Pack,
+        contents: &PackContents,
+        set: &mut WriteSet,
+    ) -> Result<PackContents, ReadError> {
         set.put(Family::Packs, &keys::pack(pack.id), &encode(pack));
         if !pack.is_active() {
             return self.indexed(pack.id, &self.contents(pack.id)?);
@@ -251,12 +256,13 @@ pub(super) fn continue_if(has_room: bool) -> ControlFlow<()> {
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::objects::pack::PackState;
+    use atoll_core::model::objects::storage_class::Tier;
+    use atoll_core::model::time::hlc::WallTime;
+    use atoll_runtime::env::store::Durability;
+
     use super::*;
-    use crate::model::hlc::WallTime;
-    use crate::model::pack::PackState;
-    use crate::model::storage_class::Tier;
-    use crate::ports::store::Durability;
-    use crate::storage::MemoryStore;
+    use crate::MemoryStore;
 
     #[test]
     fn changes_apply_only_to_the_expected_state() {

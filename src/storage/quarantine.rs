@@ -8,19 +8,19 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::format::keys::quarantine as keys;
+use atoll_core::format::keys::row::KeyRange;
+use atoll_core::format::packs::{decode, encode};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::objects::pack::PackId;
+use atoll_core::model::objects::quarantine::{Amount, HeldPack, UnknownKind, Uptime};
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::env::clock::Clock;
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet, commit};
 use parking_lot::Mutex;
 
-use crate::model::errors::RequestError;
-use crate::model::pack::PackId;
-use crate::model::quarantine::{Amount, HeldPack, UnknownKind, Uptime};
-use crate::model::tick::Tick;
-use crate::ports::clock::Clock;
-use crate::ports::store::{Durability, Family, Store, WriteSet, commit};
-use crate::storage::database::Database;
-use crate::storage::partition::{ReadError, read_value, scan};
-use crate::wire::keys::quarantine as keys;
-use crate::wire::keys::row::KeyRange;
-use crate::wire::packs::{decode, encode};
+use crate::database::Database;
+use crate::partition::{ReadError, read_value, scan};
 
 /// The quarantine of one engine on this node.
 pub struct QuarantineStore {
@@ -92,20 +92,20 @@ impl QuarantineStore {
         }
     }
 
-    pub(crate) async fn get(&self, kind: UnknownKind, id: PackId) -> Result<Option<HeldPack>, RequestError> {
+    pub async fn get(&self, kind: UnknownKind, id: PackId) -> Result<Option<HeldPack>, RequestError> {
         let read = move |store: &dyn Store| {
             read_value(store, Family::Chunks, &keys::held(kind, id), decode::<HeldPack>)
         };
         Ok(self.database.run(read).await??)
     }
 
-    pub(crate) async fn put(&self, kind: UnknownKind, id: PackId, held: &HeldPack) {
+    pub async fn put(&self, kind: UnknownKind, id: PackId, held: &HeldPack) {
         self.save_uptime().await;
         self.write(&keys::held(kind, id), Some(&encode(held))).await;
     }
 
     /// Starts the quarantine of a pack, unless it has started. Returns whether it is over.
-    pub(crate) async fn hold(&self, kind: UnknownKind, id: PackId) -> Result<bool, RequestError> {
+    pub async fn hold(&self, kind: UnknownKind, id: PackId) -> Result<bool, RequestError> {
         if let Some(held) = self.get(kind, id).await? {
             return Ok(self.has_expired(held.since));
         }
@@ -117,20 +117,20 @@ impl QuarantineStore {
         Ok(false)
     }
 
-    pub(crate) async fn remove(&self, kind: UnknownKind, id: PackId) {
+    pub async fn remove(&self, kind: UnknownKind, id: PackId) {
         self.write(&keys::held(kind, id), None).await;
     }
 
-    pub(crate) async fn held(&self, kind: UnknownKind) -> Result<BTreeSet<PackId>, RequestError> {
+    pub async fn held(&self, kind: UnknownKind) -> Result<BTreeSet<PackId>, RequestError> {
         self.ids_in(keys::all_held(kind)).await
     }
 
     /// Returns the IDs of the pack catalogs that this node has had.
-    pub(crate) async fn catalogs(&self) -> Result<BTreeSet<PackId>, RequestError> {
+    pub async fn catalogs(&self) -> Result<BTreeSet<PackId>, RequestError> {
         self.ids_in(keys::catalogs()).await
     }
 
-    pub(crate) async fn add_catalog(&self, id: PackId) -> Result<(), RequestError> {
+    pub async fn add_catalog(&self, id: PackId) -> Result<(), RequestError> {
         if !self.catalogs().await?.contains(&id) {
             self.write(&keys::catalog(id), Some(&[])).await;
         }

@@ -4,17 +4,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use atoll_runtime::env::store::{Durability, Family, Store, StoreError, StoreView, Visit, WriteSet};
 use bytes::Bytes;
 
-use crate::ports::store::{Durability, Family, Store, StoreError, StoreView, Visit, WriteSet};
-
-pub(crate) struct StoppingStore {
+pub struct StoppingStore {
     inner: Arc<dyn Store>,
     remaining: AtomicUsize,
 }
 
 impl StoppingStore {
-    pub(crate) fn after(writes: usize, inner: Arc<dyn Store>) -> Arc<dyn Store> {
+    pub fn after(writes: usize, inner: Arc<dyn Store>) -> Arc<dyn Store> {
         let remaining = AtomicUsize::new(writes);
         Arc::new(Self { inner, remaining })
     }

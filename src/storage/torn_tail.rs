@@ -9,8 +9,9 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
-use crate::ports::store::StoreError;
-use crate::storage::wal_tail::TruncatedTail;
+use atoll_runtime::env::store::StoreError;
+
+use crate::wal_tail::TruncatedTail;
 
 fn path(dir: &Path) -> PathBuf {
     dir.join("torn-tail")
@@ -39,7 +40,7 @@ pub(super) fn mark(dir: &Path, tail: &TruncatedTail) -> Result<(), StoreError> {
 }
 
 /// Returns the torn tail recorded by an earlier open, if any.
-pub(crate) fn read_marker(dir: &Path) -> Result<Option<TruncatedTail>, StoreError> {
+pub fn read_marker(dir: &Path) -> Result<Option<TruncatedTail>, StoreError> {
     let text = match fs::read_to_string(path(dir)) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

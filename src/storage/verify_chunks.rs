@@ -4,21 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::format::keys::chunks as keys;
+use atoll_core::format::keys::references::Referrer;
+use atoll_core::format::manifest;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::records::record::{RecordType, RowId};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_crypto::Cipher;
+use atoll_runtime::env::store::{Family, Store, StoreError};
 use serde::Serialize;
 
-use crate::crypto::Cipher;
-use crate::model::hlc::WallTime;
-use crate::model::object::ChunkId;
-use crate::model::record::{RecordType, RowId};
-use crate::ports::store::{Family, Store, StoreError};
-use crate::storage::chunk_references::{
-    ReferenceStatus, all_needed_by, needed_by, reference_key, referenced_after,
-};
-use crate::storage::chunks::check_chunks;
-use crate::storage::disks::Disks;
-use crate::wire::keys::chunks as keys;
-use crate::wire::keys::references::Referrer;
-use crate::wire::manifest;
+use crate::chunk_references::{ReferenceStatus, all_needed_by, needed_by, reference_key, referenced_after};
+use crate::chunks::check_chunks;
+use crate::disks::Disks;
 
 /// Maximum number of example chunks reported for each kind of problem. Further occurrences usually
 /// have the same cause.

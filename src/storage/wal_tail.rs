@@ -37,14 +37,14 @@ pub struct TruncatedTail {
 
 /// The location of corruption in a WAL file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct WalCorruption {
-    pub(crate) file: PathBuf,
-    pub(crate) offset: u64,
+pub struct WalCorruption {
+    pub file: PathBuf,
+    pub offset: u64,
 }
 
 /// The state of the end of the newest WAL file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum WalTail {
+pub enum WalTail {
     /// No incomplete record was found, or no log exists.
     Complete,
     /// The log ends in an incomplete record, which recovery discards.
@@ -55,7 +55,7 @@ pub(crate) enum WalTail {
 }
 
 /// Inspects the newest WAL file in the database directory.
-pub(crate) fn inspect(database: &Path) -> io::Result<WalTail> {
+pub fn inspect(database: &Path) -> io::Result<WalTail> {
     let Some(path) = logs(database)?.pop() else {
         return Ok(WalTail::Complete);
     };
@@ -78,7 +78,7 @@ pub(crate) fn inspect(database: &Path) -> io::Result<WalTail> {
 }
 
 /// Returns the first checksum or structure error in the WAL files, searching oldest first.
-pub(crate) fn find_corruption(database: &Path) -> Option<WalCorruption> {
+pub fn find_corruption(database: &Path) -> Option<WalCorruption> {
     // This only adds detail to an existing error, so I/O failures are ignored.
     let paths = logs(database).ok()?;
     paths.into_iter().find_map(|path| {
@@ -324,7 +324,7 @@ fn parse(bytes: &[u8], checksums: Checksums) -> Parsed {
 
 /// Returns the masked CRC-32C that RocksDB stores. Masking rotates the checksum and adds a
 /// constant, because a plain CRC is weak over data that itself contains CRCs.
-pub(crate) fn masked_checksum(bytes: &[u8]) -> u32 {
+pub fn masked_checksum(bytes: &[u8]) -> u32 {
     let checksum = crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, bytes) as u32;
     checksum.rotate_right(15).wrapping_add(0xa282_ead8)
 }

@@ -6,6 +6,7 @@
 #![no_main]
 #![allow(clippy::unwrap_used, reason = "targets report failures by panicking")]
 
+mod entry_points;
 mod judge;
 mod targets;
 

@@ -10,6 +10,7 @@
 #![allow(clippy::too_many_lines, reason = "a test reads best as one scenario")]
 
 mod corpus;
+mod entry_points;
 mod judge;
 mod judge_test;
 mod seeds;

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
-use atoll::model::limits::OBJECT_INLINE_BYTES_MAX;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::limits::OBJECT_INLINE_BYTES_MAX;
 use axum::body::Body;
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use bytes::Bytes;

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use atoll::model::ids::RegionId;
+use atoll_core::model::ids::RegionId;
 
 use super::script::{IF_ABSENT, build, send, start};
 use super::{SECOND, set_up};

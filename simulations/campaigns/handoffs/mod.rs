@@ -14,7 +14,7 @@ mod script;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
+use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::{Method, Request};
 use bytes::Bytes;

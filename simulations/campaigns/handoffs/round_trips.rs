@@ -3,7 +3,7 @@
 //! Computation takes no simulated time, so the count is a request's duration divided by the
 //! round-trip time. It does not depend on the machine or the build profile.
 
-use atoll::model::ids::RegionId;
+use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::Request;
 use futures_util::future::join_all;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
-use atoll::model::mutation;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::mutation;
 use axum::body::Body;
 use axum::http::{HeaderValue, Request};
 use bytes::Bytes;

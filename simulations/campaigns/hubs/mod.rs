@@ -5,8 +5,8 @@ pub mod traffic;
 
 use std::time::Duration;
 
-use atoll::model::ids::PartitionId;
-use atoll::model::vector::VersionVector;
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::ids::PartitionId;
 
 use crate::evidence::Moment;
 use crate::runner::params::{Faults, RunParams};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use atoll::model::consensus::SplitLevel;
-use atoll::model::ids::PartitionId;
+use atoll_core::model::consensus::SplitLevel;
+use atoll_core::model::ids::PartitionId;
 
 use crate::evidence::Moment;
 use crate::faults::chaos::{CRASH_STEPS_MAX, Remedy};

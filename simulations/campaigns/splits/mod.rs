@@ -8,18 +8,19 @@ pub mod faults;
 
 use std::time::Duration;
 
-use atoll::storage::FailedWrite::{Landed, Lost};
+use atoll_storage::FailedWrite::{Landed, Lost};
 
-use self::faults::AimedFault::{self, LeaderAhead, LeaderBehind, Offline};
+use self::faults::AimedFault;
+use self::faults::AimedFault::{LeaderAhead, LeaderBehind, Offline};
 use self::faults::LeaderFault::{BlockIncoming, Crash, Isolate, Stall};
 use crate::campaigns::rollback::Rollback;
 use crate::monitors::groups::BALANCED_NODES;
 use crate::rng::Rng;
 use crate::runner::params::{Churn, Faults, RunParams};
 use crate::workload::Workload;
-use crate::world::traps::Effect::{self, CrashAfter, CrashBefore, DiskFull, Fail};
-use crate::world::traps::Trap;
-use crate::world::traps::WritePoint::{self, Install, LastInstall, SplitCleanup, SplitCommit, SplitCopy};
+use crate::world::traps::Effect::{CrashAfter, CrashBefore, DiskFull, Fail};
+use crate::world::traps::WritePoint::{Install, LastInstall, SplitCleanup, SplitCommit, SplitCopy};
+use crate::world::traps::{Effect, Trap, WritePoint};
 
 /// The subject of one run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

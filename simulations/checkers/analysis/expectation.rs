@@ -2,15 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use atoll::model::change::Delta;
-use atoll::model::object::ObjectValue;
-use atoll::model::record::Version;
+use atoll_core::model::objects::object::ObjectValue;
+use atoll_core::model::records::change::Delta;
+use atoll_core::model::records::record::Version;
 use bytes::Bytes;
-
-use crate::evidence::{Action, Observed, SuccessResponse};
 
 use super::journal::{ChangeNumber, Journal, RowFacts};
 use super::replay::RowState;
+use crate::evidence::{Action, Observed, SuccessResponse};
 
 /// Constraints that a read result places on a record's rows.
 #[derive(Debug)]

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use atoll::model::change::{Change, Commit, Delta};
-use atoll::model::ids::{PartitionId, RegionId, ReplicaId, SubKey};
-use atoll::model::record::{RecordId, Version};
-use atoll::model::vector::Dot;
+use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::ids::{PartitionId, RegionId, ReplicaId, SubKey};
+use atoll_core::model::records::change::{Change, Commit, Delta};
+use atoll_core::model::records::record::{RecordId, Version};
 
 use crate::evidence::{Evidence, Moment};
 

@@ -14,7 +14,7 @@ pub(crate) mod windows;
 
 use std::collections::BTreeMap;
 
-use atoll::model::ids::RegionId;
+use atoll_core::model::ids::RegionId;
 
 use crate::evidence::{Evidence, FinalRegion, Operation, Settled};
 

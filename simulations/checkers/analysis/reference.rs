@@ -4,10 +4,10 @@
 
 use std::collections::{HashMap, HashSet};
 
-use atoll::model::change::{Delta, Replaces};
-use atoll::model::ids::{ReplicaId, Seq};
-use atoll::model::rows::Purge;
-use atoll::model::vector::Dot;
+use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::ids::{ReplicaId, Seq};
+use atoll_core::model::records::change::{Delta, Replaces};
+use atoll_core::model::records::rows::Purge;
 
 use super::journal::{ChangeNumber, Journal, RowNumber};
 use super::replay::{RowState, is_lww};

@@ -1,9 +1,9 @@
 //! Reconstructs a region's row histories by replaying its log against an independent model. After
 //! each change, a row holds the adds and versions that no applied change has superseded.
 
-use atoll::model::change::{ConflictPolicy, Delta, Replaces};
-use atoll::model::object::NULL_VERSION;
-use atoll::model::record::RecordType;
+use atoll_core::model::objects::object::NULL_VERSION;
+use atoll_core::model::records::change::{ConflictPolicy, Delta, Replaces};
+use atoll_core::model::records::record::RecordType;
 
 use super::expectation::is_equal;
 use super::journal::{ChangeNumber, Journal, RecordNumber, RegionLogs, RowNumber};

@@ -14,14 +14,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use atoll::model::ids::{PartitionId, RegionId};
-
-use crate::evidence::{BatchId, ClientId, Evidence, Guarantee, Moment, Operation};
+use atoll_core::model::ids::{PartitionId, RegionId};
 
 use super::Effect;
 use super::expectation::Expectation;
 use super::journal::{Journal, LogEntry, RecordNumber};
 use super::replay::Replay;
+use crate::evidence::{BatchId, ClientId, Evidence, Guarantee, Moment, Operation};
 
 /// The range of log positions at which an operation could have taken effect. Positions are
 /// one-based and count the commits in the partition's log in the operation's region.

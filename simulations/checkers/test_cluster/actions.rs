@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use atoll::model::ids::{Key, RegionId};
-use atoll::model::record::{RecordId, RecordType};
+use atoll_core::model::ids::{Key, RegionId};
+use atoll_core::model::records::record::{RecordId, RecordType};
 use bytes::Bytes;
 
-use crate::evidence::{Action, Condition, Moment, Observed, Outcome};
-
 use super::region::SIBLINGS;
+use crate::evidence::{Action, Condition, Moment, Observed, Outcome};
 
 /// Parses a record ID from `type/key`. Use `siblings/key` for a register with the siblings policy.
 pub(crate) fn record(name: &str) -> RecordId {

@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use atoll::model::change::Commit;
-
-use crate::evidence::{
-    Action, Condition, Evidence, FinalRegion, Logged, Observed, Outcome, SuccessResponse, Violation,
-};
+use atoll_core::model::records::change::Commit;
 
 use super::super::{Analysis, check_all};
 use super::{record, region};
+use crate::evidence::{
+    Action, Condition, Evidence, FinalRegion, Logged, Observed, Outcome, SuccessResponse, Violation,
+};
 
 /// Asserts that all checkers pass, with and without logs.
 pub(crate) fn assert_accepted(evidence: Evidence) {

@@ -5,20 +5,19 @@ use std::convert::Infallible;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use atoll::model::change::{Commit, ConflictPolicy, Content};
-use atoll::model::hlc::{Hlc, WallTime};
-use atoll::model::ids::{PartitionId, ReplicaId, SubKey};
-use atoll::model::record::{RecordId, RecordType, RowId};
-use atoll::model::request::{self, Applied, Precondition, WriteEffect, WriteRejection, WriteRequest};
-use atoll::model::rows::{RegisterRow, Row, Summary};
-use atoll::model::vector::VersionVector;
-use atoll::model::workspace::{Overlay, RowSource};
-use atoll::wire::values::ConflictLogEntry;
+use atoll_core::format::values::ConflictLogEntry;
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::ids::{PartitionId, ReplicaId, SubKey};
+use atoll_core::model::records::change::{Commit, ConflictPolicy, Content};
+use atoll_core::model::records::overlay::{Overlay, RowSource};
+use atoll_core::model::records::record::{RecordId, RecordType, RowId};
+use atoll_core::model::records::rows::{RegisterRow, Row, Summary};
+use atoll_core::model::request::{self, Applied, Precondition, WriteEffect, WriteRejection, WriteRequest};
+use atoll_core::model::time::hlc::{Hlc, WallTime};
 use bytes::Bytes;
 
-use crate::evidence::{Action, Condition, Observed, Operation, Outcome, SuccessResponse};
-
 use super::actions::rejected_with;
+use crate::evidence::{Action, Condition, Observed, Operation, Outcome, SuccessResponse};
 
 /// The namespace with the siblings policy. All other namespaces use `lww`.
 pub(super) const SIBLINGS: &str = "siblings";
@@ -208,7 +207,7 @@ pub(super) fn to_write_request(operation: &Operation) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
-        lock_time: atoll::model::hlc::WallTime::default(),
+        lock_time: atoll_core::model::time::hlc::WallTime::default(),
     }
 }
 

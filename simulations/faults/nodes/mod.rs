@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::config::ClusterConfig;
-use atoll::model::consensus::NodeRole;
-use atoll::model::ids::RegionId;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::consensus::NodeRole;
+use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::Request;
 
@@ -26,7 +26,6 @@ use crate::rng::Rng;
 use crate::runner::params::{Churn, RunParams};
 use crate::world::site::Site;
 use crate::world::{CallResult, Membership, World};
-
 use plans::Planner;
 
 /// Interval between decisions on whether to start a change.

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use atoll::model::consensus::NodeRole;
-use atoll::model::ids::RegionId;
+use atoll_core::model::consensus::NodeRole;
+use atoll_core::model::ids::RegionId;
 
 use super::{RegionOperator, Step};
 use crate::monitors::groups::BALANCED_NODES;

@@ -5,17 +5,14 @@
 
 pub(super) mod stored_content;
 
-#[cfg(test)]
-mod console_test;
-
 use std::sync::LazyLock;
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, Response, StatusCode, header};
 
-use crate::api::problem::{Code, HttpResult, Problem};
-use crate::api::{headers, responses};
+use crate::problem::{Code, HttpResult, Problem};
+use crate::{headers, responses};
 
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
      img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'self'; \
@@ -27,7 +24,7 @@ macro_rules! assets {
     };
 }
 
-static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
+pub static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
     assets![
         "access.js",
         "api.js",
@@ -56,7 +53,7 @@ static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
     ]
 });
 
-struct Asset {
+pub struct Asset {
     name: &'static str,
     bytes: &'static [u8],
     /// Quoted hash of the content, so that browsers reload the file after an upgrade.

@@ -5,9 +5,9 @@ use std::fmt::Write as _;
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::state::HealthApi;
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::state::HealthApi;
 
 /// Media type of the classic text format, which all scrapers support.
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";

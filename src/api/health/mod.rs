@@ -4,18 +4,15 @@
 mod metrics;
 mod probes;
 
-#[cfg(test)]
-mod health_test;
-
 use axum::http::{HeaderValue, StatusCode};
 
-use crate::api::endpoints::Handler::Probe;
-use crate::api::endpoints::Verb::Get;
-use crate::api::endpoints::{BodyContentType, Endpoint, Parameter, json};
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::reveals::Reveals;
-use crate::api::state::HealthApi;
+use crate::endpoints::Handler::Probe;
+use crate::endpoints::Verb::Get;
+use crate::endpoints::{BodyContentType, Endpoint, Parameter, json};
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::reveals::Reveals;
+use crate::state::HealthApi;
 
 const LEAVING: Parameter = Parameter::Text(
     "leaving",
@@ -112,7 +109,11 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Probe(|api, _| Box::pin(document(api))),
         Reveals::Nothing,
     )
-    .responses(200, "The OpenAPI document", BodyContentType::Other("application/json")),
+    .responses(
+        200,
+        "The OpenAPI document",
+        BodyContentType::Other("application/json"),
+    ),
 ];
 
 async fn document(api: &HealthApi) -> HttpResult {

@@ -6,17 +6,17 @@
 
 use std::collections::BTreeMap;
 
+use atoll_cluster::health::status::HealthView;
+use atoll_cluster::metadata::dns_drains::DnsDrain;
+use atoll_core::model::durability::DurabilityState;
 use axum::http::StatusCode;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::state::HealthApi;
-use crate::api::{redact, responses};
-use crate::catalog::dns_drains::DnsDrain;
-use crate::health::status::HealthView;
-use crate::model::durability::DurabilityState;
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::state::HealthApi;
+use crate::{redact, responses};
 
 /// Query parameter that makes a draining node return 404 instead of 503.
 const LEAVING_BY_404: &str = "leaving=404";
@@ -29,7 +29,7 @@ const PARTIAL_BY_503: &str = "partial=503";
 
 /// The health state and the reasons for any degradation.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Health {
+pub struct Health {
     /// `healthy`, `degraded`, `unhealthy` or `recovering`. The liveness probe returns `live`.
     state: &'static str,
     /// Reasons why the node is not fully healthy.
@@ -41,7 +41,7 @@ pub(crate) struct Health {
 
 /// The redundancy of the region's data as of the latest survey.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct DurabilityHealth {
+pub struct DurabilityHealth {
     /// `complete`, `reduced`, `unknown`, `at_risk`, `unavailable` or `lost`.
     state: String,
     /// Number of further nodes that the region can lose without losing data; null if unknown.

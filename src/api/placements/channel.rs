@@ -9,19 +9,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
+use atoll_auth::relay::StreamCipher;
+use atoll_core::format::codec;
+use atoll_core::format::relay::{ProxiedResponse, ProxyFrame};
+use atoll_core::model::limits::{PROXY_LARGE_WINDOW_BYTES, PROXY_WINDOW_BYTES, PROXY_WINDOW_STEP_BYTES};
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::pools::{Permit, Queue};
+use atoll_runtime::env::link::{FrameReceiver, FrameSender, Priority, Stream};
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
-
-use crate::admission::Admission;
-use crate::admission::pools::{Permit, Queue};
-use crate::auth::relay::StreamCipher;
-use crate::model::limits::{PROXY_LARGE_WINDOW_BYTES, PROXY_WINDOW_BYTES, PROXY_WINDOW_STEP_BYTES};
-use crate::ports::link::{FrameReceiver, FrameSender, Priority, Stream};
-use crate::wire::codec;
-use crate::wire::relay::{ProxiedResponse, ProxyFrame};
 
 /// Maximum payload of a frame. Must be below half a window, the threshold for granting credit.
 const FRAME_BYTES_MAX: usize = PROXY_WINDOW_BYTES / 4;

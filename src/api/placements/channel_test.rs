@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use atoll_runtime::admission::Admissions;
+use atoll_runtime::env::link_conformance::memory_stream;
 use axum::body::to_bytes;
 use tokio::time::timeout;
 
 use super::*;
-use crate::admission::Admissions;
-use crate::ports::link_conformance::memory_stream;
 
 const KEY: Option<[u8; 32]> = Some([7; 32]);
 

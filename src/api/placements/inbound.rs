@@ -2,33 +2,33 @@
 
 use std::sync::Arc;
 
+use atoll_auth::relay::{RelayCipher, StreamCipher};
+use atoll_coordinator::consistency::proxied::member::{BucketAccess, DependencyReadiness};
+use atoll_coordinator::consistency::proxied::record::DependencyUpdate;
+use atoll_core::format::codec;
+use atoll_core::format::relay::{ProxiedRequest, ProxiedResponse, ProxyFrame, RelayOutcome};
+use atoll_core::format::requests::encode_response;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::errors::RequestError;
+use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::link::Stream;
 use axum::body::{Body, HttpBody as _};
 use axum::http::{Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 
-use crate::admission::pools::Queue;
-use crate::api::placements::Routed;
-use crate::api::placements::channel::{self, Outgoing, Permits, Side};
-use crate::api::placements::outbound::request_context;
-use crate::api::placements::switching::{CATCH_UP_HEADER, DEPENDENCIES_HEADER, catch_up, take_dependencies};
-use crate::api::relay::{encode_headers, inbound};
-use crate::api::server::OpenEndedResponse;
-use crate::api::{ApiService, NativeApi, s3};
-use crate::auth::relay::{RelayCipher, StreamCipher};
-use crate::coordinator::proxied::member::{BucketAccess, DependencyReadiness};
-use crate::coordinator::proxied::record::DependencyUpdate;
-use crate::model::errors::RequestError;
-use crate::model::hubs::routes::PeerNode;
-use crate::ports::clock::Clock as _;
-use crate::ports::link::Stream;
-use crate::wire::codec;
-use crate::wire::relay::{ProxiedRequest, ProxiedResponse, ProxyFrame, RelayOutcome};
-use crate::wire::requests::encode_response;
+use crate::placements::Routed;
+use crate::placements::channel::{self, Outgoing, Permits, Side};
+use crate::placements::outbound::request_context;
+use crate::placements::switching::{CATCH_UP_HEADER, DEPENDENCIES_HEADER, catch_up, take_dependencies};
+use crate::relay::{encode_headers, inbound};
+use crate::server::OpenEndedResponse;
+use crate::{ApiService, NativeApi, s3};
 
 /// Serves the stream of one proxied request. `api` belongs to the global engine.
-pub(in crate::api) async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8], mut stream: Stream) {
+pub async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8], mut stream: Stream) {
     let (mut proxied, engine, permits) = match accept(api, from, sealed) {
         Ok(accepted) => accepted,
         Err(outcome) => return drop(stream.sender.send(encode_response(&outcome)).await),

@@ -12,35 +12,32 @@ mod residency;
 mod selection;
 mod switching;
 
-#[cfg(test)]
-pub(super) mod routing_test;
-
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use atoll_cluster::metadata::authorizer::Authorizer;
+use atoll_coordinator::consistency::proxied::member::BucketAccess;
+use atoll_coordinator::consistency::proxied::record::Recorder;
+use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord, Transit};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Namespace, RegionId};
+use atoll_core::model::namespaces::binding::{Binding, Location};
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_runtime::env::back_reference::BackReference;
+use atoll_runtime::telemetry::counts::NodeCounters;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Response;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use crate::api::headers::ATOLL_PLACEMENT;
-use crate::api::problem::Problem;
-use crate::api::{ApiService, Apis, dispatch, s3};
-use crate::catalog::authorizer::Authorizer;
-use crate::coordinator::proxied::member::BucketAccess;
-use crate::coordinator::proxied::record::Recorder;
-use crate::model::binding::{Binding, Location};
-use crate::model::errors::RequestError;
-use crate::model::ids::{Namespace, RegionId};
-use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::placement::{PlacementRecord, PlacementName, Transit};
-use crate::ports::back_reference::BackReference;
-use crate::telemetry::counts::NodeCounters;
+use crate::headers::ATOLL_PLACEMENT;
+use crate::problem::Problem;
+use crate::{ApiService, Apis, dispatch, s3};
 
 pub(super) use inbound::serve;
 pub(super) use outbound::proxy;
-pub(crate) use residency::Residency;
+pub use residency::Residency;
 
 /// Maximum wait for a binding to settle or for an engine to start. Covers the round trips of a
 /// binding change, and leaves clients time to use another node.
@@ -74,7 +71,7 @@ pub(super) struct Remote {
 }
 
 /// Gives one engine's APIs access to the other engines.
-pub(crate) struct EngineRouter {
+pub struct EngineRouter {
     residency: Residency,
     counters: Arc<NodeCounters>,
     latencies: selection::Latencies,
@@ -86,7 +83,7 @@ pub(crate) struct EngineRouter {
 }
 
 impl EngineRouter {
-    pub(crate) fn new(residency: Residency, counters: Arc<NodeCounters>) -> Self {
+    pub fn new(residency: Residency, counters: Arc<NodeCounters>) -> Self {
         Self {
             residency,
             counters,
@@ -252,7 +249,7 @@ async fn settle<T>(lookup: impl Fn() -> Option<T>) -> Option<T> {
 
 impl ApiService {
     /// Makes a placement engine available to this global service.
-    pub(crate) fn attach_placement(&self, name: PlacementName, engine: Self) {
+    pub fn attach_placement(&self, name: PlacementName, engine: Self) {
         engine
             .0
             .native
@@ -263,7 +260,7 @@ impl ApiService {
     }
 
     /// Stops passing new requests to a placement engine.
-    pub(crate) fn detach_placement(&self, name: PlacementName) {
+    pub fn detach_placement(&self, name: PlacementName) {
         self.0.placements.write().remove(&name);
     }
 

@@ -1,22 +1,22 @@
 //! Selects the engine for a request to the native API.
 
+use atoll_coordinator::routing::relay::RelayTarget;
+use atoll_core::model::cluster::placement::{PlacementError, PlacementName, Transit};
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::namespaces::binding::Location;
+use atoll_core::model::security::access::Grant;
 use axum::extract::Request;
 use axum::http::request::Parts;
 
-use crate::api::body::RequestBody;
-use crate::api::endpoints::{Handler, RouteMatch};
-use crate::api::headers::{self, ATOLL_PLACEMENT};
-use crate::api::http_request::HttpRequest;
-use crate::api::placements::selection::PinKey;
-use crate::api::placements::{Remote, EngineRoute, Routed, proxy};
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::v1::cluster::placed::placement_of;
-use crate::api::{NativeApi, credentials, path};
-use crate::coordinator::relay::RelayTarget;
-use crate::model::access::Grant;
-use crate::model::binding::Location;
-use crate::model::ids::Namespace;
-use crate::model::placement::{PlacementError, PlacementName, Transit};
+use crate::body::RequestBody;
+use crate::endpoints::{Handler, RouteMatch};
+use crate::headers::{self, ATOLL_PLACEMENT};
+use crate::http_request::HttpRequest;
+use crate::placements::selection::PinKey;
+use crate::placements::{EngineRoute, Remote, Routed, proxy};
+use crate::problem::{HttpResult, Problem};
+use crate::v1::cluster::placed::placement_of;
+use crate::{NativeApi, credentials, path};
 
 /// Sections of `/v1/cluster` whose state only the global engine can change.
 const GLOBAL_SECTIONS: [&str; 9] = [
@@ -44,7 +44,7 @@ fn section(route: &RouteMatch<'_>) -> Option<&'static str> {
 }
 
 /// Returns the valid namespace or tenant that a request names in its path or query.
-pub(in crate::api) fn namespace(grant: &Grant, route: &RouteMatch<'_>, parts: &Parts) -> Option<Namespace> {
+pub fn namespace(grant: &Grant, route: &RouteMatch<'_>, parts: &Parts) -> Option<Namespace> {
     if route.endpoint.is_in_namespace() {
         return path::configurable(grant, route.params[0]).ok();
     }
@@ -55,7 +55,7 @@ pub(in crate::api) fn namespace(grant: &Grant, route: &RouteMatch<'_>, parts: &P
 }
 
 /// Routes a request. Returns `None` if the current engine executes or relays the request.
-pub(in crate::api) async fn route(
+pub async fn route(
     api: &NativeApi,
     route: &RouteMatch<'_>,
     parts: &Parts,
@@ -126,7 +126,11 @@ fn requested_placement(route: &RouteMatch<'_>, parts: &Parts) -> Result<Location
 
 /// Prevents `Atoll-Target` from carrying data out of a placement that forbids transit. The target
 /// routes all other requests.
-fn check_relay(api: &NativeApi, engine: Location, target: RelayTarget) -> Result<Option<EngineRoute>, Problem> {
+fn check_relay(
+    api: &NativeApi,
+    engine: Location,
+    target: RelayTarget,
+) -> Result<Option<EngineRoute>, Problem> {
     let placement = engine.and_then(|name| api.engines.definition(name));
     let Some(placement) = placement.filter(|placement| placement.transit == Transit::Redirect) else {
         return Ok(None);
@@ -150,7 +154,7 @@ fn check_relay(api: &NativeApi, engine: Location, target: RelayTarget) -> Result
 }
 
 /// Proxies or redirects an authorized request.
-pub(in crate::api) async fn forward(
+pub async fn forward(
     api: &NativeApi,
     remote: &Remote,
     (http, parts): (&HttpRequest<'_>, &Parts),

@@ -4,6 +4,23 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_auth::relay::{RelayCipher, StreamCipher};
+use atoll_coordinator::consistency::proxied::member::{BucketAccess, FAILOVER_ADVICE};
+use atoll_coordinator::consistency::proxied::record::{Dependencies, DependencyUpdate, record_id};
+use atoll_core::format::codec;
+use atoll_core::format::messages::Message;
+use atoll_core::format::relay::{ProxiedRequest, ProxiedResponse, ProxyFrame, RelayOutcome, RelayedRequest};
+use atoll_core::format::requests::decode_response;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::cluster::placement::PlacementName;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::limits;
+use atoll_core::model::records::record::RecordId;
+use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::link::{Connection, Stream};
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Response, StatusCode, header};
@@ -11,34 +28,17 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
-use crate::admission::pools::Queue;
-use crate::api::NativeApi;
-use crate::api::access::Caller;
-use crate::api::body::RequestBody;
-use crate::api::placements::channel::{self, Incoming, Outgoing, Permits, Side};
-use crate::api::placements::selection::PinKey;
-use crate::api::placements::switching::{CATCH_UP_HEADER, DEPENDENCIES_HEADER, take_dependencies};
-use crate::api::placements::{EngineRouter, Remote, Routed};
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::relay::{decode_headers, encode_headers};
-use crate::api::s3::S3Port;
-use crate::api::server::{CountedResponse, Encrypted, OpenEndedResponse};
-use crate::auth::relay::{RelayCipher, StreamCipher};
-use crate::coordinator::proxied::member::{BucketAccess, FAILOVER_ADVICE};
-use crate::coordinator::proxied::record::{Dependencies, DependencyUpdate, record_id};
-use crate::model::errors::RequestError;
-use crate::model::feature_level::FeatureLevel;
-use crate::model::hubs::routes::PeerNode;
-use crate::model::ids::RegionId;
-use crate::model::limits;
-use crate::model::placement::PlacementName;
-use crate::model::record::RecordId;
-use crate::ports::clock::Clock as _;
-use crate::ports::link::{Connection, Stream};
-use crate::wire::codec;
-use crate::wire::messages::Message;
-use crate::wire::relay::{ProxiedRequest, ProxiedResponse, ProxyFrame, RelayOutcome, RelayedRequest};
-use crate::wire::requests::decode_response;
+use crate::NativeApi;
+use crate::access::Caller;
+use crate::body::RequestBody;
+use crate::placements::channel::{self, Incoming, Outgoing, Permits, Side};
+use crate::placements::selection::PinKey;
+use crate::placements::switching::{CATCH_UP_HEADER, DEPENDENCIES_HEADER, take_dependencies};
+use crate::placements::{EngineRouter, Remote, Routed};
+use crate::problem::{HttpResult, Problem};
+use crate::relay::{decode_headers, encode_headers};
+use crate::s3::S3Port;
+use crate::server::{CountedResponse, Encrypted, OpenEndedResponse};
 
 /// Time for a member to accept a request, which takes one round trip. After that, the member's own
 /// timeouts and the connection's idle timeout apply.
@@ -61,7 +61,7 @@ pub(super) fn request_context(from: PeerNode, to: PeerNode) -> Vec<u8> {
 }
 
 /// Executes an authenticated request in the best available region of `remote`.
-pub(in crate::api) async fn proxy(
+pub async fn proxy(
     engines: &EngineRouter,
     remote: &Remote,
     (caller, pin): (&Caller, Option<PinKey>),

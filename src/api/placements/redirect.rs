@@ -1,32 +1,27 @@
 //! Redirects clients to a placement that forbids transit.
 
+use atoll_core::model::cluster::placement::PlacementName;
+use atoll_core::model::ids::RegionId;
 use axum::http::{HeaderValue, header};
 use serde_json::json;
 
-use crate::api::placements::{EngineRouter, Remote};
-use crate::api::problem::{Code, Problem};
-use crate::model::ids::RegionId;
-use crate::model::placement::PlacementName;
+use crate::placements::{EngineRouter, Remote};
+use crate::problem::{Code, Problem};
 
 /// The protocol-independent content of a redirect.
-pub(in crate::api) struct Redirect {
+pub struct Redirect {
     placement: PlacementName,
     regions: Vec<RegionId>,
     /// Base URLs, best first.
-    pub(in crate::api) endpoints: Vec<String>,
+    pub endpoints: Vec<String>,
     /// `None` if `regions.toml` lists no endpoint in the placement.
-    pub(in crate::api) location: Option<HeaderValue>,
-    pub(in crate::api) detail: String,
+    pub location: Option<HeaderValue>,
+    pub detail: String,
 }
 
 impl EngineRouter {
     /// Builds a redirect to `target`, a path and query, on one of `urls`.
-    pub(in crate::api) fn redirect(
-        &self,
-        remote: &Remote,
-        urls: &[(RegionId, String)],
-        target: &str,
-    ) -> Redirect {
+    pub fn redirect(&self, remote: &Remote, urls: &[(RegionId, String)], target: &str) -> Redirect {
         let (placement, regions) = (remote.placement, self.rank(remote));
         self.counters.placements.get(placement).redirected.increment();
         let mut endpoints = Vec::new();

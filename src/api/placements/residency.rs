@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use crate::catalog::scope::EngineScope;
-use crate::model::binding::{Binding, Location};
-use crate::model::ids::{Namespace, RegionId};
-use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::placement::Transit;
-use crate::topology::group_table::GroupTable;
+use atoll_cluster::metadata::scope::EngineScope;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_core::model::cluster::placement::Transit;
+use atoll_core::model::ids::{Namespace, RegionId};
+use atoll_core::model::namespaces::binding::{Binding, Location};
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 
 /// This region's relation to the placements.
 #[derive(Clone)]
-pub(crate) struct Residency {
-    pub(crate) region: RegionId,
-    pub(crate) scope: EngineScope,
+pub struct Residency {
+    pub region: RegionId,
+    pub scope: EngineScope,
     /// The global engine's replicas.
-    pub(crate) groups: Arc<GroupTable>,
+    pub groups: Arc<GroupTable>,
 }
 
 impl Residency {
@@ -26,7 +26,7 @@ impl Residency {
     }
 
     /// Returns whether the keys of every namespace may be relayed to `region`.
-    pub(crate) fn may_relay_keys_to(&self, region: RegionId) -> bool {
+    pub fn may_relay_keys_to(&self, region: RegionId) -> bool {
         if region == self.region {
             return true;
         }
@@ -41,7 +41,7 @@ impl Residency {
 
     /// Returns whether the keys of `namespace` may appear in this region's logs. Pass `None` if the
     /// keys could belong to any namespace.
-    pub(crate) fn may_log(&self, namespace: Option<&Namespace>) -> bool {
+    pub fn may_log(&self, namespace: Option<&Namespace>) -> bool {
         // A node with an empty disk may not even have the placement definitions.
         if !self.groups.holds(SYSTEM_PARTITION) {
             return false;

@@ -4,24 +4,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::placements::query_readiness;
+use atoll_coordinator::routing::relay::RelayTarget;
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::cluster::placement::PlacementName;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace, RegionId};
+use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
+use atoll_core::model::replication::leadership::LeadershipClaim;
+use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
+use atoll_core::model::results::QueryResult;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::env::link::Connection;
 use axum::http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::admission::Admission;
-use crate::api::placements::{EngineRouter, Remote};
-use crate::api::state::DataApi;
-use crate::coordinator::relay::RelayTarget;
-use crate::model::errors::RequestError;
-use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
-use crate::model::ids::{Key, Namespace, RegionId};
-use crate::model::placement::PlacementName;
-use crate::model::replication::leadership::LeadershipClaim;
-use crate::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
-use crate::model::results::QueryResult;
-use crate::model::session::Consistency;
-use crate::peers::placements::query_readiness;
-use crate::ports::link::Connection;
+use crate::placements::{EngineRouter, Remote};
+use crate::state::DataApi;
 
 /// Regions within this margin of the lowest round-trip time count as equally near. The margin
 /// exceeds the differences between the nodes of a region, so they normally choose the same member.
@@ -126,7 +126,7 @@ impl EngineRouter {
 
 /// The idempotency key of a proxied write. Only a hash is stored, because clients may derive the
 /// idempotency key from a record key.
-pub(in crate::api) struct PinKey(IdempotencyScope);
+pub struct PinKey(IdempotencyScope);
 
 impl PinKey {
     pub(super) fn new(namespace: &Namespace, key: &HeaderValue) -> Self {

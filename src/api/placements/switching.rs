@@ -4,15 +4,15 @@
 
 use std::collections::BTreeMap;
 
+use atoll_coordinator::consistency::retries::Retry;
+use atoll_core::format::codec::{self, DecodeError};
+use atoll_core::format::relay::RelayedHeaders;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::namespaces::binding::Location;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
-use crate::api::ApiService;
-use crate::coordinator::retries::Retry;
-use crate::model::binding::Location;
-use crate::model::ids::RegionId;
-use crate::wire::codec::{self, DecodeError};
-use crate::wire::relay::RelayedHeaders;
+use crate::ApiService;
 
 /// Internal header that makes a member run [`catch_up`] before a proxied request.
 pub(super) const CATCH_UP_HEADER: &str = "atoll-catch-up";

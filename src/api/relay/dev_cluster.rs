@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use atoll_coordinator::routing::relay::RelayTarget;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_runtime::env::back_reference::BackReference;
 use parking_lot::Mutex;
 
-use crate::api::{ApiService, NativeApi};
-use crate::coordinator::relay::RelayTarget;
-use crate::model::hubs::routes::PeerNode;
-use crate::ports::back_reference::BackReference;
+use crate::{ApiService, NativeApi};
 
 /// The nodes of a development cluster. They relay requests by function call, so the console can
 /// reach every region while links are paused or cut. Clones share the same nodes.
@@ -17,7 +17,7 @@ pub struct DevCluster(Arc<Mutex<BTreeMap<PeerNode, BackReference<NativeApi>>>>);
 
 impl DevCluster {
     /// Adds a node, both as a target and as a source of relayed requests.
-    pub(crate) fn register(&self, service: &ApiService) {
+    pub fn register(&self, service: &ApiService) {
         let api = &service.0.native;
         let relay = &api.data.relay;
         self.0.lock().insert(relay.local(), BackReference::new(api));

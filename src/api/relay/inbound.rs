@@ -4,26 +4,26 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use atoll_auth::relay::RelayCipher;
+use atoll_cluster::rpc::request_handler::PeerRequestHandler;
+use atoll_core::format::codec::{self, DecodeError};
+use atoll_core::format::relay::{RelayOutcome, RelayedRequest, RelayedResponse};
+use atoll_core::format::requests::encode_response;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::limits;
+use atoll_runtime::env::link::Stream;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::Response;
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 
-use crate::api::problem::{Code, Problem};
-use crate::api::relay::{
+use crate::problem::{Code, Problem};
+use crate::relay::{
     RelayedBy, check_path, decode_headers, encode_headers, request_context, response_context,
 };
-use crate::api::server::Encrypted;
-use crate::api::{Apis, NativeApi, dispatch, placements};
-use crate::auth::relay::RelayCipher;
-use crate::model::hubs::routes::PeerNode;
-use crate::model::limits;
-use crate::peers::request_handler::PeerRequestHandler;
-use crate::ports::link::Stream;
-use crate::wire::codec::{self, DecodeError};
-use crate::wire::relay::{RelayOutcome, RelayedRequest, RelayedResponse};
-use crate::wire::requests::encode_response;
+use crate::server::Encrypted;
+use crate::{Apis, NativeApi, dispatch, placements};
 
 /// Maximum size of a relayed response body. Leaves room for the headers in a forwarded response.
 const BODY_BYTES_MAX: usize = limits::FORWARDED_RESPONSE_BYTES_MAX - 2 * limits::HEAD_BYTES_MAX;
@@ -69,7 +69,7 @@ impl PeerRequestHandler for Apis {
 
 /// Executes a request as if the client had sent it to this node. `is_over_link` is false for a
 /// request from the same process.
-pub(super) async fn execute(
+pub async fn execute(
     api: Arc<NativeApi>,
     from: PeerNode,
     relayed: RelayedRequest,
@@ -96,7 +96,7 @@ pub(super) async fn execute(
         .expect("a problem response is small")
 }
 
-pub(in crate::api) fn into_http(from: PeerNode, relayed: RelayedRequest) -> Option<Request> {
+pub fn into_http(from: PeerNode, relayed: RelayedRequest) -> Option<Request> {
     let builder = Request::builder()
         .method(relayed.method.as_str())
         .uri(relayed.uri);
@@ -114,7 +114,7 @@ pub(in crate::api) fn into_http(from: PeerNode, relayed: RelayedRequest) -> Opti
 }
 
 /// Applies the restrictions that are specific to relayed and proxied requests.
-pub(in crate::api) fn check_trust(
+pub fn check_trust(
     api: &NativeApi,
     from: PeerNode,
     request: &Request,

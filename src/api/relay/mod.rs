@@ -4,22 +4,19 @@
 //! relaying never grants additional access. A request is relayed at most once.
 
 mod dev_cluster;
-pub(super) mod inbound;
+pub mod inbound;
 mod outbound;
-
-#[cfg(test)]
-mod relay_test;
 
 use std::sync::{Arc, OnceLock};
 
+use atoll_coordinator::routing::relay::{RelayRouter, RelayTarget};
+use atoll_core::format::relay::RelayedHeaders;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 
-use crate::api::problem::Problem;
-use crate::api::{NativeApi, headers};
-use crate::coordinator::relay::{RelayRouter, RelayTarget};
-use crate::model::hubs::routes::PeerNode;
-use crate::wire::relay::RelayedHeaders;
+use crate::problem::Problem;
+use crate::{NativeApi, headers};
 
 pub use dev_cluster::DevCluster;
 pub(super) use outbound::forward;
@@ -31,13 +28,13 @@ static ATOLL_TARGET: HeaderName = HeaderName::from_static("atoll-target");
 pub(super) struct RelayedBy(pub(super) PeerNode);
 
 /// A node's routes to the targets of relayed requests.
-pub(crate) struct Relay {
+pub struct Relay {
     pub(super) router: Arc<RelayRouter>,
     dev_cluster: OnceLock<DevCluster>,
 }
 
 impl Relay {
-    pub(crate) fn new(router: Arc<RelayRouter>) -> Self {
+    pub fn new(router: Arc<RelayRouter>) -> Self {
         Self {
             router,
             dev_cluster: OnceLock::new(),
@@ -110,7 +107,7 @@ fn check_path(path: &str) -> Result<(), Problem> {
 }
 
 /// Returns the encryption context of a request, which prevents a replay to or from another node.
-fn request_context(from: PeerNode, to: PeerNode) -> Vec<u8> {
+pub fn request_context(from: PeerNode, to: PeerNode) -> Vec<u8> {
     format!("request from {from} to {to}").into_bytes()
 }
 

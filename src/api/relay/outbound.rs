@@ -3,27 +3,27 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use atoll_auth::relay::RelayCipher;
+use atoll_coordinator::routing::relay::{self, RelayTarget};
+use atoll_core::format::codec;
+use atoll_core::format::relay::{RelayOutcome, RelayedRequest, RelayedResponse};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::limits;
+use atoll_runtime::admission::Admissions;
+use atoll_runtime::admission::pools::Queue;
 use axum::body::Body;
 use axum::http::{Extensions, Response, StatusCode, header};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::admission::Admissions;
-use crate::admission::pools::Queue;
-use crate::api::body::RequestBody;
-use crate::api::endpoints::Handler;
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::relay::{decode_headers, encode_headers, inbound, request_context, response_context};
-use crate::api::server::Encrypted;
-use crate::api::v1::data::data_headers::DataHeaders;
-use crate::api::{NativeApi, responses};
-use crate::auth::relay::RelayCipher;
-use crate::coordinator::relay::{self, RelayTarget};
-use crate::model::errors::RequestError;
-use crate::model::limits;
-use crate::wire::codec;
-use crate::wire::relay::{RelayOutcome, RelayedRequest, RelayedResponse};
+use crate::body::RequestBody;
+use crate::endpoints::Handler;
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::relay::{decode_headers, encode_headers, inbound, request_context, response_context};
+use crate::server::Encrypted;
+use crate::v1::data::data_headers::DataHeaders;
+use crate::{NativeApi, responses};
 
 /// Time added to the request's timeout, so that the target's own timeout error arrives first. That
 /// error reports whether a write was committed.
@@ -31,7 +31,7 @@ const ROUND_TRIP_MARGIN: Duration = Duration::from_secs(2);
 
 /// Executes a request on `target`. The future is boxed because, under `atoll dev`, it calls the
 /// request pipeline recursively.
-pub(in crate::api) fn forward<'a>(
+pub fn forward<'a>(
     api: &'a NativeApi,
     target: RelayTarget,
     http: &'a HttpRequest<'a>,

@@ -1,7 +1,7 @@
 //! Authorization of S3 requests.
 //!
 //! Each request is authorized once, after its signature is verified and before its body is read.
-//! Roles and policies work the same way in every protocol (`catalog/authorizer.rs`). Session
+//! Roles and policies work the same way in every protocol (`cluster/metadata/authorizer.rs`). Session
 //! policies of temporary credentials are evaluated only here, because other nodes see only the
 //! access key that issued the credentials.
 
@@ -9,39 +9,39 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use atoll_auth::audit::AuditCall as AuditedCall;
+use atoll_cluster::metadata::key_usage::KeyUsage;
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket::ObjectQuery;
+use atoll_core::model::objects::object::{ObjectVersion, UPLOAD};
+use atoll_core::model::request::{Action, Query, Request};
+use atoll_core::model::results::{ObjectView, QueryResult};
+use atoll_core::model::security::access::{Grant, Principal, Role};
+use atoll_core::model::security::policy::{self, ConditionKey, Permission, Policy, RequestContext};
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::scratch::Scratch;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
 use s3s::S3ErrorCode;
 use s3s::access::{S3Access, S3AccessContext};
 
-use crate::admission::Admission;
-use crate::admission::scratch::Scratch;
-use crate::api::access::{self, Caller};
-use crate::api::credentials::{CallerIdentity, Verified};
-use crate::api::parsing::{self, ParsedSize};
-use crate::api::problem::Code;
-use crate::api::relay::RelayedBy;
-use crate::api::s3::body::decode_chunks;
-use crate::api::s3::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
-use crate::api::s3::checksums::{BodyHasher, ExpectedDigests, check_length};
-use crate::api::s3::errors::{S3Error, error, malformed_xml};
-use crate::api::s3::forms::FormFields;
-use crate::api::s3::headers::header_text;
-use crate::api::s3::permissions::{AccessAttempt, RequestedOperation, permission, set_upload_values};
-use crate::api::s3::{documents, guard, lock, table, tags, xml};
-use crate::api::server;
-use crate::auth::audit::AuditCall as AuditedCall;
-use crate::catalog::key_usage::KeyUsage;
-use crate::model::access::{Grant, Principal, Role};
-use crate::model::bucket::ObjectQuery;
-use crate::model::errors::RequestError;
-use crate::model::ids::{Key, Namespace};
-use crate::model::limits;
-use crate::model::object::{ObjectVersion, UPLOAD};
-use crate::model::policy::{self, ConditionKey, Permission, Policy, RequestContext};
-use crate::model::request::{Action, Query, Request};
-use crate::model::results::{ObjectView, QueryResult};
-use crate::model::session::Consistency;
+use crate::access::{self, Caller};
+use crate::credentials::{CallerIdentity, Verified};
+use crate::parsing::{self, ParsedSize};
+use crate::problem::Code;
+use crate::relay::RelayedBy;
+use crate::s3::body::decode_chunks;
+use crate::s3::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
+use crate::s3::checksums::{BodyHasher, ExpectedDigests, check_length};
+use crate::s3::errors::{S3Error, error, malformed_xml};
+use crate::s3::forms::FormFields;
+use crate::s3::headers::header_text;
+use crate::s3::permissions::{AccessAttempt, RequestedOperation, permission, set_upload_values};
+use crate::s3::{documents, guard, lock, table, tags, xml};
+use crate::server;
 
 /// Operations that can be authorized only after more of the request is parsed. Their handlers call
 /// [`Call::bucket_for`].

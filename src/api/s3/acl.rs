@@ -1,24 +1,24 @@
 //! S3 operations for ACLs, object ownership and public access blocks. ACL semantics are in
-//! `model/policy/acl.rs`.
+//! `core/model/security/policy/acl.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket::{self, Bucket};
+use atoll_core::model::objects::object::{ACL, ObjectVersion};
+use atoll_core::model::request::Operation;
+use atoll_core::model::security::access::{AccessKeyId, Principal, Resource, Role};
+use atoll_core::model::security::policy::{Acl, AclRight, ConditionKey, Grantee, Permission, RequestContext};
 use axum::http::HeaderMap;
 use s3s::dto::{self, ObjectOwnership, Owner};
 use s3s::{S3ErrorCode, S3Response};
 
-use crate::api::s3::call::{Call, OpenBucket};
-use crate::api::s3::documents::Document;
-use crate::api::s3::errors::{S3Error, S3Result, error, invalid_argument, invalid_request, malformed_xml};
-use crate::api::s3::headers::header_text;
-use crate::api::s3::tags::{resolve_version, update_version};
-use crate::model::access::{AccessKeyId, Principal, Resource, Role};
-use crate::model::bucket::{self, Bucket};
-use crate::model::ids::{Key, Namespace};
-use crate::model::limits;
-use crate::model::object::{ACL, ObjectVersion};
-use crate::model::policy::{Acl, AclRight, ConditionKey, Grantee, Permission, RequestContext};
-use crate::model::request::Operation;
+use crate::s3::call::{Call, OpenBucket};
+use crate::s3::documents::Document;
+use crate::s3::errors::{S3Error, S3Result, error, invalid_argument, invalid_request, malformed_xml};
+use crate::s3::headers::header_text;
+use crate::s3::tags::{resolve_version, update_version};
 
 const ALL_USERS_URI: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
 const AUTHENTICATED_USERS_URI: &str = "http://acs.amazonaws.com/groups/global/AuthenticatedUsers";

@@ -1,5 +1,7 @@
 //! `GetObjectAttributes`: returns an object's size, checksums and parts without its data.
 
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ObjectVersion;
 use axum::http::HeaderMap;
 use s3s::S3Response;
 use s3s::dto::{
@@ -7,15 +9,13 @@ use s3s::dto::{
     StorageClass,
 };
 
-use crate::api::s3::call::{Call, key, time, version_id};
-use crate::api::s3::checksums;
-use crate::api::s3::encryption::{Purpose, unlock_for_read};
-use crate::api::s3::errors::S3Result;
-use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::reading::check_conditions;
-use crate::api::s3::versions::{require_present, visible_version_id};
-use crate::model::limits;
-use crate::model::object::ObjectVersion;
+use crate::s3::call::{Call, key, time, version_id};
+use crate::s3::checksums;
+use crate::s3::encryption::{Purpose, unlock_for_read};
+use crate::s3::errors::S3Result;
+use crate::s3::permissions::AccessAttempt;
+use crate::s3::reading::check_conditions;
+use crate::s3::versions::{require_present, visible_version_id};
 
 pub(super) async fn get(
     call: &Call,

@@ -1,18 +1,18 @@
 //! Records S3 requests in the audit log. Logging is based on the final response, so it covers
 //! requests that are rejected at any stage, including signature verification in s3s.
 
+use atoll_auth::audit::AuditCall as AuditedCall;
+use atoll_core::model::security::access::Role;
 use axum::http::{StatusCode, header};
 
-use crate::api::audit::AuditedRequest;
-use crate::api::credentials::CallerIdentity;
-use crate::api::endpoints::Verb;
-use crate::api::s3::call::Call;
-use crate::api::s3::headers::header_text;
-use crate::api::s3::lock::BYPASS_HEADER;
-use crate::api::s3::permissions::{RequestedOperation, permission};
-use crate::api::s3::{guard, sts};
-use crate::auth::audit::AuditCall as AuditedCall;
-use crate::model::access::Role;
+use crate::audit::AuditedRequest;
+use crate::credentials::CallerIdentity;
+use crate::endpoints::Verb;
+use crate::s3::call::Call;
+use crate::s3::headers::header_text;
+use crate::s3::lock::BYPASS_HEADER;
+use crate::s3::permissions::{RequestedOperation, permission};
+use crate::s3::{guard, sts};
 
 /// The audit state of one S3 request.
 #[derive(Default)]
@@ -133,8 +133,14 @@ impl Call {
             }
         };
         let (security, needed) = (&self.api.security, (Role::Reader, false));
-        let mut audited =
-            AuditedRequest::new(security, &self.head, &CallerIdentity::ANONYMOUS, needed, true, describe)?;
+        let mut audited = AuditedRequest::new(
+            security,
+            &self.head,
+            &CallerIdentity::ANONYMOUS,
+            needed,
+            true,
+            describe,
+        )?;
         audited.confine(security, None);
         if let Some(id) = claimed_key {
             audited.set_claimed_key(security, &id);

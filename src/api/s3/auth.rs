@@ -8,19 +8,19 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use atoll_auth::temporary::{self, CredentialTokenError, TemporaryKey};
+use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
+use atoll_core::model::security::access::AccessKeyId;
+use atoll_runtime::env::clock::Clock as _;
 use s3s::S3ErrorCode;
 use s3s::auth::{S3Auth, SecretKey};
 
-use crate::api::credentials::{self, Verified, find_key};
-use crate::api::problem::Code;
-use crate::api::s3::call::Call;
-use crate::api::s3::errors::{S3Error, S3Result};
-use crate::api::s3::headers::header_text;
-use crate::api::s3::{errors, guard};
-use crate::auth::temporary::{self, TemporaryKey, CredentialTokenError};
-use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
-use crate::model::access::AccessKeyId;
-use crate::ports::clock::Clock as _;
+use crate::credentials::{self, Verified, find_key};
+use crate::problem::Code;
+use crate::s3::call::Call;
+use crate::s3::errors::{self, S3Error, S3Result};
+use crate::s3::guard;
+use crate::s3::headers::header_text;
 
 /// The access key that a request claims to be signed with, and the state of signature verification.
 #[derive(Default)]

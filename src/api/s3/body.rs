@@ -6,19 +6,19 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use atoll_core::model::limits;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::scratch::Scratch;
 use axum::http::{HeaderMap, HeaderValue, header};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
 
-use crate::admission::Admission;
-use crate::admission::scratch::Scratch;
-use crate::api::body::RequestBody;
-use crate::api::s3::call::Call;
-use crate::api::s3::chunked::{Framing, Reframer};
-use crate::api::s3::errors::S3Error;
-use crate::api::s3::{errors, forms};
-use crate::model::limits;
+use crate::body::RequestBody;
+use crate::s3::call::Call;
+use crate::s3::chunked::{Framing, Reframer};
+use crate::s3::errors::{self, S3Error};
+use crate::s3::forms;
 
 /// Maximum number of buffered bytes passed to s3s at a time. In a form upload, s3s rescans the
 /// fields that precede the file each time it receives data. It also rejects any piece larger than
@@ -357,8 +357,9 @@ impl BodyReader {
 mod tests {
     use std::time::Duration;
 
+    use atoll_runtime::admission::Admissions;
+
     use super::*;
-    use crate::admission::Admissions;
 
     #[tokio::test]
     async fn a_buffered_piece_of_a_signed_chunk_does_not_keep_the_socket_buffer_alive() {

@@ -8,6 +8,21 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use atoll_auth::ANONYMOUS_ID;
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Namespace, RegionId};
+use atoll_core::model::limits;
+use atoll_core::model::namespaces::binding::{BindingState, Location};
+use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration};
+use atoll_core::model::objects::bucket::{
+    ACL, Bucket, BucketChange, LOCAL_MISSES, LOCATION, TAGS, Versioning,
+};
+use atoll_core::model::request::{Action, Query, Request};
+use atoll_core::model::results::{BucketSummary, QueryResult};
+use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::policy::{self, Permission, RequestContext};
+use atoll_runtime::env::clock::Clock as _;
 use s3s::dto::{
     Bucket as ListedBucket, BucketVersioningStatus, CreateBucketConfiguration, CreateBucketInput,
     CreateBucketOutput, DeleteBucketOutput, GetBucketLocationOutput, GetBucketVersioningOutput,
@@ -16,25 +31,12 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Response};
 
-use crate::api::s3::acl::owner;
-use crate::api::s3::call::{Authorized, Call, OpenBucket, time};
-use crate::api::s3::consistency::ConsistencySettings;
-use crate::api::s3::errors::{S3Error, S3Result, error, not_implemented};
-use crate::api::s3::locations::{self, LOCATION_DEFAULT};
-use crate::api::s3::{acl, lock};
-use crate::auth::ANONYMOUS_ID;
-use crate::model::access::Principal;
-use crate::model::binding::{BindingState, Location};
-use crate::model::bucket::{ACL, Bucket, BucketChange, LOCAL_MISSES, LOCATION, TAGS, Versioning};
-use crate::model::errors::RequestError;
-use crate::model::ids::{Namespace, RegionId};
-use crate::model::limits;
-use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
-use crate::model::policy::{self, Permission, RequestContext};
-use crate::model::request::{Action, Query, Request};
-use crate::model::results::{BucketSummary, QueryResult};
-use crate::model::session::Consistency;
-use crate::ports::clock::Clock as _;
+use crate::s3::acl::{self, owner};
+use crate::s3::call::{Authorized, Call, OpenBucket, time};
+use crate::s3::consistency::ConsistencySettings;
+use crate::s3::errors::{S3Error, S3Result, error, not_implemented};
+use crate::s3::locations::{self, LOCATION_DEFAULT};
+use crate::s3::lock;
 
 /// Maximum length of a location constraint. Allows any region name and still fits in a header.
 const LOCATION_BYTES_MAX: usize = 255;

@@ -4,6 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::limits;
+use atoll_core::model::request::Precondition;
+use atoll_runtime::admission::pools::{Permit, Queue};
 use axum::http::StatusCode;
 use s3s::dto::{
     DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, Error as FailedObject, ObjectIdentifier,
@@ -13,16 +17,12 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::admission::pools::{Permit, Queue};
-use crate::api::s3::call::{Call, OpenBucket, no_such_bucket, version_id};
-use crate::api::s3::conditions::DeleteConditions;
-use crate::api::s3::errors::{S3Error, S3Result, error, malformed_xml};
-use crate::api::s3::objects::{Deleted, delete_one};
-use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::retries::recover_delete;
-use crate::model::ids::SubKey;
-use crate::model::limits;
-use crate::model::request::Precondition;
+use crate::s3::call::{Call, OpenBucket, no_such_bucket, version_id};
+use crate::s3::conditions::DeleteConditions;
+use crate::s3::errors::{S3Error, S3Result, error, malformed_xml};
+use crate::s3::objects::{Deleted, delete_one};
+use crate::s3::permissions::AccessAttempt;
+use crate::s3::retries::recover_delete;
 
 /// Time that each key adds to the write timeout. The largest request can cross a link that packet
 /// loss limits to 20 KB/s, and still ends before the 60 s after which SDKs disconnect.

@@ -3,6 +3,27 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
+use atoll_auth::temporary::TemporaryKey;
+use atoll_cluster::metadata::authorizer::PolicyBudget;
+use atoll_coordinator::consistency::proxied::member::{BucketAccess, prepare_conditional_write};
+use atoll_core::model::causality::session::{Consistency, SessionToken};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
+use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
+use atoll_core::model::objects::lock::LockRejection;
+use atoll_core::model::objects::object::parse_version_id;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::records::record::RecordType;
+use atoll_core::model::request::{
+    Action, Applied, Operation, Precondition, Query, Request, Transaction, WriteRejection, WriteRequest,
+};
+use atoll_core::model::results::{ObjectView, QueryResult};
+use atoll_core::model::security::policy::RequestContext;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::trace::TraceContext;
+use atoll_objects::{UploadDestination, UploadKind};
+use atoll_runtime::admission::Admission;
+use atoll_runtime::env::clock::Clock as _;
 use axum::extract::Request as HttpRequest;
 use axum::http::HeaderValue;
 use axum::http::request::Parts;
@@ -14,41 +35,20 @@ use s3s::dto::Timestamp;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::admission::Admission;
-use crate::api::access::Caller;
-use crate::api::body::RequestBody;
-use crate::api::s3::audit::Trail;
-use crate::api::s3::auth::Signer;
-use crate::api::s3::body::SharedBody;
-use crate::api::s3::errors::{S3Error, error, invalid_argument, invalid_request};
-use crate::api::s3::forms::FormFields;
-use crate::api::s3::gateway::Gateway;
-use crate::api::s3::headers::{header_text, join_repeated};
-use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::retries::Invocation;
-use crate::api::s3::state::S3Api;
-use crate::api::s3::{bucket_in_host, guard};
-use crate::api::server::Encrypted;
-use crate::auth::temporary::TemporaryKey;
-use crate::catalog::authorizer::PolicyBudget;
-use crate::coordinator::proxied::member::{BucketAccess, prepare_conditional_write};
-use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
-use crate::model::errors::RequestError;
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Key, Namespace, RegionId, SubKey};
-use crate::model::lock::LockRejection;
-use crate::model::object::parse_version_id;
-use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::policy::RequestContext;
-use crate::model::record::RecordType;
-use crate::model::request::{
-    Action, Applied, Operation, Precondition, Query, Request, Transaction, WriteRejection, WriteRequest,
-};
-use crate::model::results::{ObjectView, QueryResult};
-use crate::model::session::{Consistency, SessionToken};
-use crate::model::trace::TraceContext;
-use crate::objects::{UploadDestination, UploadKind};
-use crate::ports::clock::Clock as _;
+use crate::access::Caller;
+use crate::body::RequestBody;
+use crate::s3::audit::Trail;
+use crate::s3::auth::Signer;
+use crate::s3::body::SharedBody;
+use crate::s3::errors::{S3Error, error, invalid_argument, invalid_request};
+use crate::s3::forms::FormFields;
+use crate::s3::gateway::Gateway;
+use crate::s3::headers::{header_text, join_repeated};
+use crate::s3::permissions::AccessAttempt;
+use crate::s3::retries::Invocation;
+use crate::s3::state::S3Api;
+use crate::s3::{bucket_in_host, guard};
+use crate::server::Encrypted;
 
 /// Delay before retrying a write that used outdated bucket settings. Gives the new settings time to
 /// reach this node.
@@ -56,7 +56,7 @@ const SETTINGS_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// State of a request that has passed the access check.
 #[derive(Clone)]
-pub(super) struct Authorized {
+pub struct Authorized {
     pub(super) caller: Caller,
     pub(super) admission: Admission,
     /// The target bucket, if any.
@@ -66,7 +66,7 @@ pub(super) struct Authorized {
 }
 
 /// An in-flight S3 request.
-pub(super) struct Call {
+pub struct Call {
     pub(super) api: Arc<S3Api>,
     /// The request line, headers and extensions.
     pub(super) head: Parts,

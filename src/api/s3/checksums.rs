@@ -14,8 +14,8 @@ use s3s::checksum::ChecksumHasher;
 use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 use s3s::dto::{Checksum, ChecksumAlgorithm, CompletedPart};
 
-use crate::api::s3::errors::{S3Error, custom_error, error, invalid_request, payload_hash_mismatch};
-use crate::api::s3::headers::header_text;
+use crate::s3::errors::{S3Error, custom_error, error, invalid_request, payload_hash_mismatch};
+use crate::s3::headers::header_text;
 
 /// Key under which an object's checksum metadata stores the checksum type.
 pub(super) const TYPE: &str = "type";

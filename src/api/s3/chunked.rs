@@ -9,12 +9,12 @@
 //! whole, so their size is limited instead. s3s does not decode the framing of unsigned requests,
 //! so this module removes it.
 
+use atoll_core::model::limits;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use s3s::S3ErrorCode;
 
-use crate::api::s3::errors::S3Error;
-use crate::model::limits;
+use crate::s3::errors::S3Error;
 
 /// Maximum length of a chunk header line, which holds the size and a 64-digit signature.
 const LINE_BYTES_MAX: usize = 256;
@@ -163,7 +163,9 @@ impl Reframer {
         let line = std::mem::take(&mut self.line);
         let size = chunk_size(&line).ok_or(AwsChunkedError::Malformed)?;
         match self.framing {
-            Framing::Signed if size > limits::SIGNED_CHUNK_BYTES_MAX => return Err(AwsChunkedError::TooLarge),
+            Framing::Signed if size > limits::SIGNED_CHUNK_BYTES_MAX => {
+                return Err(AwsChunkedError::TooLarge);
+            }
             Framing::Signed => out.push(line.into()),
             Framing::Unsigned if size == 0 => out.push(Bytes::from_static(b"0\r\n")),
             Framing::Unsigned | Framing::Removed => {}

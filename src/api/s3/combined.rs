@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
+use atoll_core::model::objects::object::ObjectVersion;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use crc_fast::{CrcAlgorithm, checksum_combine};
 use data_encoding::HEXLOWER;
 use s3s::crypto::{Checksum as _, Crc32, Crc32c, Crc64Nvme, Md5, Sha1, Sha256};
 
-use crate::api::s3::checksums::{Algorithm, COMPOSITE, stored};
-use crate::model::object::ObjectVersion;
+use crate::s3::checksums::{Algorithm, COMPOSITE, stored};
 
 /// Returns a multipart entity tag: the MD5 of the part MD5s, followed by the part count. Returns
 /// `None` if a part's entity tag is not an MD5.
@@ -73,7 +73,7 @@ pub(super) fn checksum_base64(algorithm: Algorithm, bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::s3::checksums::{FULL_OBJECT, to_stored};
+    use crate::s3::checksums::{FULL_OBJECT, to_stored};
 
     fn part(algorithm: Algorithm, bytes: &str) -> Arc<ObjectVersion> {
         Arc::new(ObjectVersion {

@@ -8,28 +8,28 @@
 
 use std::sync::Arc;
 
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, SubKey};
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::{NULL_VERSION, ObjectVersion, UPLOAD, pair_bytes};
+use atoll_core::model::request::{Operation, Precondition};
+use atoll_core::model::results::{ObjectView, UploadPartView};
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, Checksum, CompleteMultipartUploadInput,
     CompleteMultipartUploadOutput, CompletedPart, ETag,
 };
 use s3s::{S3ErrorCode, S3Response};
 
-use crate::api::s3::call::{Call, OpenBucket, key};
-use crate::api::s3::checksums::{self, Algorithm, COMPOSITE, to_stored};
-use crate::api::s3::conditions::RequestPreconditions;
-use crate::api::s3::encryption::{Protection, Purpose, customer_key_required};
-use crate::api::s3::errors::{S3Error, S3Result, error, invalid_request, malformed_xml};
-use crate::api::s3::multipart::{
+use crate::s3::call::{Call, OpenBucket, key};
+use crate::s3::checksums::{self, Algorithm, COMPOSITE, to_stored};
+use crate::s3::conditions::RequestPreconditions;
+use crate::s3::encryption::{Protection, Purpose, customer_key_required};
+use crate::s3::errors::{S3Error, S3Result, error, invalid_request, malformed_xml};
+use crate::s3::multipart::{
     UploadHead, all_parts, map_missing_upload, remove_rows, row, rows, upload_bucket, write_parts,
 };
-use crate::api::s3::objects::{Written, write_version};
-use crate::api::s3::{acl, combined, lifecycle, lock};
-use crate::model::errors::RequestError;
-use crate::model::ids::{Key, SubKey};
-use crate::model::limits;
-use crate::model::object::{NULL_VERSION, ObjectVersion, UPLOAD, pair_bytes};
-use crate::model::request::{Operation, Precondition};
-use crate::model::results::{ObjectView, UploadPartView};
+use crate::s3::objects::{Written, write_version};
+use crate::s3::{acl, combined, lifecycle, lock};
 
 /// Sentinel entity tag for an upload that only the bucket's home region may complete.
 const HOME_ONLY_ETAG: &str = "home";
@@ -472,9 +472,10 @@ async fn replay_completion(
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::records::record::Version;
+    use atoll_core::model::time::hlc::Hlc;
+
     use super::*;
-    use crate::model::hlc::Hlc;
-    use crate::model::record::Version;
 
     #[test]
     fn listed_parts_must_exist_and_be_ordered() {

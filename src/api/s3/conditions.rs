@@ -4,15 +4,15 @@
 //! date format and one range. `rewriting` strips these headers from the request passed to s3s if
 //! s3s would reject them.
 
+use atoll_core::model::ids::{Key, SubKey};
+use atoll_core::model::request::Precondition;
+use atoll_core::model::results::ObjectView;
 use axum::http::{HeaderMap, header};
 use s3s::dto::{Range, Timestamp};
 
-use crate::api::s3::call::{Call, OpenBucket, no_such_key, precondition_failed, time};
-use crate::api::s3::errors::S3Error;
-use crate::api::s3::headers::{header_text, parse_date};
-use crate::model::ids::{Key, SubKey};
-use crate::model::request::Precondition;
-use crate::model::results::ObjectView;
+use crate::s3::call::{Call, OpenBucket, no_such_key, precondition_failed, time};
+use crate::s3::errors::S3Error;
+use crate::s3::headers::{header_text, parse_date};
 
 /// The preconditions of a request. `If-Match` overrides `If-Unmodified-Since`, and `If-None-Match`
 /// overrides `If-Modified-Since`. Invalid HTTP dates are ignored.

@@ -4,25 +4,25 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_coordinator::consistency::lookups::is_miss;
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration};
+use atoll_core::model::objects::bucket::{BucketChange, LOCAL_MISSES, ObjectQuery, TAGS};
+use atoll_core::model::request::{Action, Precondition, Query, Request};
+use atoll_core::model::results::QueryResult;
+use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::policy::Permission;
+use atoll_runtime::admission::Admission;
 use axum::http::HeaderMap;
 use s3s::S3ErrorCode;
 use s3s::dto::{Tag, Tagging};
 
-use crate::admission::Admission;
-use crate::api::headers::ATOLL_CONSISTENCY;
-use crate::api::s3::call::{Call, OpenBucket};
-use crate::api::s3::errors::{S3Error, error, invalid_argument};
-use crate::api::s3::xml::{from_xml, to_xml};
-use crate::coordinator::lookups::is_miss;
-use crate::model::access::Principal;
-use crate::model::bucket::{BucketChange, LOCAL_MISSES, ObjectQuery, TAGS};
-use crate::model::errors::RequestError;
-use crate::model::ids::{Key, Namespace};
-use crate::model::namespace::{NamespaceChange, NamespaceConfiguration};
-use crate::model::policy::Permission;
-use crate::model::request::{Action, Precondition, Query, Request};
-use crate::model::results::QueryResult;
-use crate::model::session::Consistency;
+use crate::headers::ATOLL_CONSISTENCY;
+use crate::s3::call::{Call, OpenBucket};
+use crate::s3::errors::{S3Error, error, invalid_argument};
+use crate::s3::xml::{from_xml, to_xml};
 
 const LEVEL_TAG: &str = "atoll:consistency";
 const READ_AFTER_CREATE_TAG: &str = "atoll:read-after-create";

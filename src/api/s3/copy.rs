@@ -10,6 +10,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use atoll_core::model::ids::{Key, SubKey};
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ObjectVersion;
+use atoll_core::model::objects::sse::Encryption;
+use atoll_core::model::request::Precondition;
+use atoll_core::model::results::ObjectView;
+use atoll_objects::{Sealer, StoreFailure, Stored, UploadDestination};
 use axum::http::{HeaderMap, StatusCode};
 use s3s::dto::{
     Checksum, CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, ETag, MetadataDirective,
@@ -17,23 +24,15 @@ use s3s::dto::{
 };
 use s3s::{S3Request, S3Response};
 
-use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
-use crate::api::s3::checksums::{Algorithm, BodyHasher};
-use crate::api::s3::conditions::RequestPreconditions;
-use crate::api::s3::encryption::{Protection, Purpose};
-use crate::api::s3::errors::{S3Error, S3Result, invalid_argument, invalid_request, not_implemented};
-use crate::api::s3::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
-use crate::api::s3::objects::{Written, write_version};
-use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::storage_class;
-use crate::api::s3::{acl, checksums, lifecycle, lock, retries, routing, tags, versions};
-use crate::model::ids::{Key, SubKey};
-use crate::model::limits;
-use crate::model::object::ObjectVersion;
-use crate::model::request::Precondition;
-use crate::model::results::ObjectView;
-use crate::model::sse::Encryption;
-use crate::objects::{UploadDestination, Sealer, StoreFailure, Stored};
+use crate::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
+use crate::s3::checksums::{self, Algorithm, BodyHasher};
+use crate::s3::conditions::RequestPreconditions;
+use crate::s3::encryption::{Protection, Purpose};
+use crate::s3::errors::{S3Error, S3Result, invalid_argument, invalid_request, not_implemented};
+use crate::s3::headers::{REDIRECT, copy_source, header_text, stored_headers, stored_metadata};
+use crate::s3::objects::{Written, write_version};
+use crate::s3::permissions::AccessAttempt;
+use crate::s3::{acl, lifecycle, lock, retries, routing, storage_class, tags, versions};
 
 /// The source object of a copy.
 pub(super) struct Source {

@@ -1,15 +1,15 @@
 //! Patches s3s responses that differ from S3 and cannot be customized through the s3s API.
 
+use atoll_core::model::security::policy::Permission;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use percent_encoding::utf8_percent_encode;
 use quick_xml::escape::escape;
 
-use crate::api::s3::call::Call;
-use crate::api::s3::headers::{NAME_ENCODE_SET, add_header};
-use crate::api::s3::sts;
-use crate::api::s3::xml::XmlBody;
-use crate::model::policy::Permission;
+use crate::s3::call::Call;
+use crate::s3::headers::{NAME_ENCODE_SET, add_header};
+use crate::s3::sts;
+use crate::s3::xml::XmlBody;
 
 /// XML fragment that identifies the s3s error for a form that violates its POST policy. S3 returns
 /// `AccessDenied` in this case.

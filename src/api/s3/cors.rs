@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
+use atoll_core::model::ids::{Namespace, Tenant};
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket::Bucket;
+use atoll_core::model::security::access::AccessKeyId;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use s3s::dto::{CORSConfiguration, CORSRule};
 
-use crate::api::s3::call::Call;
-use crate::api::s3::errors::{S3Error, custom_error, invalid_request};
-use crate::api::s3::headers::{add_header, header_text};
-use crate::api::s3::{guard, xml};
-use crate::model::access::AccessKeyId;
-use crate::model::bucket::Bucket;
-use crate::model::ids::{Namespace, Tenant};
-use crate::model::limits;
+use crate::s3::call::Call;
+use crate::s3::errors::{S3Error, custom_error, invalid_request};
+use crate::s3::headers::{add_header, header_text};
+use crate::s3::{guard, xml};
 
 /// Size of a CORS configuration above which a request yields to other tasks before parsing and
 /// matching the rules.

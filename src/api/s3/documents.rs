@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket;
 use axum::http::StatusCode;
 use s3s::dto::{
     BucketLifecycleConfiguration, CORSConfiguration, GetBucketCorsOutput,
@@ -12,13 +14,12 @@ use s3s::dto::{
 use s3s::xml::Deserializer;
 use s3s::{S3ErrorCode, S3Response};
 
-use crate::api::s3::call::{Call, OpenBucket};
-use crate::api::s3::errors::{
+use crate::s3::call::{Call, OpenBucket};
+use crate::s3::errors::{
     S3Error, S3Result, custom_error, error, invalid_argument, invalid_request, malformed_xml,
 };
-use crate::api::s3::xml::{from_xml, to_xml};
-use crate::api::s3::{consistency, lifecycle, tags};
-use crate::model::{bucket, limits};
+use crate::s3::xml::{from_xml, to_xml};
+use crate::s3::{consistency, lifecycle, tags};
 
 /// Size of a bucket configuration document above which a request yields to other tasks before
 /// parsing the document.

@@ -3,6 +3,20 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use atoll_auth::envelope::Secret;
+use atoll_auth::random;
+use atoll_core::format::codec;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{KmsKeyName, Namespace};
+use atoll_core::model::objects::bucket::{self, Bucket};
+use atoll_core::model::objects::object::ObjectVersion;
+use atoll_core::model::objects::sse::{DEFAULT_KEY, Encryption, Envelope, HEADER, Segment, key_name};
+use atoll_core::model::results::UploadPartView;
+use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::policy::ConditionKey;
+use atoll_objects::{Sealer, Stored};
+use atoll_runtime::admission::Admission;
+use atoll_services::access::kms_keys::KmsError;
 use axum::http::{HeaderMap, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,29 +25,15 @@ use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{GetBucketEncryptionOutput, ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration};
 use s3s::{S3ErrorCode, S3Response};
 
-use crate::admission::Admission;
-use crate::api::s3::call::{Call, OpenBucket};
-use crate::api::s3::documents::Document;
-use crate::api::s3::errors::{
+use crate::s3::call::{Call, OpenBucket};
+use crate::s3::documents::Document;
+use crate::s3::errors::{
     S3Error, S3Result, custom_error, error, invalid_argument, invalid_request, malformed_xml, not_implemented,
 };
-use crate::api::s3::headers::add_header;
-use crate::api::s3::state::S3Api;
-use crate::api::s3::xml::{from_xml, to_xml};
-use crate::api::server::Encrypted;
-use crate::auth::envelope::Secret;
-use crate::auth::random;
-use crate::coordinator::kms_keys::KmsError;
-use crate::model::access::Principal;
-use crate::model::bucket::{self, Bucket};
-use crate::model::errors::RequestError;
-use crate::model::ids::{KmsKeyName, Namespace};
-use crate::model::object::ObjectVersion;
-use crate::model::policy::ConditionKey;
-use crate::model::results::UploadPartView;
-use crate::model::sse::{DEFAULT_KEY, Encryption, Envelope, HEADER, Segment, key_name};
-use crate::objects::{Sealer, Stored};
-use crate::wire::codec;
+use crate::s3::headers::add_header;
+use crate::s3::state::S3Api;
+use crate::s3::xml::{from_xml, to_xml};
+use crate::server::Encrypted;
 
 const KMS_KEY_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CUSTOMER_ALGORITHM_HEADER: &str = "x-amz-server-side-encryption-customer-algorithm";

@@ -2,21 +2,21 @@
 
 use std::ops::{Deref, DerefMut};
 
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::NameError;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use s3s::S3ErrorCode;
 
-use crate::api::parsing;
-use crate::api::problem::{Code, Problem};
-use crate::api::redact::internal_details;
-use crate::model::errors::RequestError;
-use crate::model::ids::NameError;
+use crate::parsing;
+use crate::problem::{Code, Problem};
+use crate::redact::internal_details;
 
 /// Wrapper for [`s3s::S3Error`]. The orphan rule requires a local type for conversions from the
 /// errors of other crates.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub(crate) struct S3Error(#[from] s3s::S3Error);
+pub struct S3Error(#[from] s3s::S3Error);
 
 pub(super) type S3Result<T = ()> = Result<T, S3Error>;
 
@@ -203,9 +203,10 @@ pub(super) fn response(error: S3Error) -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
+    use atoll_cluster::metadata::key_usage::TooManyRequests;
+    use atoll_core::model::errors::Committed;
+
     use super::*;
-    use crate::catalog::key_usage::TooManyRequests;
-    use crate::model::errors::Committed;
 
     #[test]
     fn errors_map_to_standard_codes_and_statuses() {
@@ -235,7 +236,7 @@ mod tests {
             assert!(!error.message().unwrap().contains("secret"));
             assert_eq!(code_and_status(error), (code.to_owned(), status));
         }
-        let rejection = crate::api::access::too_many_requests(TooManyRequests {
+        let rejection = crate::access::too_many_requests(TooManyRequests {
             detail: "slower".to_owned(),
             retry_after_seconds: 3,
         });

@@ -10,6 +10,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use atoll_core::model::limits;
+use atoll_core::model::security::access::Principal;
+use atoll_runtime::admission::Admission;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use base64::Engine as _;
@@ -19,15 +22,12 @@ use s3s::S3ErrorCode;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
 use serde_json::Value;
 
-use crate::admission::Admission;
-use crate::api::parsing::{self, ParsedSize};
-use crate::api::s3::call::Call;
-use crate::api::s3::errors::{S3Error, S3Result, error, invalid_argument, invalid_request};
-use crate::api::s3::guard;
-use crate::api::s3::headers::{STORED_HEADERS, header_text};
-use crate::api::server::HttpConnection;
-use crate::model::access::Principal;
-use crate::model::limits;
+use crate::parsing::{self, ParsedSize};
+use crate::s3::call::Call;
+use crate::s3::errors::{S3Error, S3Result, error, invalid_argument, invalid_request};
+use crate::s3::guard;
+use crate::s3::headers::{STORED_HEADERS, header_text};
+use crate::server::HttpConnection;
 
 /// Placeholder that is replaced with the file name in every field.
 const FILE_NAME: &str = "${filename}";

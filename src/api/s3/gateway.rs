@@ -7,17 +7,17 @@ use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Uri, header};
 
-use crate::api::credentials;
-use crate::api::s3::call::Call;
-use crate::api::s3::errors::{S3Error, S3Result, invalid_request};
-use crate::api::s3::{S3Port, forms, guard, sts};
+use crate::credentials;
+use crate::s3::call::Call;
+use crate::s3::errors::{S3Error, S3Result, invalid_request};
+use crate::s3::{S3Port, forms, guard, sts};
 
 /// Request extension with the original headers of a gateway request.
 #[derive(Clone)]
 pub(super) struct Gateway(HeaderMap);
 
 /// Converts a request for `/v1/s3/…` to an unsigned S3 request. Returns other requests unchanged.
-pub(crate) fn route(mut request: Request) -> Request {
+pub fn route(mut request: Request) -> Request {
     let target = request
         .uri()
         .path_and_query()

@@ -6,27 +6,27 @@
 
 use std::borrow::Cow;
 
+use atoll_core::model::limits;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use percent_encoding::percent_decode_str;
 use s3s::S3ErrorCode;
 use s3s::dto::{Timestamp, TimestampFormat};
 
-use crate::api::s3::checksums::{Algorithm, HASH_HEADER};
-use crate::api::s3::combined;
-use crate::api::s3::errors::{S3Error, error, invalid_argument, invalid_request, not_implemented};
-use crate::api::s3::headers::{format_time, header_text, pad_day};
-use crate::model::limits;
+use crate::s3::checksums::{Algorithm, HASH_HEADER};
+use crate::s3::combined;
+use crate::s3::errors::{S3Error, error, invalid_argument, invalid_request, not_implemented};
+use crate::s3::headers::{format_time, header_text, pad_day};
 
 /// Prefix of a Signature Version 4 `Authorization` header. The trailing space matters: s3s accepts
 /// any algorithm name, which could contain a decoy `SignedHeaders`.
 const ALGORITHM: &str = "AWS4-HMAC-SHA256 ";
 /// Maximum lifetime of a presigned URL: one week, as in S3.
-pub(crate) const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
+pub const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
 /// Header with the signing time.
 pub(super) const DATE_HEADER: &str = "x-amz-date";
 /// Header or form field with the session token of temporary credentials.
-pub(super) const TOKEN_HEADER: &str = "x-amz-security-token";
+pub const TOKEN_HEADER: &str = "x-amz-security-token";
 
 /// Presigned URL parameters that describe the signature or body framing, and are not converted to
 /// headers.

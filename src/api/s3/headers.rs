@@ -3,18 +3,18 @@
 
 use std::borrow::Cow;
 
-use axum::http::header::{AsHeaderName, IntoHeaderName};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use atoll_core::model::limits;
+use atoll_core::model::time::hlc::WallTime;
+use axum::http::header::{self, AsHeaderName, IntoHeaderName};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
 use s3s::S3ErrorCode;
 use s3s::dto::{CopySource, Metadata, Timestamp, TimestampFormat};
 
-use crate::api::s3::errors::{S3Error, error, invalid_argument};
-use crate::model::hlc::WallTime;
-use crate::model::limits;
+use crate::s3::errors::{S3Error, error, invalid_argument};
 
 /// Characters to percent-encode in names: everything except unreserved characters and `/`.
-pub(super) const NAME_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
+pub const NAME_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
     .remove(b'.')
@@ -47,7 +47,7 @@ pub(super) fn format_time(at: &Timestamp, format: TimestampFormat) -> Option<Str
 }
 
 /// Formats a timestamp as an HTTP date.
-pub(super) fn http_date(at: &Timestamp) -> Option<String> {
+pub fn http_date(at: &Timestamp) -> Option<String> {
     format_time(at, TimestampFormat::HttpDate)
 }
 

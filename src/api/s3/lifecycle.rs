@@ -1,6 +1,12 @@
 //! Parses S3 bucket lifecycle rules. Validation and enforcement share this parser, so every
 //! accepted rule is also enforced.
 
+use atoll_core::model::objects::bucket;
+use atoll_core::model::objects::lifecycle::{
+    Day, Expiration, ExpirationRule, NoncurrentExpiration, earliest_expiration,
+};
+use atoll_core::model::objects::storage_class::StorageClass;
+use atoll_core::model::time::hlc::WallTime;
 use percent_encoding::utf8_percent_encode;
 use s3s::dto::{
     BucketLifecycleConfiguration, ExpirationStatus, LifecycleExpiration, LifecycleRule,
@@ -8,15 +14,11 @@ use s3s::dto::{
     TransitionStorageClass,
 };
 
-use crate::api::s3::call::{OpenBucket, time};
-use crate::api::s3::errors::{S3Error, invalid_argument, invalid_request, malformed_xml};
-use crate::api::s3::headers::{NAME_ENCODE_SET, format_time, http_date};
-use crate::api::s3::tags;
-use crate::api::s3::xml::from_xml;
-use crate::model::bucket;
-use crate::model::hlc::WallTime;
-use crate::model::lifecycle::{Day, Expiration, NoncurrentExpiration, ExpirationRule, earliest_expiration};
-use crate::model::storage_class::StorageClass;
+use crate::s3::call::{OpenBucket, time};
+use crate::s3::errors::{S3Error, invalid_argument, invalid_request, malformed_xml};
+use crate::s3::headers::{NAME_ENCODE_SET, format_time, http_date};
+use crate::s3::tags;
+use crate::s3::xml::from_xml;
 
 /// Maximum length of a rule ID, as in S3.
 const ID_CHARACTERS_MAX: usize = 255;
@@ -27,7 +29,7 @@ const EXPIRATION_HEADER_RULES_BYTES_MAX: usize = 4096;
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 
 /// Parses the enabled rules of a lifecycle document, or returns `None` if it is invalid.
-pub(crate) fn rules(document: &str) -> Option<Vec<ExpirationRule>> {
+pub fn rules(document: &str) -> Option<Vec<ExpirationRule>> {
     let stored: BucketLifecycleConfiguration = from_xml(document).ok()?;
     let rules = stored.rules.into_iter();
     let enabled = rules.filter(|rule| rule.status.as_str() == ExpirationStatus::ENABLED);
@@ -105,7 +107,7 @@ fn check(rule: &LifecycleRule) -> Result<(), S3Error> {
 ///
 /// # Errors
 /// 400 for a rule that S3 would reject.
-pub(super) fn parse_rule(rule: LifecycleRule) -> Result<ExpirationRule, S3Error> {
+pub fn parse_rule(rule: LifecycleRule) -> Result<ExpirationRule, S3Error> {
     check(&rule)?;
     let id = rule.id.unwrap_or_default();
     if id.chars().count() > ID_CHARACTERS_MAX {
@@ -233,7 +235,7 @@ fn nonnegative<T: TryFrom<i32>>(value: i32, label: &str) -> Result<T, S3Error> {
     T::try_from(value).map_err(|_| invalid_argument(format!("{label} must not be negative")))
 }
 
-fn transition(action: &Transition) -> Result<(Expiration, StorageClass), S3Error> {
+pub fn transition(action: &Transition) -> Result<(Expiration, StorageClass), S3Error> {
     let when = match (&action.date, action.days) {
         (Some(date), None) => Expiration::Date(midnight(date)?),
         (None, Some(days)) => Expiration::Days(nonnegative(days, "'Days' in a Transition action")?),
@@ -261,7 +263,7 @@ fn noncurrent_transition(
 }
 
 /// Validates that a number of days is positive.
-fn days(days: Option<i32>, label: &str) -> Result<u32, S3Error> {
+pub fn days(days: Option<i32>, label: &str) -> Result<u32, S3Error> {
     let days = days.and_then(|days| u32::try_from(days).ok());
     let days = days.filter(|days| *days > 0);
     days.ok_or_else(|| invalid_argument(format!("{label} action must be a positive integer")))
@@ -289,14 +291,10 @@ fn old_versions(rule: &NoncurrentVersionExpiration) -> Result<NoncurrentExpirati
 }
 
 /// Converts a lifecycle date, which S3 requires to be at midnight UTC.
-fn midnight(date: &Timestamp) -> Result<WallTime, S3Error> {
+pub fn midnight(date: &Timestamp) -> Result<WallTime, S3Error> {
     let text = format_time(date, TimestampFormat::EpochSeconds);
     let seconds = text.and_then(|text| text.parse().ok());
     let seconds = seconds.filter(|seconds: &u64| seconds.is_multiple_of(DAY_SECONDS));
     let seconds = seconds.ok_or_else(|| invalid_argument("'Date' must be at midnight GMT"))?;
     Ok(WallTime::from_millis(seconds.saturating_mul(1000)))
 }
-
-#[cfg(test)]
-#[path = "lifecycle_test.rs"]
-mod tests;

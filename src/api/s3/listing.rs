@@ -3,6 +3,11 @@
 //! A truncated page always includes an explicit marker for the next page. The marker can be past
 //! the last returned key, because the scan may have skipped entries after that key.
 
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
+use atoll_core::model::records::rows::ObjectSummary;
+use atoll_core::model::results::{ListedObject, ObjectPage, QueryResult};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::utf8_percent_encode;
@@ -14,17 +19,12 @@ use s3s::dto::{
 };
 use s3s::xml::{SerResult, SerializeContent as _, Serializer};
 
-use crate::api::s3::acl::owner;
-use crate::api::s3::call::{Call, OpenBucket, time};
-use crate::api::s3::errors::{S3Error, S3Result, internal, invalid_argument};
-use crate::api::s3::headers::NAME_ENCODE_SET;
-use crate::api::s3::storage_class;
-use crate::api::s3::xml::XmlBody;
-use crate::model::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
-use crate::model::errors::RequestError;
-use crate::model::limits;
-use crate::model::results::{ListedObject, ObjectPage, QueryResult};
-use crate::model::rows::ObjectSummary;
+use crate::s3::acl::owner;
+use crate::s3::call::{Call, OpenBucket, time};
+use crate::s3::errors::{S3Error, S3Result, internal, invalid_argument};
+use crate::s3::headers::NAME_ENCODE_SET;
+use crate::s3::storage_class;
+use crate::s3::xml::XmlBody;
 
 const XMLNS: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
 

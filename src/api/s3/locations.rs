@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use atoll_core::model::cluster::placement::PlacementName;
+use atoll_core::model::cluster::region_list::MemberState;
+use atoll_core::model::ids::{Namespace, RegionId, Tenant};
+use atoll_core::model::namespaces::binding::{Location, format_locations, parse_location};
+use atoll_core::model::request::Query;
+use atoll_core::model::results::{BucketSummary, QueryResult};
 use s3s::S3ErrorCode;
 
-use crate::api::s3::errors::{S3Error, error};
-use crate::api::s3::state::S3Api;
-use crate::model::binding::{Location, format_locations, parse_location};
-use crate::model::ids::{Namespace, RegionId, Tenant};
-use crate::model::placement::PlacementName;
-use crate::model::region_list::MemberState;
-use crate::model::request::Query;
-use crate::model::results::{BucketSummary, QueryResult};
+use crate::s3::errors::{S3Error, error};
+use crate::s3::state::S3Api;
 
 /// Location of buckets created without a constraint, as in S3.
 pub(super) const LOCATION_DEFAULT: &str = "us-east-1";

@@ -3,6 +3,15 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use atoll_core::model::ids::{Key, Namespace, SubKey};
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket::{Bucket, OBJECT_LOCK, Versioning};
+use atoll_core::model::objects::lock::{DAY, DefaultRetention, Lock, LockChange, Mode, Retention};
+use atoll_core::model::request::{Operation, Precondition};
+use atoll_core::model::results::ObjectView;
+use atoll_core::model::security::policy::{ConditionKey, Permission};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::format_wall_time;
 use axum::http::{HeaderMap, StatusCode};
 use s3s::dto::{
     self, GetObjectLegalHoldOutput, GetObjectLockConfigurationOutput, GetObjectRetentionOutput,
@@ -11,22 +20,13 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Response};
 
-use crate::api::s3::call::{Call, LAST_SECOND, OpenBucket, key, version_id};
-use crate::api::s3::errors::{
+use crate::s3::call::{Call, LAST_SECOND, OpenBucket, key, version_id};
+use crate::s3::errors::{
     S3Error, S3Result, custom_error, error, invalid_argument, invalid_request, malformed_xml,
 };
-use crate::api::s3::headers::{add_header, format_time, header_text};
-use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::versions::require_present;
-use crate::model::bucket::{Bucket, OBJECT_LOCK, Versioning};
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Key, Namespace, SubKey};
-use crate::model::limits;
-use crate::model::lock::{DAY, DefaultRetention, Lock, LockChange, Mode, Retention};
-use crate::model::policy::{ConditionKey, Permission};
-use crate::model::request::{Operation, Precondition};
-use crate::model::results::ObjectView;
-use crate::ports::clock::format_wall_time;
+use crate::s3::headers::{add_header, format_time, header_text};
+use crate::s3::permissions::AccessAttempt;
+use crate::s3::versions::require_present;
 
 const MODE_HEADER: &str = "x-amz-object-lock-mode";
 const DATE_HEADER: &str = "x-amz-object-lock-retain-until-date";

@@ -16,7 +16,7 @@
 //! `Call`.
 
 mod access;
-pub(crate) mod access_log;
+pub mod access_log;
 mod acl;
 mod attributes;
 mod audit;
@@ -24,7 +24,7 @@ mod auth;
 mod body;
 mod buckets;
 mod bulk_delete;
-mod call;
+pub mod call;
 mod checksums;
 mod chunked;
 mod combined;
@@ -39,9 +39,9 @@ mod encryption;
 mod errors;
 mod forms;
 pub(super) mod gateway;
-mod guard;
-mod headers;
-pub(crate) mod lifecycle;
+pub mod guard;
+pub mod headers;
+pub mod lifecycle;
 mod listing;
 mod locations;
 mod lock;
@@ -53,65 +53,24 @@ mod operations;
 mod permissions;
 mod policy;
 mod reading;
-mod retries;
+pub mod retries;
 mod rewriting;
 mod routing;
-pub(crate) mod state;
+pub mod state;
 mod storage_class;
 mod sts;
-pub(crate) mod table;
+pub mod table;
 mod tags;
 mod versions;
-mod xml;
-
-#[cfg(test)]
-mod acl_test;
-#[cfg(test)]
-mod audit_test;
-#[cfg(test)]
-mod bindings_test;
-#[cfg(test)]
-mod buckets_test;
-#[cfg(test)]
-pub(crate) mod client_test;
-#[cfg(test)]
-mod conditions_test;
-#[cfg(test)]
-mod copy_test;
-#[cfg(test)]
-mod habits_test;
-#[cfg(test)]
-mod integrity_test;
-#[cfg(test)]
-mod multipart_test;
-#[cfg(test)]
-mod objects_test;
-#[cfg(test)]
-mod policy_context_test;
-#[cfg(test)]
-mod pools_test;
-#[cfg(test)]
-mod quota_test;
-#[cfg(test)]
-mod routing_test;
-#[cfg(test)]
-mod search_test;
-#[cfg(test)]
-mod sharing_test;
-#[cfg(test)]
-mod signatures_test;
-#[cfg(test)]
-mod storage_class_test;
-#[cfg(test)]
-mod sts_test;
-#[cfg(test)]
-mod versions_test;
+pub mod xml;
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
+use atoll_core::model::limits;
+use atoll_runtime::supervision::panic_text;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
@@ -122,13 +81,11 @@ use s3s::host::{S3Host, VirtualHost};
 use s3s::service::S3ServiceBuilder;
 use tracing::Instrument as _;
 
-use crate::api::endpoints::Verb;
-use crate::api::headers::ATOLL_CONSISTENCY;
-use crate::api::placements::Routed;
-use crate::api::s3::state::S3Api;
-use crate::api::{ObservedRequest, RequestKind, traces};
-use crate::model::limits;
-use crate::supervision::panic_text;
+use crate::endpoints::Verb;
+use crate::headers::ATOLL_CONSISTENCY;
+use crate::placements::Routed;
+use crate::s3::state::S3Api;
+use crate::{ObservedRequest, RequestKind, traces};
 use access::Access;
 use access_log::record::PendingRecord;
 use auth::SecretProvider;
@@ -136,7 +93,7 @@ use call::Call;
 use operations::Operations;
 use rewriting::RewriteRoute;
 
-pub(crate) use guard::PRESIGNED_SECONDS_MAX;
+pub use guard::PRESIGNED_SECONDS_MAX;
 
 /// Request extension that marks a request as received on the S3 port.
 #[derive(Debug, Clone, Copy)]
@@ -272,7 +229,7 @@ async fn correct_and_count(call: &Call, mut response: Response<Body>) -> (Respon
     let Some(authorized) = call.authorized.get().filter(|_| call.head.method == Method::GET) else {
         return (response, code);
     };
-    let mut rejection = match crate::api::responses::counted(response, &authorized.admission).await {
+    let mut rejection = match crate::responses::counted(response, &authorized.admission).await {
         Ok(counted) => return (counted, code),
         Err(problem) => errors::response(problem.into()),
     };

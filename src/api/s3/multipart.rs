@@ -8,6 +8,16 @@
 
 use std::sync::Arc;
 
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, SubKey};
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket::ObjectQuery;
+use atoll_core::model::objects::object::{CANNED_ACL, ObjectVersion, UPLOAD, upload_id, upload_part};
+use atoll_core::model::records::record::Version;
+use atoll_core::model::request::{Operation, Precondition};
+use atoll_core::model::results::{QueryResult, UploadPartView, UploadView};
+use atoll_objects::{Sealer, Stored, UploadDestination, UploadKind};
+use atoll_runtime::env::clock::Clock as _;
 use axum::http::StatusCode;
 use futures_util::future::{join_all, try_join_all};
 use s3s::dto::{
@@ -16,26 +26,15 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response};
 
-use crate::api::s3::call::{Call, OpenBucket, key, time};
-use crate::api::s3::checksums::{
+use crate::s3::call::{Call, OpenBucket, key, time};
+use crate::s3::checksums::{
     self, Algorithm, BodyDigests, BodyHasher, COMPOSITE, ExpectedDigests, FULL_OBJECT, add_headers, to_stored,
 };
-use crate::api::s3::encryption::{self, Protection, Purpose};
-use crate::api::s3::errors::{S3Error, S3Result, custom_error, error, invalid_argument, invalid_request};
-use crate::api::s3::headers::{stored_headers, stored_metadata};
-use crate::api::s3::objects::{Upload, check_version, store, stored_etag};
-use crate::api::s3::storage_class;
-use crate::api::s3::{acl, copy, lock, tags};
-use crate::model::bucket::ObjectQuery;
-use crate::model::errors::RequestError;
-use crate::model::ids::{Key, SubKey};
-use crate::model::limits;
-use crate::model::object::{CANNED_ACL, ObjectVersion, UPLOAD, upload_id, upload_part};
-use crate::model::record::Version;
-use crate::model::request::{Operation, Precondition};
-use crate::model::results::{QueryResult, UploadPartView, UploadView};
-use crate::objects::{UploadDestination, Sealer, Stored, UploadKind};
-use crate::ports::clock::Clock as _;
+use crate::s3::encryption::{self, Protection, Purpose};
+use crate::s3::errors::{S3Error, S3Result, custom_error, error, invalid_argument, invalid_request};
+use crate::s3::headers::{stored_headers, stored_metadata};
+use crate::s3::objects::{Upload, check_version, store, stored_etag};
+use crate::s3::{acl, copy, lock, storage_class, tags};
 
 /// Maximum number of multipart upload rows removed per write. Leaves room to store the completed
 /// object in the same write.

@@ -1,20 +1,20 @@
 //! `ListMultipartUploads` and `ListParts`.
 
+use atoll_core::model::objects::bucket::ObjectListingKind;
+use atoll_core::model::results::{ListedObject, UploadPartView};
 use s3s::S3Response;
 use s3s::dto::{
     ChecksumAlgorithm, CommonPrefix, ETag, Initiator, ListMultipartUploadsInput, ListMultipartUploadsOutput,
     ListPartsInput, ListPartsOutput, MultipartUpload, Part,
 };
 
-use crate::api::s3::acl::owner;
-use crate::api::s3::call::{Call, OpenBucket, key, time};
-use crate::api::s3::checksums;
-use crate::api::s3::encryption::Protection;
-use crate::api::s3::errors::S3Result;
-use crate::api::s3::listing::{self, NameEncoder, PageParams, cursor_after};
-use crate::api::s3::multipart::{open, upload_bucket};
-use crate::model::bucket::ObjectListingKind;
-use crate::model::results::{ListedObject, UploadPartView};
+use crate::s3::acl::owner;
+use crate::s3::call::{Call, OpenBucket, key, time};
+use crate::s3::checksums;
+use crate::s3::encryption::Protection;
+use crate::s3::errors::S3Result;
+use crate::s3::listing::{self, NameEncoder, PageParams, cursor_after};
+use crate::s3::multipart::{open, upload_bucket};
 
 /// Builds the `Initiator` element from the bucket's owner. Uploads do not record who created them,
 /// but some SDKs fail if the element is missing.

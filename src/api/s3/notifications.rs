@@ -2,6 +2,11 @@
 
 use std::net::IpAddr;
 
+use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::limits;
+use atoll_core::model::objects::bucket::{self, Bucket};
+use atoll_core::model::objects::notification::{Cause, EventType, Notification, NotificationRule, RuleKind};
+use atoll_core::model::request::Operation;
 use axum::http::Method;
 use s3s::S3Response;
 use s3s::dto::{
@@ -10,14 +15,9 @@ use s3s::dto::{
     TopicConfiguration,
 };
 
-use crate::api::s3::buckets::owner_of;
-use crate::api::s3::call::Call;
-use crate::api::s3::errors::{S3Error, S3Result, invalid_argument};
-use crate::model::bucket::{self, Bucket};
-use crate::model::ids::{Key, Namespace};
-use crate::model::limits;
-use crate::model::notification::{Cause, EventType, Notification, NotificationRule, RuleKind};
-use crate::model::request::Operation;
+use crate::s3::buckets::owner_of;
+use crate::s3::call::Call;
+use crate::s3::errors::{S3Error, S3Result, invalid_argument};
 
 /// Maximum number of rules per bucket, as in AWS.
 const RULES_MAX: usize = 100;

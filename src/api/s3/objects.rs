@@ -3,32 +3,29 @@
 
 use std::sync::Arc;
 
+use atoll_core::model::causality::session::SessionToken;
+use atoll_core::model::ids::{Key, SubKey};
+use atoll_core::model::objects::bucket::Versioning;
+use atoll_core::model::objects::object::{self, NULL_VERSION, ObjectVersion};
+use atoll_core::model::records::record::Version;
+use atoll_core::model::request::{Applied, Operation, Precondition, WriteEffect};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_objects::{Sealer, StoreFailure, Stored, UploadDestination};
 use axum::http::{HeaderMap, HeaderValue, header};
 use s3s::dto::{DeleteObjectInput, DeleteObjectOutput, ETag, PutObjectInput, PutObjectOutput, StreamingBlob};
 use s3s::{S3ErrorCode, S3Request, S3Response, TrailingHeaders};
 
-use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, version_id};
-use crate::api::s3::checksums::{
+use crate::s3::call::{Call, OpenBucket, key, precondition_failed, version_id};
+use crate::s3::checksums::{
     Algorithm, BodyDigests, BodyHasher, ExpectedDigests, add_headers, check_length, declared_length,
 };
-use crate::api::s3::conditions::{RequestPreconditions, DeleteConditions};
-use crate::api::s3::encryption::Protection;
-use crate::api::s3::errors::{
-    S3Error, S3Result, body_signature_error, error, invalid_argument, invalid_request,
-};
-use crate::api::s3::headers::{parse_date, stored_headers, stored_metadata};
-use crate::api::s3::permissions::AccessAttempt;
-use crate::api::s3::retries::recover_delete;
-use crate::api::s3::storage_class;
-use crate::api::s3::{acl, lifecycle, lock, tags, versions};
-use crate::model::bucket::Versioning;
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Key, SubKey};
-use crate::model::object::{self, NULL_VERSION, ObjectVersion};
-use crate::model::record::Version;
-use crate::model::request::{Applied, Operation, Precondition, WriteEffect};
-use crate::model::session::SessionToken;
-use crate::objects::{UploadDestination, Sealer, StoreFailure, Stored};
+use crate::s3::conditions::{DeleteConditions, RequestPreconditions};
+use crate::s3::encryption::Protection;
+use crate::s3::errors::{S3Error, S3Result, body_signature_error, error, invalid_argument, invalid_request};
+use crate::s3::headers::{parse_date, stored_headers, stored_metadata};
+use crate::s3::permissions::AccessAttempt;
+use crate::s3::retries::recover_delete;
+use crate::s3::{acl, lifecycle, lock, storage_class, tags, versions};
 
 /// Header that makes a delete conditional on the exact modification time.
 const MODIFIED_HEADER: &str = "x-amz-if-match-last-modified-time";

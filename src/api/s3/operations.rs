@@ -4,23 +4,20 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use s3s::dto;
-use s3s::{S3, S3ErrorCode, S3Request, S3Response};
+use atoll_core::model::security::policy::Permission;
+use s3s::{S3, S3ErrorCode, S3Request, S3Response, dto};
 
-use crate::api::reveals::Reveals;
-use crate::api::s3::access_log::configuration as logging;
-use crate::api::s3::call::Call;
-use crate::api::s3::documents::{self, Document};
-use crate::api::s3::errors::{S3Result, error};
-use crate::api::s3::notifications;
-use crate::api::s3::retries::recover;
-use crate::api::s3::storage_class;
-use crate::api::s3::table::S3Operation;
-use crate::api::s3::{
+use crate::reveals::Reveals;
+use crate::s3::access_log::configuration as logging;
+use crate::s3::call::Call;
+use crate::s3::documents::{self, Document};
+use crate::s3::errors::{S3Result, error};
+use crate::s3::retries::recover;
+use crate::s3::table::S3Operation;
+use crate::s3::{
     acl, attributes, buckets, bulk_delete, completion, copy, encryption, listing, lock, multipart,
-    multipart_listing, objects, policy, reading, tags,
+    multipart_listing, notifications, objects, policy, reading, storage_class, tags,
 };
-use crate::model::policy::Permission;
 
 type Req<T> = S3Request<T>;
 type Resp<T> = S3Result<S3Response<T>>;

@@ -2,6 +2,11 @@
 
 use std::borrow::Cow;
 
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::objects::object::{CANNED_ACL, ObjectVersion};
+use atoll_core::model::objects::storage_class::CLASS_HEADER;
+use atoll_core::model::security::policy::{ConditionKey, Permission, RequestContext};
+use atoll_core::model::time::hlc::WallTime;
 use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use s3s::dto::CopySource;
@@ -9,14 +14,9 @@ use serde::Deserialize as _;
 use serde::de::IntoDeserializer as _;
 use serde::de::value::{Error, StrDeserializer};
 
-use crate::api::access;
-use crate::api::s3::headers::{self, header_text};
-use crate::api::s3::{encryption, guard, lock, table};
-use crate::model::hlc::WallTime;
-use crate::model::ids::Namespace;
-use crate::model::object::{CANNED_ACL, ObjectVersion};
-use crate::model::policy::{ConditionKey, Permission, RequestContext};
-use crate::model::storage_class::CLASS_HEADER;
+use crate::access;
+use crate::s3::headers::{self, header_text};
+use crate::s3::{encryption, guard, lock, table};
 
 /// The operation, bucket and key of a request to authorize.
 #[derive(Clone)]
@@ -182,10 +182,10 @@ pub(super) fn set_upload_values(context: &mut RequestContext, upload: &ObjectVer
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::security::access::Role;
     use axum::http::Request;
 
     use super::*;
-    use crate::model::access::Role;
 
     #[test]
     fn operations_map_to_aws_permissions() {

@@ -1,15 +1,15 @@
 //! Bucket policy operations. Policy evaluation is in `model/policy`.
 
+use atoll_core::model::objects::bucket;
+use atoll_core::model::security::policy::Policy;
 use axum::http::{HeaderMap, HeaderValue, header};
 use s3s::dto::{GetBucketPolicyOutput, GetBucketPolicyStatusOutput, PolicyStatus};
 use s3s::{S3ErrorCode, S3Response};
 
-use crate::api::s3::acl;
-use crate::api::s3::call::Call;
-use crate::api::s3::documents::Document;
-use crate::api::s3::errors::{S3Result, error};
-use crate::model::bucket;
-use crate::model::policy::Policy;
+use crate::s3::acl;
+use crate::s3::call::Call;
+use crate::s3::documents::Document;
+use crate::s3::errors::{S3Result, error};
 
 pub(super) async fn bucket_policy(call: &Call) -> S3Result<S3Response<GetBucketPolicyOutput>> {
     let policy = call.document(Document::Policy).await?;

@@ -2,6 +2,12 @@
 
 use std::ops::Range;
 
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::ids::Key;
+use atoll_core::model::objects::object::{CONTENT_TYPE_DEFAULT, ObjectVersion};
+use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::results::ObjectView;
+use atoll_services::admin::exposure;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use futures_util::TryStreamExt as _;
 use s3s::dto::{
@@ -9,21 +15,14 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Response};
 
-use crate::api::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
-use crate::api::s3::conditions::{RequestPreconditions, Unmet};
-use crate::api::s3::encryption::{Protection, Purpose, unlock_for_read};
-use crate::api::s3::errors::{S3Error, S3Result, custom_error, error, invalid_argument, invalid_request};
-use crate::api::s3::headers::{add_header, http_date, is_valid_header_name, parse_date};
-use crate::api::s3::rewriting::EXPIRES_PARAMETER;
-use crate::api::s3::storage_class;
-use crate::api::s3::versions::{require_present, visible_version_id};
-use crate::api::s3::{checksums, conditions, guard, lifecycle, lock, tags};
-use crate::coordinator::exposure;
-use crate::model::feature_level::FeatureLevel;
-use crate::model::ids::Key;
-use crate::model::object::{CONTENT_TYPE_DEFAULT, ObjectVersion};
-use crate::model::record::{RecordId, RecordType};
-use crate::model::results::ObjectView;
+use crate::s3::call::{Call, OpenBucket, key, precondition_failed, time, version_id};
+use crate::s3::conditions::{self, RequestPreconditions, Unmet};
+use crate::s3::encryption::{Protection, Purpose, unlock_for_read};
+use crate::s3::errors::{S3Error, S3Result, custom_error, error, invalid_argument, invalid_request};
+use crate::s3::headers::{add_header, http_date, is_valid_header_name, parse_date};
+use crate::s3::rewriting::EXPIRES_PARAMETER;
+use crate::s3::versions::{require_present, visible_version_id};
+use crate::s3::{checksums, guard, lifecycle, lock, storage_class, tags};
 
 /// A resolved read: the object version, byte range and response headers.
 struct ObjectRead {

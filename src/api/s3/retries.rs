@@ -7,6 +7,16 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use atoll_coordinator::consistency::retries::{Retry, unknown_outcome};
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
+use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
+use atoll_core::model::objects::object::parse_version_id;
+use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
+use atoll_core::model::request::{Action, Applied, Operation, Precondition, Query, Request, WriteEffect};
+use atoll_core::model::results::{ObjectView, QueryResult};
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
@@ -14,23 +24,13 @@ use s3s::dto::{self, Checksum, CopyPartResult, ETag, PutObjectOutput, UploadPart
 use s3s::{S3ErrorCode, S3Response};
 use tokio::sync::OnceCell;
 
-use crate::api::s3::call::{Call, OpenBucket, time};
-use crate::api::s3::checksums::{self, with_checksums};
-use crate::api::s3::encryption::{Protection, Purpose};
-use crate::api::s3::errors::{S3Error, S3Result};
-use crate::api::s3::headers::header_text;
-use crate::api::s3::objects::{Deleted, Written};
-use crate::api::s3::{completion, copy, guard, multipart};
-use crate::coordinator::retries::{Retry, unknown_outcome};
-use crate::model::bucket::{Bucket, ObjectQuery, Versioning};
-use crate::model::errors::RequestError;
-use crate::model::feature_level::FeatureLevel;
-use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
-use crate::model::ids::{Key, Namespace, RegionId, SubKey};
-use crate::model::object::parse_version_id;
-use crate::model::request::{Action, Applied, Operation, Precondition, Query, Request, WriteEffect};
-use crate::model::results::{ObjectView, QueryResult};
-use crate::model::session::Consistency;
+use crate::s3::call::{Call, OpenBucket, time};
+use crate::s3::checksums::{self, with_checksums};
+use crate::s3::encryption::{Protection, Purpose};
+use crate::s3::errors::{S3Error, S3Result};
+use crate::s3::headers::header_text;
+use crate::s3::objects::{Deleted, Written};
+use crate::s3::{completion, copy, guard, multipart};
 
 /// Headers that are equal in all attempts. They keep different requests apart if a faulty client
 /// reuses an invocation ID.
@@ -243,7 +243,7 @@ fn repeated_removal_step(version: &SubKey) -> String {
 }
 
 /// Returns the only region that has an S3 endpoint at `host`.
-fn region_of_host(s3_urls: &[(RegionId, String)], host: &str) -> Option<RegionId> {
+pub fn region_of_host(s3_urls: &[(RegionId, String)], host: &str) -> Option<RegionId> {
     let endpoints = s3_urls
         .iter()
         .filter(|(_, url)| url.rsplit('/').next() == Some(host));
@@ -541,7 +541,3 @@ impl Replay for dto::PutObjectAclOutput {}
 impl Replay for dto::PutObjectLegalHoldOutput {}
 impl Replay for dto::PutObjectRetentionOutput {}
 impl Replay for dto::RestoreObjectOutput {}
-
-#[cfg(test)]
-#[path = "retries_test.rs"]
-mod tests;

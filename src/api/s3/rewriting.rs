@@ -7,15 +7,15 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use atoll_core::model::limits;
 use axum::http::{Extensions, HeaderMap, Method, Uri, header};
 use s3s::dto::{ETagCondition, Range, Timestamp, TimestampFormat};
 use s3s::route::S3Route;
 use s3s::{Body, HttpRequest, S3Request, S3Response, S3Result};
 
-use crate::api::s3::call::Call;
-use crate::api::s3::errors::{body_signature_error, internal};
-use crate::api::s3::{forms, guard, service_builder};
-use crate::model::limits;
+use crate::s3::call::Call;
+use crate::s3::errors::{body_signature_error, internal};
+use crate::s3::{forms, guard, service_builder};
 
 /// Returns whether s3s can parse a value.
 type IsParsed = fn(&str) -> bool;

@@ -6,6 +6,12 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use atoll_coordinator::consistency::proxied::member::BucketAccess;
+use atoll_coordinator::consistency::proxied::record::Dependencies;
+use atoll_core::model::cluster::placement::Transit;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::namespaces::binding::Location;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
@@ -14,22 +20,16 @@ use s3s::dto::CopySource;
 use s3s::route::S3Route;
 use s3s::{S3Request, S3Response};
 
-use crate::api::body::RequestBody;
-use crate::api::credentials::CallerIdentity;
-use crate::api::placements::{self, Remote, EngineRoute, Routed};
-use crate::api::responses;
-use crate::api::s3::audit::Trail;
-use crate::api::s3::call::Call;
-use crate::api::s3::conditions::RequestPreconditions;
-use crate::api::s3::errors::S3Result;
-use crate::api::s3::headers::copy_source;
-use crate::api::s3::{errors, gateway, guard, service_builder};
-use crate::coordinator::proxied::member::BucketAccess;
-use crate::coordinator::proxied::record::Dependencies;
-use crate::model::binding::Location;
-use crate::model::errors::RequestError;
-use crate::model::ids::{Key, Namespace};
-use crate::model::placement::Transit;
+use crate::body::RequestBody;
+use crate::credentials::CallerIdentity;
+use crate::placements::{self, EngineRoute, Remote, Routed};
+use crate::responses;
+use crate::s3::audit::Trail;
+use crate::s3::call::Call;
+use crate::s3::conditions::RequestPreconditions;
+use crate::s3::errors::{self, S3Result};
+use crate::s3::headers::copy_source;
+use crate::s3::{gateway, guard, service_builder};
 
 /// Returns the response to a request, or `None` if the current engine must execute the request.
 pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>> {

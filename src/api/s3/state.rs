@@ -2,46 +2,47 @@
 
 use std::sync::Arc;
 
-use crate::api::observer::RequestObserver;
-use crate::api::placements::EngineRouter;
-use crate::api::s3::access_log::AccessLogBuffer;
-use crate::api::state::{ApiSettings, Security};
-use crate::catalog::namespaces::NamespaceCatalog;
-use crate::catalog::scope::EngineScope;
-use crate::coordinator::admitter::Admitter;
-use crate::coordinator::kms_keys::KmsKeys;
-use crate::coordinator::lookups::RemoteLookups;
-use crate::coordinator::placements::PlacementRouter;
-use crate::coordinator::regions::ClusterRegions;
-use crate::coordinator::replicas::Replicas;
-use crate::coordinator::sessions::Sessions;
-use crate::objects::Objects;
-use crate::ports::clock::ClusterClock;
-use crate::ports::entropy::Entropy;
-use crate::telemetry::tracer::Tracer;
-use crate::topology::group_table::GroupTable;
-use crate::topology::identity::NodeIdentity;
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::metadata::scope::EngineScope;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_coordinator::consistency::lookups::RemoteLookups;
+use atoll_coordinator::consistency::sessions::Sessions;
+use atoll_coordinator::request::admitter::Admitter;
+use atoll_coordinator::request::replicas::Replicas;
+use atoll_coordinator::routing::placements::PlacementRouter;
+use atoll_coordinator::routing::regions::ClusterRegions;
+use atoll_objects::Objects;
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::telemetry::tracer::Tracer;
+use atoll_services::access::kms_keys::KmsKeys;
+
+use crate::observer::RequestObserver;
+use crate::placements::EngineRouter;
+use crate::s3::access_log::AccessLogBuffer;
+use crate::state::{ApiSettings, Security};
 
 /// State of the S3 operations.
-pub(crate) struct S3Api {
-    pub(crate) engines: Arc<EngineRouter>,
-    pub(crate) identity: NodeIdentity,
-    pub(crate) settings: Arc<ApiSettings>,
-    pub(crate) security: Arc<Security>,
-    pub(crate) clock: Arc<ClusterClock>,
-    pub(crate) entropy: Arc<dyn Entropy>,
-    pub(crate) namespaces: Arc<NamespaceCatalog>,
-    pub(crate) scope: EngineScope,
-    pub(crate) placements: Arc<PlacementRouter>,
-    pub(crate) groups: Arc<GroupTable>,
-    pub(crate) admitter: Arc<Admitter>,
-    pub(crate) sessions: Arc<Sessions>,
-    pub(crate) regions: Arc<ClusterRegions>,
-    pub(crate) kms_keys: Arc<KmsKeys>,
-    pub(crate) replicas: Arc<Replicas>,
-    pub(crate) lookups: RemoteLookups,
-    pub(crate) objects: Objects,
-    pub(crate) access_logs: AccessLogBuffer,
-    pub(crate) tracer: Arc<Tracer>,
-    pub(crate) observer: Arc<dyn RequestObserver>,
+pub struct S3Api {
+    pub engines: Arc<EngineRouter>,
+    pub identity: NodeIdentity,
+    pub settings: Arc<ApiSettings>,
+    pub security: Arc<Security>,
+    pub clock: Arc<ClusterClock>,
+    pub entropy: Arc<dyn Entropy>,
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub scope: EngineScope,
+    pub placements: Arc<PlacementRouter>,
+    pub groups: Arc<GroupTable>,
+    pub admitter: Arc<Admitter>,
+    pub sessions: Arc<Sessions>,
+    pub regions: Arc<ClusterRegions>,
+    pub kms_keys: Arc<KmsKeys>,
+    pub replicas: Arc<Replicas>,
+    pub lookups: RemoteLookups,
+    pub objects: Objects,
+    pub access_logs: AccessLogBuffer,
+    pub tracer: Arc<Tracer>,
+    pub observer: Arc<dyn RequestObserver>,
 }

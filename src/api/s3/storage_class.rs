@@ -1,16 +1,16 @@
 //! Storage classes in requests and responses, and `RestoreObject` (decision 0093).
 
+use atoll_core::model::objects::object::ObjectVersion;
+use atoll_core::model::objects::storage_class::{CLASS_HEADER, ObjectStorage, RESTORE_HEADER, StorageClass};
+use atoll_core::model::request::Operation;
 use axum::http::{HeaderMap, StatusCode};
 use s3s::dto::{RestoreObjectInput, RestoreObjectOutput, RestoreRequest, RestoreStatus};
 use s3s::{S3ErrorCode, S3Response};
 
-use crate::api::s3::call::{Call, time};
-use crate::api::s3::errors::{S3Error, S3Result, error, invalid_argument, malformed_xml, not_implemented};
-use crate::api::s3::headers::{add_header, header_text, http_date};
-use crate::api::s3::tags;
-use crate::model::object::ObjectVersion;
-use crate::model::request::Operation;
-use crate::model::storage_class::{CLASS_HEADER, ObjectStorage, RESTORE_HEADER, StorageClass};
+use crate::s3::call::{Call, time};
+use crate::s3::errors::{S3Error, S3Result, error, invalid_argument, malformed_xml, not_implemented};
+use crate::s3::headers::{add_header, header_text, http_date};
+use crate::s3::tags;
 
 /// Maximum duration of a restore, as in S3.
 const RESTORE_DAYS_MAX: u32 = 30_000;

@@ -9,6 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use atoll_auth::audit::AuditCall as AuditedCall;
+use atoll_auth::oidc::OidcError;
+use atoll_auth::session::{Parent, SessionOrigin};
+use atoll_auth::temporary::TemporaryKey;
+use atoll_core::model::limits;
+use atoll_core::model::security::access::{Principal, Role};
+use atoll_core::model::security::policy::Policy;
+use atoll_runtime::admission::Admissions;
+use atoll_runtime::env::clock::format_wall_time;
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
@@ -17,22 +26,12 @@ use ring::digest::{SHA256, digest};
 use s3s::route::S3Route;
 use s3s::{Body, HttpRequest, S3ErrorCode, S3Request, S3Response};
 
-use crate::admission::Admissions;
-use crate::api::audit::AuditedRequest;
-use crate::api::credentials::{self, CallerIdentity};
-use crate::api::parsing;
-use crate::api::responses;
-use crate::api::s3::call::Call;
-use crate::api::s3::errors::{self, S3Error, S3Result, error};
-use crate::api::s3::{checksums, forms, guard, service_builder};
-use crate::auth::audit::AuditCall as AuditedCall;
-use crate::auth::oidc::OidcError;
-use crate::auth::session::{SessionOrigin, Parent};
-use crate::auth::temporary::TemporaryKey;
-use crate::model::access::{Principal, Role};
-use crate::model::limits;
-use crate::model::policy::Policy;
-use crate::ports::clock::format_wall_time;
+use crate::audit::AuditedRequest;
+use crate::credentials::{self, CallerIdentity};
+use crate::s3::call::Call;
+use crate::s3::errors::{self, S3Error, S3Result, error};
+use crate::s3::{checksums, forms, guard, service_builder};
+use crate::{parsing, responses};
 
 const XMLNS: &str = "https://sts.amazonaws.com/doc/2011-06-15/";
 /// Parameters that clients always send but Atoll ignores. There are no roles to assume, because the
@@ -295,7 +294,12 @@ fn policy(text: &str) -> S3Result<Policy> {
 
 /// Records an STS request in the audit log. Any key with the reader role can request
 /// credentials, so logging is rate-limited unless `audit.data` is on.
-async fn audit(call: &Call, action: &str, identity: &CallerIdentity, key: Option<&TemporaryKey>) -> S3Result<()> {
+async fn audit(
+    call: &Call,
+    action: &str,
+    identity: &CallerIdentity,
+    key: Option<&TemporaryKey>,
+) -> S3Result<()> {
     let describe = || AuditedCall {
         resource: key.map(|key| key.session.clone()).unwrap_or_default(),
         ..call.audited_call(format!("sts.{action}"))

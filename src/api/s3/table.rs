@@ -1,18 +1,19 @@
 //! The table of S3 operations, with the permission that each requires and the data that it reveals.
 
-use crate::api::reveals::Reveals;
-use crate::api::s3::operations::HANDLED;
-use crate::model::policy::Permission;
+use atoll_core::model::security::policy::Permission;
+
+use crate::reveals::Reveals;
+use crate::s3::operations::HANDLED;
 
 /// An operation that is served on the S3 port.
-pub(crate) struct S3Operation {
-    pub(crate) name: &'static str,
+pub struct S3Operation {
+    pub name: &'static str,
     /// The method and URI template. Only tests use it, because s3s routes the requests.
     #[cfg_attr(not(test), allow(dead_code, reason = "tests generate their requests from it"))]
-    pub(crate) request: &'static str,
+    pub request: &'static str,
     /// `None` if the operation does not address a bucket.
-    pub(crate) permission: Option<Permission>,
-    pub(crate) reveals: Reveals,
+    pub permission: Option<Permission>,
+    pub reveals: Reveals,
 }
 
 /// Operations that have no method in `operations`.
@@ -38,6 +39,6 @@ const OTHERS: &[S3Operation] = &[
 ];
 
 /// Iterates over all operations.
-pub(crate) fn all() -> impl Iterator<Item = &'static S3Operation> {
+pub fn all() -> impl Iterator<Item = &'static S3Operation> {
     HANDLED.iter().chain(OTHERS)
 }

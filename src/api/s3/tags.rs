@@ -1,5 +1,9 @@
 //! Object tagging operations and tag validation.
 
+use atoll_core::model::ids::Key;
+use atoll_core::model::request::{Operation, Precondition};
+use atoll_core::model::results::ObjectView;
+use atoll_core::model::security::policy::Permission;
 use s3s::dto::{
     DeleteObjectTaggingInput, DeleteObjectTaggingOutput, GetObjectTaggingInput, GetObjectTaggingOutput,
     PutObjectTaggingInput, PutObjectTaggingOutput, Tag, TagSet, Tagging,
@@ -7,14 +11,10 @@ use s3s::dto::{
 use s3s::xml::{Deserialize as _, Deserializer};
 use s3s::{S3ErrorCode, S3Response};
 
-use crate::api::s3::call::{Call, OpenBucket, key, no_such_key, version_id};
-use crate::api::s3::errors::{S3Error, S3Result, error, malformed_xml};
-use crate::api::s3::permissions::{AccessAttempt, permission};
-use crate::api::s3::{retries, versions, xml};
-use crate::model::ids::Key;
-use crate::model::policy::Permission;
-use crate::model::request::{Operation, Precondition};
-use crate::model::results::ObjectView;
+use crate::s3::call::{Call, OpenBucket, key, no_such_key, version_id};
+use crate::s3::errors::{S3Error, S3Result, error, malformed_xml};
+use crate::s3::permissions::{AccessAttempt, permission};
+use crate::s3::{retries, versions, xml};
 
 /// Maximum number of tags per object, as in S3.
 pub(super) const OBJECT_TAGS_MAX: usize = 10;

@@ -1,14 +1,14 @@
 //! Reports version IDs, missing versions and delete markers to clients.
 
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::objects::bucket::Versioning;
+use atoll_core::model::results::ObjectView;
 use axum::http::{HeaderMap, HeaderValue, header};
 use s3s::S3ErrorCode;
 
-use crate::api::s3::call::{OpenBucket, no_such_key, time};
-use crate::api::s3::errors::{S3Error, error};
-use crate::api::s3::headers::{add_header, http_date};
-use crate::model::bucket::Versioning;
-use crate::model::ids::SubKey;
-use crate::model::results::ObjectView;
+use crate::s3::call::{OpenBucket, no_such_key, time};
+use crate::s3::errors::{S3Error, error};
+use crate::s3::headers::{add_header, http_date};
 
 /// Returns the version ID to report to clients, or `None` if versioning was never enabled on the
 /// bucket.

@@ -1,18 +1,18 @@
 //! Parsing, serialization and normalization of XML documents.
 
+use atoll_core::model::limits;
 use bytes::Bytes;
 use quick_xml::escape::escape;
 use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::api::s3::errors::{S3Error, internal};
-use crate::model::limits;
+use crate::s3::errors::{S3Error, internal};
 
 /// Response extension that holds an XML body to send instead of the body that s3s serialized.
 #[derive(Clone)]
 pub(super) struct XmlBody(pub(super) Bytes);
 
 /// Parses a stored XML document.
-pub(super) fn from_xml<T>(text: &str) -> Result<T, S3Error>
+pub fn from_xml<T>(text: &str) -> Result<T, S3Error>
 where
     T: for<'xml> Deserialize<'xml>,
 {

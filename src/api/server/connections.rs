@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use atoll_core::model::limits;
+use atoll_core::model::security::network::{IpNetwork, network_of};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
-use crate::api::server::progress::Progress;
-use crate::api::server::proxy;
-use crate::model::limits;
-use crate::model::network::{IpNetwork, network_of};
+use crate::server::progress::Progress;
+use crate::server::proxy;
 
 /// Each anonymous connection counts as this many authenticated connections when the server chooses
 /// a connection to evict.
@@ -45,13 +45,13 @@ pub struct ConnectionLimits {
 /// Identifies the tenant or access key that owns a connection, for fair sharing of the connection
 /// limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ConnectionOwner(pub(crate) usize);
+pub struct ConnectionOwner(pub usize);
 
 impl ConnectionOwner {
     /// Anonymous clients, and connections on which no request has been authenticated yet.
-    pub(crate) const ANONYMOUS: Self = Self(0);
+    pub const ANONYMOUS: Self = Self(0);
     /// Logins created from `auth.key`.
-    pub(crate) const OPERATOR: Self = Self(1);
+    pub const OPERATOR: Self = Self(1);
 
     fn load(self, amount: usize) -> usize {
         amount
@@ -212,7 +212,8 @@ impl Table {
         });
         // Evict idle connections first. Anonymous connections are evicted strictly oldest first,
         // because a new idle connection may be about to authenticate.
-        let is_spared = |entry: &Entry| heaviest != ConnectionOwner::ANONYMOUS && entry.progress.is_in_flight();
+        let is_spared =
+            |entry: &Entry| heaviest != ConnectionOwner::ANONYMOUS && entry.progress.is_in_flight();
         let chosen = candidates
             .map(|(number, entry)| (is_spared(entry), *number))
             .min();
@@ -336,7 +337,7 @@ impl Connections {
 
 /// One open connection. Requests carry it in their extensions. Unregisters itself on drop.
 #[derive(Debug)]
-pub(crate) struct HttpConnection {
+pub struct HttpConnection {
     port: Arc<Connections>,
     number: u64,
     pub(super) progress: Arc<Progress>,
@@ -361,7 +362,7 @@ impl HttpConnection {
 
     /// Attributes the connection to `owner`. Returns `false` if the connection limit is exceeded
     /// and no other connection can be evicted. The request must then be rejected.
-    pub(crate) fn claim(&self, owner: ConnectionOwner) -> bool {
+    pub fn claim(&self, owner: ConnectionOwner) -> bool {
         if self.owner.load(Ordering::Relaxed) == owner.0 && !self.progress.is_overflow() {
             return true;
         }
@@ -403,7 +404,7 @@ impl HttpConnection {
 
     /// Records that the client sent an unusually large amount of data before authentication.
     /// Buffers do not shrink, so the connection is closed after the response.
-    pub(crate) fn hold_large_head(&self) {
+    pub fn hold_large_head(&self) {
         self.progress.close_after_response();
         self.hold_buffer(limits::HEAD_BYTES_MAX);
     }

@@ -8,7 +8,7 @@ const VICTIM: ConnectionOwner = ConnectionOwner(200);
 
 impl ConnectionLimits {
     /// Returns limits for `all` connections from any address.
-    pub(crate) fn for_test(all: usize) -> Self {
+    pub fn for_test(all: usize) -> Self {
         Self {
             all,
             per_address: all,
@@ -37,7 +37,10 @@ fn one_address_leaves_room_for_others() {
     let accept = |address: &str| connections.accept(address.parse().unwrap());
     let is_served = |address| accept(address).claim(ConnectionOwner::ANONYMOUS);
     let many: Vec<_> = (0..6).map(|_| accept("10.0.0.1")).collect();
-    assert!(many.iter().all(|connection| connection.claim(ConnectionOwner::ANONYMOUS)));
+    assert!(
+        many.iter()
+            .all(|connection| connection.claim(ConnectionOwner::ANONYMOUS))
+    );
     assert!(!is_served("::ffff:10.0.0.1"));
     let first = accept("2001:db8::1");
     assert!(is_served("2001:db8::2"));

@@ -19,6 +19,8 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::model::limits;
+use atoll_runtime::supervision::{Activity, Failure, Spec, Supervisor};
 use axum::body::{Body, HttpBody as _};
 use axum::http::{Extensions, HeaderValue, Request, Response, header};
 use axum::response::IntoResponse as _;
@@ -32,16 +34,14 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout, timeout_at}
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
-use crate::api::problem::{Code, Problem};
-use crate::model::limits;
-use crate::supervision::{Activity, Failure, Spec, Supervisor};
+use crate::problem::{Code, Problem};
 use connections::Connections;
 use progress::ConnectionTimeout;
 use proxy::OriginatingClient;
 use socket::{HttpStream, Socket};
 
 pub use connections::ConnectionLimits;
-pub(crate) use connections::{HttpConnection, ConnectionOwner};
+pub use connections::{ConnectionOwner, HttpConnection};
 
 /// The server of one port. Dropping it closes the port and all connections.
 #[derive(Debug)]
@@ -222,7 +222,11 @@ struct Peer {
 }
 
 /// Reads the optional PROXY protocol header of a connection from a trusted proxy.
-async fn identify_proxy(stream: &mut TcpStream, proxy: OriginatingClient, conn: &HttpConnection) -> io::Result<Peer> {
+async fn identify_proxy(
+    stream: &mut TcpStream,
+    proxy: OriginatingClient,
+    conn: &HttpConnection,
+) -> io::Result<Peer> {
     timeout(conn.idle_max(), stream.peek(&mut [0])).await??;
     let limit = Duration::from_millis(limits::HEAD_READ_MS_MAX);
     let reported = timeout(limit, proxy::read_header(stream, proxy)).await??;
@@ -239,7 +243,7 @@ async fn identify_proxy(stream: &mut TcpStream, proxy: OriginatingClient, conn: 
 
 /// Request extension that marks a request as received over TLS.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Encrypted;
+pub struct Encrypted;
 
 /// Returns whether the response to `request` needs `Strict-Transport-Security` (RFC 6797).
 ///
@@ -263,7 +267,11 @@ fn add_hsts(response: &mut Response<Body>) {
 }
 
 /// Adds the client and the connection to the extensions of a request.
-fn add_extensions(request: &mut Request<Body>, peer: Peer, conn: &Arc<HttpConnection>) -> Result<(), Problem> {
+fn add_extensions(
+    request: &mut Request<Body>,
+    peer: Peer,
+    conn: &Arc<HttpConnection>,
+) -> Result<(), Problem> {
     let mut client = peer.client;
     if let Some(trusted) = conn.trusted_proxies.as_ref().filter(|_| peer.forwards_requests) {
         client = proxy::forwarded_client(trusted, client, request.headers()).ok_or_else(|| {
@@ -285,7 +293,7 @@ fn add_extensions(request: &mut Request<Body>, peer: Peer, conn: &Arc<HttpConnec
 ///
 /// # Errors
 /// 503 if the connection is above the limit and no other owner holds more connections.
-pub(crate) fn claim_connection(extensions: &Extensions, owner: ConnectionOwner) -> Result<(), Problem> {
+pub fn claim_connection(extensions: &Extensions, owner: ConnectionOwner) -> Result<(), Problem> {
     match extensions.get::<Arc<HttpConnection>>() {
         Some(connection) if !connection.claim(owner) => Err(connection_limit_reached()),
         _ => Ok(()),
@@ -294,12 +302,12 @@ pub(crate) fn claim_connection(extensions: &Extensions, owner: ConnectionOwner) 
 
 /// Response extension indicating that admission control already accounts for the body's memory.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct CountedResponse;
+pub struct CountedResponse;
 
 /// Response extension for a body that can be idle indefinitely. The client's minimum read rate
 /// applies only while the socket's buffer is full.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct OpenEndedResponse;
+pub struct OpenEndedResponse;
 
 /// A stream that is ready for HTTP, after any TLS handshake.
 struct AcceptedStream {

@@ -9,12 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering}
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use atoll_core::model::limits;
 use axum::body::Body;
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use tokio::time::Instant;
-
-use crate::model::limits;
 
 /// The stage of a connection's request cycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

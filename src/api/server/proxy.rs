@@ -5,13 +5,12 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use atoll_core::model::limits;
+use atoll_core::model::security::network::IpNetwork;
 use axum::http::HeaderMap;
 use proxy_header::{ParseConfig, ProxyHeader};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
-
-use crate::model::limits;
-use crate::model::network::IpNetwork;
 
 /// Signatures that start a PROXY protocol header, for versions 1 and 2.
 const SIGNATURES: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"];
@@ -35,7 +34,10 @@ pub(super) fn is_trusted(trusted: &[IpNetwork], address: IpAddr) -> bool {
 ///
 /// # Errors
 /// Fails if the header is malformed or longer than [`limits::PROXY_HEADER_BYTES_MAX`].
-pub(super) async fn read_header(stream: &mut TcpStream, peer: OriginatingClient) -> io::Result<Option<OriginatingClient>> {
+pub(super) async fn read_header(
+    stream: &mut TcpStream,
+    peer: OriginatingClient,
+) -> io::Result<Option<OriginatingClient>> {
     let mut buffer = vec![0; limits::PROXY_HEADER_BYTES_MAX];
     loop {
         // Peeking leaves the bytes after the header to the TLS or HTTP library.
@@ -47,10 +49,12 @@ pub(super) async fn read_header(stream: &mut TcpStream, peer: OriginatingClient)
         }
         match ProxyHeader::parse(start, ParseConfig::default()) {
             Ok((header, length)) => {
-                let client = header.proxied_address().map_or(peer, |proxied| OriginatingClient {
-                    address: proxied.source.ip().to_canonical(),
-                    is_encrypted: header.ssl().map_or(peer.is_encrypted, |tls| tls.client_ssl()),
-                });
+                let client = header
+                    .proxied_address()
+                    .map_or(peer, |proxied| OriginatingClient {
+                        address: proxied.source.ip().to_canonical(),
+                        is_encrypted: header.ssl().map_or(peer.is_encrypted, |tls| tls.client_ssl()),
+                    });
                 stream.read_exact(&mut buffer[..length]).await?;
                 return Ok(Some(client));
             }
@@ -67,7 +71,11 @@ pub(super) async fn read_header(stream: &mut TcpStream, peer: OriginatingClient)
 ///
 /// Each proxy appends to `X-Forwarded-For`, so the client is the rightmost address that is not a
 /// trusted proxy. Entries further left are ignored, because the client could have forged them.
-pub(super) fn forwarded_client(trusted: &[IpNetwork], peer: OriginatingClient, headers: &HeaderMap) -> Option<OriginatingClient> {
+pub(super) fn forwarded_client(
+    trusted: &[IpNetwork],
+    peer: OriginatingClient,
+    headers: &HeaderMap,
+) -> Option<OriginatingClient> {
     let entries = |name| {
         let lines = headers.get_all(name).iter().rev();
         let entries = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));

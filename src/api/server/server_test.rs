@@ -5,6 +5,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::model::limits;
+use atoll_core::model::security::network::IpNetwork;
+use atoll_net::https::http_client;
+use atoll_net::https::test_certificate::TestCertificate;
+use atoll_runtime::env::link_conformance::within;
+use atoll_runtime::supervision::Supervisor;
 use axum::body::{Body, Bytes};
 use axum::http::{Request, Response};
 use axum::response::IntoResponse as _;
@@ -17,13 +23,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_util::either::Either;
 
-use crate::api::server::{ConnectionLimits, Encrypted, ConnectionOwner, Server, claim_connection};
-use crate::model::limits;
-use crate::model::network::IpNetwork;
-use crate::ports::link_conformance::within;
-use crate::supervision::Supervisor;
-use crate::transport::https::http_client;
-use crate::transport::https::test_certificate::TestCertificate;
+use crate::server::{ConnectionLimits, ConnectionOwner, Encrypted, Server, claim_connection};
 
 /// Starts a server that responds with the request path. `/slow` responds after a delay, and `/echo`
 /// returns the request body.

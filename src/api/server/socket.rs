@@ -9,15 +9,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use atoll_core::model::limits;
 use bytes::{Buf as _, Bytes};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use crate::api::problem::{Code, PROBLEM_MEDIA_TYPE, Problem};
-use crate::api::server::HttpConnection;
-use crate::model::limits;
+use crate::problem::{Code, PROBLEM_MEDIA_TYPE, Problem};
+use crate::server::HttpConnection;
 
 /// A plaintext or TLS connection. The TLS state is boxed to keep plaintext connections small.
 pub(super) type HttpStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;

@@ -1,17 +1,17 @@
 //! The endpoint that lists the cluster's regions for the console and client libraries.
 
+use atoll_coordinator::routing::relay::RelayTarget;
+use atoll_core::model::ids::RegionId;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::api::endpoints::{Endpoint, Handler, Verb, json};
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::reveals::Reveals;
-use crate::api::state::DataApi;
-use crate::coordinator::relay::RelayTarget;
-use crate::model::ids::RegionId;
+use crate::endpoints::{Endpoint, Handler, Verb, json};
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::reveals::Reveals;
+use crate::state::DataApi;
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Verb::Get,
     "/v1/topology",
     "Identifies this node, and lists the cluster's regions with their endpoints.",

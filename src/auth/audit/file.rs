@@ -8,14 +8,14 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::limits;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::format_wall_time;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::auth::AuthKey;
-use crate::auth::audit::line::{AuditCall, AuditLine, hash};
-use crate::model::hlc::WallTime;
-use crate::model::ids::NodeId;
-use crate::model::limits;
-use crate::ports::clock::format_wall_time;
+use crate::AuthKey;
+use crate::audit::line::{AuditCall, AuditLine, hash};
 
 /// Lists the log files in a directory with their first sequence numbers, oldest first.
 pub(super) fn files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {

@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use atoll_core::model::ids::{NodeId, Tenant};
 use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::auth::AuthKey;
-use crate::model::ids::{NodeId, Tenant};
+use crate::AuthKey;
 
 /// The JSON text that precedes a line's proof (its MAC). The proof is always the last field of the
 /// line.

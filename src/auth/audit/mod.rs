@@ -9,31 +9,30 @@ mod file;
 mod line;
 mod tail;
 mod throttle;
-mod verify;
+pub mod verify;
 mod writer;
 
 #[cfg(test)]
 mod audit_test;
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
+use atoll_core::config::options::AuditOptions;
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::limits;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::supervision::{ThreadExit, spawn_thread};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::auth::AuthKey;
-use crate::config::options::AuditOptions;
-use crate::model::hlc::WallTime;
-use crate::model::ids::NodeId;
-use crate::model::limits;
-use crate::supervision::{ThreadExit, spawn_thread};
-use throttle::{QueueShares, AuditThrottle};
-use writer::{AuditPriority, QueuedAuditEvent, AuditWriterMessage, AuditWriter};
+use crate::AuthKey;
+use throttle::{AuditThrottle, QueueShares};
+use writer::{AuditPriority, AuditWriter, AuditWriterMessage, QueuedAuditEvent};
 
 pub use line::{AuditCall, AuditLine};
 pub use tail::{AuditCursor, AuditPage};
@@ -188,7 +187,10 @@ impl AuditLog {
         let (done, written) = oneshot::channel();
         let entry = entry(now, call.clone(), "requested".to_owned(), AuditPriority::Required);
         let writing = async {
-            let sent = self.messages.send(AuditWriterMessage::Line(entry, Some(done))).await;
+            let sent = self
+                .messages
+                .send(AuditWriterMessage::Line(entry, Some(done)))
+                .await;
             sent.map_err(|_| AuditError::Closed)?;
             written.await.unwrap_or(Err(AuditError::Closed))
         };
@@ -305,21 +307,34 @@ impl AuditLog {
     /// Enqueues an entry without waiting, dropping it if the queue is full.
     fn try_send(&self, entry: Box<QueuedAuditEvent>) {
         let counter = self.shared.drop_counter(entry.priority);
-        if self.messages.try_send(AuditWriterMessage::Line(entry, None)).is_err() {
+        if self
+            .messages
+            .try_send(AuditWriterMessage::Line(entry, None))
+            .is_err()
+        {
             counter.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Enqueues an entry. Waits for queue capacity, but not for the write.
     async fn send(&self, entry: Box<QueuedAuditEvent>) {
-        let sent = timeout(WRITE_TIMEOUT, self.messages.send(AuditWriterMessage::Line(entry, None))).await;
+        let sent = timeout(
+            WRITE_TIMEOUT,
+            self.messages.send(AuditWriterMessage::Line(entry, None)),
+        )
+        .await;
         if !matches!(sent, Ok(Ok(()))) {
             self.shared.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-fn entry(time: WallTime, mut call: AuditCall, outcome: String, priority: AuditPriority) -> Box<QueuedAuditEvent> {
+fn entry(
+    time: WallTime,
+    mut call: AuditCall,
+    outcome: String,
+    priority: AuditPriority,
+) -> Box<QueuedAuditEvent> {
     call.truncate_fields(match priority {
         AuditPriority::Required | AuditPriority::Optional => limits::AUDIT_TEXT_BYTES_MAX,
         AuditPriority::Rejection => limits::AUDIT_REJECTION_TEXT_BYTES_MAX,

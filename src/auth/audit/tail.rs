@@ -7,8 +7,8 @@ use std::path::Path;
 
 use derive_more::Display;
 
-use crate::auth::audit::file::files;
-use crate::auth::audit::line::AuditLine;
+use crate::audit::file::files;
+use crate::audit::line::AuditLine;
 
 /// Size of one read. Exceeds the longest line, even if all of its text is escaped.
 const BLOCK_BYTES: u64 = 256 * 1024;
@@ -94,9 +94,10 @@ pub(super) fn read(
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::time::hlc::WallTime;
+
     use super::*;
-    use crate::auth::audit::file::LogFile;
-    use crate::model::hlc::WallTime;
+    use crate::audit::file::LogFile;
 
     #[test]
     fn pages_return_every_line_once_across_blocks_and_files() {

@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::auth::audit::line::AuditCall;
-use crate::model::access::{AccessKeyId, UserId};
-use crate::model::hlc::WallTime;
-use crate::model::ids::Tenant;
-use crate::model::limits;
-use crate::model::network::network_of;
+use atoll_core::model::ids::Tenant;
+use atoll_core::model::limits;
+use atoll_core::model::security::access::{AccessKeyId, UserId};
+use atoll_core::model::security::network::network_of;
+use atoll_core::model::time::hlc::WallTime;
+
+use crate::audit::line::AuditCall;
 
 const WINDOW_MS: u64 = 60_000;
 
@@ -70,7 +71,9 @@ impl AuditThrottle {
                 Group::Anonymous
             }
             ThrottleClient::Claiming(_, tenant) => Group::Claiming(*tenant),
-            ThrottleClient::Authenticated(_, tenant) | ThrottleClient::User(_, tenant) => Group::Authenticated(*tenant),
+            ThrottleClient::Authenticated(_, tenant) | ThrottleClient::User(_, tenant) => {
+                Group::Authenticated(*tenant)
+            }
         };
         let sources = self.groups.entry(group).or_default();
         let in_group: u32 = sources.values().sum();

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use crate::auth::AuthKey;
-use crate::auth::audit::line::{AuditLine, hash, split_proof};
-use crate::auth::audit::{AUDIT_DIR, AuditError, file};
-use crate::model::ids::NodeId;
+use atoll_core::model::ids::NodeId;
+
+use crate::AuthKey;
+use crate::audit::line::{AuditLine, hash, split_proof};
+use crate::audit::{AUDIT_DIR, AuditError, file};
 
 /// The result of verifying an audit log.
 #[derive(Debug, Default)]

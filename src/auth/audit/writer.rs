@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use atoll_core::model::limits;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::format_wall_time;
+use atoll_runtime::supervision::panic_text;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::auth::audit::file::{LogFile, expired_files};
-use crate::auth::audit::line::AuditCall;
-use crate::auth::audit::{AuditError, DiskSpaceCheck, Shared};
-use crate::model::hlc::WallTime;
-use crate::model::limits;
-use crate::ports::clock::format_wall_time;
-use crate::supervision::panic_text;
+use crate::audit::file::{LogFile, expired_files};
+use crate::audit::line::AuditCall;
+use crate::audit::{AuditError, DiskSpaceCheck, Shared};
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
@@ -26,7 +26,10 @@ const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
 /// A request to the writer thread.
 pub(super) enum AuditWriterMessage {
     /// Appends a line. The sender, if any, is notified once the line is durable.
-    Line(Box<QueuedAuditEvent>, Option<oneshot::Sender<Result<(), AuditError>>>),
+    Line(
+        Box<QueuedAuditEvent>,
+        Option<oneshot::Sender<Result<(), AuditError>>>,
+    ),
     /// Syncs the log and returns its last line.
     Head(oneshot::Sender<Option<String>>),
 }
@@ -105,7 +108,9 @@ impl AuditWriter {
                 match message {
                     AuditWriterMessage::Line(_, Some(done)) => drop(done.send(written.clone())),
                     AuditWriterMessage::Line(_, None) => {}
-                    AuditWriterMessage::Head(sender) => drop(sender.send(self.log.as_ref().and_then(LogFile::last))),
+                    AuditWriterMessage::Head(sender) => {
+                        drop(sender.send(self.log.as_ref().and_then(LogFile::last)))
+                    }
                 }
             }
         }

@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use atoll_core::config::oidc::OidcConfig;
+use atoll_core::model::ids::ProviderName;
+use atoll_net::certificates::{Overwrite, write_atomic};
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep_until};
 
-use crate::auth::http::{self, BoxError};
-use crate::config::oidc::OidcConfig;
-use crate::model::ids::ProviderName;
-use crate::transport::certificates::{Overwrite, write_atomic};
+use crate::http::{self, BoxError};
 
 /// Minimum interval between fetches. Anyone can trigger a fetch with a forged token.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);

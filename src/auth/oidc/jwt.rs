@@ -4,6 +4,8 @@
 //! `jku`, are ignored. Only scalar fields are read before the signature is verified, because a JSON
 //! tree can be 100 times larger than its text (decision 0114).
 
+use atoll_core::config::oidc::JwtAlgorithm;
+use atoll_core::model::time::hlc::WallTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::errors::ErrorKind;
@@ -12,9 +14,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
-use crate::auth::oidc::{OidcError, signatures};
-use crate::config::oidc::JwtAlgorithm;
-use crate::model::hlc::WallTime;
+use crate::oidc::{OidcError, signatures};
 
 /// Time by which the provider's clock may be ahead. A token must be usable as soon as it is issued.
 const NOT_BEFORE_LEEWAY_MS: u64 = 60_000;

@@ -13,16 +13,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use atoll_core::config::oidc::{ClaimRule, OidcConfig};
+use atoll_core::model::ids::ProviderName;
+use atoll_core::model::security::access::{Grant, Role, UserPrincipal};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::supervision::{Activity, Backoff, Failure, Schedule, Spec, Supervisor, external};
 use futures_util::future::join_all;
 
-use crate::auth::oidc::jwt::Jwt;
-use crate::auth::oidc::provider::{Source, VerifiedToken};
-use crate::auth::session::{SessionOrigin, Parent, Session};
-use crate::config::oidc::{ClaimRule, OidcConfig};
-use crate::model::access::{Grant, Role, UserPrincipal};
-use crate::model::hlc::WallTime;
-use crate::model::ids::ProviderName;
-use crate::supervision::{Activity, Backoff, Failure, Schedule, Spec, Supervisor, external};
+use crate::oidc::jwt::Jwt;
+use crate::oidc::provider::{Source, VerifiedToken};
+use crate::session::{Parent, Session, SessionOrigin};
 
 pub use provider::{CodeFlow, Provider, Refresh, SignedIn, code_challenge};
 

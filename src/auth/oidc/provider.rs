@@ -5,6 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::config::oidc::{OidcConfig, secure_url};
+use atoll_core::format::codec;
+use atoll_core::model::limits;
+use atoll_core::model::security::access::{UserId, UserPrincipal};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::error_chain;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use hyper::http::response::Parts;
@@ -15,18 +21,12 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use url::Url;
 
-use crate::auth::http::{self, BoxError};
-use crate::auth::new_secret;
-use crate::auth::oidc::OidcError;
-use crate::auth::oidc::discovery::{Discovery, Metadata};
-use crate::auth::oidc::jwt::Jwt;
-use crate::auth::session::{SessionOrigin, Parent, Session, Ticket, User};
-use crate::config::oidc::{OidcConfig, secure_url};
-use crate::model::access::{UserId, UserPrincipal};
-use crate::model::hlc::WallTime;
-use crate::model::limits;
-use crate::ports::error_chain;
-use crate::wire::codec;
+use crate::http::{self, BoxError};
+use crate::new_secret;
+use crate::oidc::OidcError;
+use crate::oidc::discovery::{Discovery, Metadata};
+use crate::oidc::jwt::Jwt;
+use crate::session::{Parent, Session, SessionOrigin, Ticket, User};
 
 /// Maximum length of a subject, as in OpenID Connect Core. Display names are truncated to it.
 const SUBJECT_BYTES_MAX: usize = 255;

@@ -4,16 +4,16 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-use atoll::model::digest::{DigestSum, RowHasher};
-use atoll::model::ids::{Key, Namespace, PartitionId};
-use atoll::model::partitioning::partition_of;
-use atoll::model::record::{RecordId, RecordType};
-use atoll::model::rows::Row;
-use atoll::ports::store::{Durability, Family, Store, WriteSet};
-use atoll::storage::{RocksConfig, RocksStore, permissions, read};
-use atoll::wire::keys::digest::{DigestKey, decode_sum, encode_sum};
-use atoll::wire::keys::row::RowKey;
-use atoll::wire::values::decode_row;
+use atoll_core::format::keys::digest::{DigestKey, decode_sum, encode_sum};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::values::decode_row;
+use atoll_core::model::ids::{Key, Namespace, PartitionId};
+use atoll_core::model::partitions::digest::{DigestSum, RowHasher};
+use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::rows::Row;
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
+use atoll_storage::{RocksConfig, RocksStore, permissions, read};
 use clap::Args;
 
 /// Arguments of `atoll-testing damage`.

@@ -6,7 +6,7 @@ mod floor;
 
 use std::process::ExitCode;
 
-use atoll::ports::error_chain;
+use atoll_runtime::env::error_chain;
 use clap::Parser;
 
 /// The same allocator as the server, so that the baselines are comparable.

@@ -1,5 +1,24 @@
 //! Client methods for `/v1/cluster` and the health probes.
 
+use atoll_api::v1::cluster::audit::AuditHeads;
+use atoll_api::v1::cluster::configuration::Configuration;
+use atoll_api::v1::cluster::digest::Digest;
+use atoll_api::v1::cluster::durability::{RegionDurability, SafetyVerdict};
+use atoll_api::v1::cluster::encryption::NodeEncryption;
+use atoll_api::v1::cluster::exposure::Exposure;
+use atoll_api::v1::cluster::keys::AccessKeys;
+use atoll_api::v1::cluster::missing_objects::MissingObjectPage;
+use atoll_api::v1::cluster::nodes::Nodes;
+use atoll_api::v1::cluster::quarantine::Quarantine;
+use atoll_api::v1::cluster::recovery::Recovery;
+use atoll_api::v1::cluster::regions::Regions;
+use atoll_api::v1::cluster::scrub::Scrub;
+use atoll_api::v1::cluster::storage::RegionStorage;
+use atoll_api::v1::cluster::upgrade::Upgrade;
+use atoll_api::v1::cluster::workers::Workers;
+use atoll_cluster::health::status::PlacementStatus;
+use atoll_core::model::ids::{Namespace, NodeId, RegionId, Tenant};
+use atoll_objects::ScanDepth;
 use clap::ValueEnum;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
@@ -7,115 +26,96 @@ use serde_json::value::RawValue;
 
 use super::types::PageQuery;
 use super::{Client, ClientError, Request, RequestPath, WithRawJson};
-use crate::api::v1::cluster::audit::AuditHeads;
-use crate::api::v1::cluster::configuration::Configuration;
-use crate::api::v1::cluster::digest::Digest;
-use crate::api::v1::cluster::durability::{RegionDurability, SafetyVerdict};
-use crate::api::v1::cluster::encryption::NodeEncryption;
-use crate::api::v1::cluster::exposure::Exposure;
-use crate::api::v1::cluster::keys::AccessKeys;
-use crate::api::v1::cluster::missing_objects::MissingObjectPage;
-use crate::api::v1::cluster::nodes::Nodes;
-use crate::api::v1::cluster::quarantine::Quarantine;
-use crate::api::v1::cluster::recovery::Recovery;
-use crate::api::v1::cluster::regions::Regions;
-use crate::api::v1::cluster::scrub::Scrub;
-use crate::api::v1::cluster::storage::RegionStorage;
-use crate::api::v1::cluster::upgrade::Upgrade;
-use crate::api::v1::cluster::workers::Workers;
-use crate::health::status::PlacementStatus;
-use crate::model::ids::{Namespace, NodeId, RegionId, Tenant};
-use crate::objects::ScanDepth;
 
 const ATOLL_SESSION: &str = "atoll-session";
 const ATOLL_TARGET: &str = "atoll-target";
 
 /// The status of a node, including its view of its own region and of peer regions.
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct NodeStatus {
-    pub(crate) region: String,
-    pub(crate) node: String,
+pub struct NodeStatus {
+    pub region: String,
+    pub node: String,
     /// Software version.
-    pub(crate) version: String,
+    pub version: String,
     /// `healthy`, `degraded`, `unhealthy` or `recovering`.
-    pub(crate) state: String,
+    pub state: String,
     /// Number of partitions in the cluster.
-    pub(crate) partitions: Option<u32>,
+    pub partitions: Option<u32>,
     /// Number of object chunks the node has yet to fetch.
     #[serde(default)]
-    pub(crate) missing_chunks: u64,
+    pub missing_chunks: u64,
     #[serde(default)]
-    pub(crate) missing_bytes: u64,
-    pub(crate) exposure: Option<Exposure>,
+    pub missing_bytes: u64,
+    pub exposure: Option<Exposure>,
     #[serde(default)]
-    pub(crate) purge: PurgeStatus,
+    pub purge: PurgeStatus,
     #[serde(default)]
-    pub(crate) nodes: Vec<RegionNodeStatus>,
+    pub nodes: Vec<RegionNodeStatus>,
     #[serde(default)]
-    pub(crate) leaderless: Vec<LeaderlessStatus>,
+    pub leaderless: Vec<LeaderlessStatus>,
     #[serde(default)]
-    pub(crate) peers: Vec<PeerStatus>,
+    pub peers: Vec<PeerStatus>,
     #[serde(default)]
-    pub(crate) placements: Vec<PlacementStatus>,
+    pub placements: Vec<PlacementStatus>,
 }
 
 /// The tombstones that are waiting to be purged, as listed in a [`NodeStatus`].
 #[derive(Debug, Clone, Default, Deserialize)]
-pub(crate) struct PurgeStatus {
-    pub(crate) waiting_rows: u64,
-    pub(crate) waiting_bytes: u64,
-    pub(crate) blocked_by: Vec<String>,
+pub struct PurgeStatus {
+    pub waiting_rows: u64,
+    pub waiting_bytes: u64,
+    pub blocked_by: Vec<String>,
 }
 
 /// The status of one node in the responding node's region, as listed in a [`NodeStatus`].
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct RegionNodeStatus {
-    pub(crate) node: String,
+pub struct RegionNodeStatus {
+    pub node: String,
     /// `up`, `suspected` or `unknown`.
-    pub(crate) state: String,
-    pub(crate) silent_ms: Option<f64>,
-    pub(crate) partitions_led: Option<u64>,
-    pub(crate) rtt_ms: Option<f64>,
+    pub state: String,
+    pub silent_ms: Option<f64>,
+    pub partitions_led: Option<u64>,
+    pub rtt_ms: Option<f64>,
     /// The reason the node is disconnected.
-    pub(crate) last_error: Option<String>,
+    pub last_error: Option<String>,
 }
 
 /// Partitions without a leader in a [`NodeStatus`].
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct LeaderlessStatus {
-    pub(crate) reason: String,
-    pub(crate) partitions: Vec<usize>,
+pub struct LeaderlessStatus {
+    pub reason: String,
+    pub partitions: Vec<usize>,
 }
 
 /// A peer region in a [`NodeStatus`]. Values that are not known yet are `None`.
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct PeerStatus {
-    pub(crate) region: String,
+pub struct PeerStatus {
+    pub region: String,
     /// The peer's state as this region sees it.
-    pub(crate) state: Option<String>,
+    pub state: Option<String>,
     /// `up`, `down`, `paused` or `quarantined`.
-    pub(crate) link: String,
+    pub link: String,
     /// The hubs on the route to the peer, nearest first.
     #[serde(default)]
-    pub(crate) via: Vec<String>,
+    pub via: Vec<String>,
     /// The bandwidth cap of each direction, in Mbit/s.
-    pub(crate) cap_mbit: Option<u32>,
-    pub(crate) rtt_ms: Option<f64>,
+    pub cap_mbit: Option<u32>,
+    pub rtt_ms: Option<f64>,
     /// Replication lag behind the peer; 0 when idle and caught up.
-    pub(crate) lag_ms: Option<f64>,
+    pub lag_ms: Option<f64>,
     /// Number of the peer's changes that this region has not applied.
-    pub(crate) behind_changes: Option<u64>,
-    pub(crate) catch_up_ms: Option<f64>,
+    pub behind_changes: Option<u64>,
+    pub catch_up_ms: Option<f64>,
     /// Number of changes waiting to be sent to the peer.
-    pub(crate) backlog_changes: Option<u64>,
+    pub backlog_changes: Option<u64>,
     /// The most recent error on the link.
-    pub(crate) last_error: Option<String>,
+    pub last_error: Option<String>,
 }
 
 /// A health probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::Display)]
 #[strum(serialize_all = "lowercase")]
-pub(crate) enum Probe {
+pub enum Probe {
     /// Check that the node can serve requests
     Ready,
     /// Check that the process responds; use this to trigger restarts
@@ -128,18 +128,18 @@ pub(crate) enum Probe {
 
 /// The response to a health probe.
 #[derive(Debug, Clone, Deserialize)]
-pub(crate) struct Health {
+pub struct Health {
     /// The health state of the region, or `live` in response to a liveness probe.
-    pub(crate) state: String,
+    pub state: String,
     /// Reasons why the state is not healthy.
-    pub(crate) reasons: Vec<String>,
+    pub reasons: Vec<String>,
 }
 
 /// The rate limit of an access key. Unlimited if `rate` is `None`.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct KeyLimit {
-    pub(crate) rate: Option<u32>,
-    pub(crate) burst: Option<u32>,
+pub struct KeyLimit {
+    pub rate: Option<u32>,
+    pub burst: Option<u32>,
 }
 
 impl KeyLimit {
@@ -160,39 +160,39 @@ struct KeyPolicy<'a> {
 
 /// The result of creating or updating an access key.
 #[derive(Deserialize)]
-pub(crate) struct ChangedKey {
-    pub(crate) id: String,
+pub struct ChangedKey {
+    pub id: String,
     /// The new secret, if one was generated.
-    pub(crate) secret: Option<String>,
+    pub secret: Option<String>,
     /// Session token for this key change. Pass it to [`Client::access_keys`] to detect whether the
     /// responding region has applied the change.
     #[serde(skip)]
-    pub(crate) session: Option<String>,
+    pub session: Option<String>,
 }
 
 /// A page of the conflict log, with entries as untyped JSON.
 #[derive(Debug, Deserialize)]
-pub(crate) struct ConflictsPage {
-    pub(crate) conflicts: Vec<serde_json::Value>,
+pub struct ConflictsPage {
+    pub conflicts: Vec<serde_json::Value>,
     /// Cursor for the next page.
-    pub(crate) next: Option<String>,
+    pub next: Option<String>,
 }
 
 impl Client {
-    pub(crate) async fn upgrade(&self) -> Result<WithRawJson<Upgrade>, ClientError> {
+    pub async fn upgrade(&self) -> Result<WithRawJson<Upgrade>, ClientError> {
         let path = RequestPath::new("/v1/cluster/upgrade");
         self.request_json(Method::GET, path, "read the upgrade status")
             .await
     }
 
-    pub(crate) async fn finalize_upgrade(&self) -> Result<WithRawJson<Upgrade>, ClientError> {
+    pub async fn finalize_upgrade(&self) -> Result<WithRawJson<Upgrade>, ClientError> {
         let path = RequestPath::new("/v1/cluster/upgrade/finalize");
         self.request_json(Method::POST, path, "finalize the upgrade")
             .await
     }
 
     /// Queries a health probe. Returns whether it passed, along with the response.
-    pub(crate) async fn health(&self, probe: Probe) -> Result<(bool, WithRawJson<Health>), ClientError> {
+    pub async fn health(&self, probe: Probe) -> Result<(bool, WithRawJson<Health>), ClientError> {
         let operation = || format!("check whether the node is {probe}");
         let path = RequestPath::new("/health").segment(&probe.to_string())?;
         let response = self.exchange(Request::get(path), &operation).await?;
@@ -202,14 +202,14 @@ impl Client {
         ))
     }
 
-    pub(crate) async fn configuration(&self) -> Result<WithRawJson<Configuration>, ClientError> {
+    pub async fn configuration(&self) -> Result<WithRawJson<Configuration>, ClientError> {
         let path = RequestPath::new("/v1/cluster/config");
         self.request_json(Method::GET, path, "get the configuration")
             .await
     }
 
     /// Makes the node reload its configuration file.
-    pub(crate) async fn reload_configuration(
+    pub async fn reload_configuration(
         &self,
         new_incarnation: bool,
     ) -> Result<WithRawJson<Configuration>, ClientError> {
@@ -219,14 +219,14 @@ impl Client {
             .await
     }
 
-    pub(crate) async fn nodes(&self) -> Result<WithRawJson<Nodes>, ClientError> {
+    pub async fn nodes(&self) -> Result<WithRawJson<Nodes>, ClientError> {
         let path = RequestPath::new("/v1/cluster/nodes");
         self.request_json(Method::GET, path, "list the nodes of the region")
             .await
     }
 
     /// Returns a client whose requests the endpoint relays to `target`: `REGION` or `REGION/NODE`.
-    pub(crate) fn via(&self, target: &str) -> Self {
+    pub fn via(&self, target: &str) -> Self {
         let mut client = self.clone();
         if let Ok(value) = target.parse() {
             client.headers.insert(ATOLL_TARGET, value);
@@ -235,20 +235,20 @@ impl Client {
     }
 
     /// Returns the region's redundancy. In a large region, the result is from an earlier survey.
-    pub(crate) async fn durability(&self) -> Result<RegionDurability, ClientError> {
+    pub async fn durability(&self) -> Result<RegionDurability, ClientError> {
         let request = Request::get(RequestPath::new("/v1/cluster/durability"));
         self.send_json(request, "get the redundancy of the region").await
     }
 
     /// Returns the region's redundancy according to a new survey.
-    pub(crate) async fn survey_durability(&self) -> Result<RegionDurability, ClientError> {
+    pub async fn survey_durability(&self) -> Result<RegionDurability, ClientError> {
         let request = Request::get(RequestPath::new("/v1/cluster/durability").query("fresh", "true"));
         self.send_json(request, "survey the redundancy of the region")
             .await
     }
 
     /// Checks whether it is safe to `stop` or `destroy` nodes or disks.
-    pub(crate) async fn check_safety(
+    pub async fn check_safety(
         &self,
         action: &str,
         targets: &[String],
@@ -262,7 +262,7 @@ impl Client {
 
     /// Changes a node's membership. `action` is `add`, `drain` or `remove`.
     /// `flags` names the query parameters to set.
-    pub(crate) async fn change_node(
+    pub async fn change_node(
         &self,
         node: NodeId,
         action: &str,
@@ -278,7 +278,7 @@ impl Client {
     }
 
     /// Plans the recovery from the loss of nodes, and executes the plan if `flags` has `confirm`.
-    pub(crate) async fn recover_nodes(
+    pub async fn recover_nodes(
         &self,
         lost: &[NodeId],
         flags: &[&'static str],
@@ -290,7 +290,7 @@ impl Client {
     }
 
     /// Checks the data of the next page of object versions.
-    pub(crate) async fn missing_objects(
+    pub async fn missing_objects(
         &self,
         after: Option<&str>,
         depth: ScanDepth,
@@ -305,18 +305,18 @@ impl Client {
     }
 
     /// Returns the status of the connected node, or of a node in `region`.
-    pub(crate) async fn status(&self, region: Option<&str>) -> Result<WithRawJson<NodeStatus>, ClientError> {
+    pub async fn status(&self, region: Option<&str>) -> Result<WithRawJson<NodeStatus>, ClientError> {
         let path = RequestPath::new("/v1/cluster/status").query_optional("region", region);
         self.request_json(Method::GET, path, "get the status").await
     }
 
-    pub(crate) async fn regions(&self) -> Result<WithRawJson<Regions>, ClientError> {
+    pub async fn regions(&self) -> Result<WithRawJson<Regions>, ClientError> {
         let path = RequestPath::new("/v1/cluster/regions");
         self.request_json(Method::GET, path, "list the regions").await
     }
 
     /// Adds a region. `nodes` is a comma-separated list of `NAME=HOST:PORT`.
-    pub(crate) async fn add_region(
+    pub async fn add_region(
         &self,
         region: RegionId,
         nodes: Option<&str>,
@@ -334,7 +334,7 @@ impl Client {
     }
 
     /// Changes a region's role. `action` is `promote` or `demote`.
-    pub(crate) async fn set_role(
+    pub async fn set_role(
         &self,
         region: RegionId,
         action: &str,
@@ -352,25 +352,25 @@ impl Client {
             .map(drop)
     }
 
-    pub(crate) async fn workers(&self) -> Result<WithRawJson<Workers>, ClientError> {
+    pub async fn workers(&self) -> Result<WithRawJson<Workers>, ClientError> {
         let path = RequestPath::new("/v1/cluster/workers");
         self.request_json(Method::GET, path, "list the workers").await
     }
 
-    pub(crate) async fn storage(&self) -> Result<WithRawJson<RegionStorage>, ClientError> {
+    pub async fn storage(&self) -> Result<WithRawJson<RegionStorage>, ClientError> {
         let path = RequestPath::new("/v1/cluster/storage");
         self.request_json(Method::GET, path, "get the storage status")
             .await
     }
 
     /// Starts a scan of the region's disks and cold store.
-    pub(crate) async fn rebuild_catalog(&self) -> Result<WithRawJson<Quarantine>, ClientError> {
+    pub async fn rebuild_catalog(&self) -> Result<WithRawJson<Quarantine>, ClientError> {
         let path = RequestPath::new("/v1/cluster/storage/rebuild");
         self.request_json(Method::POST, path, "rebuild the pack catalog")
             .await
     }
 
-    pub(crate) async fn purge_quarantine(&self, force: bool) -> Result<WithRawJson<Quarantine>, ClientError> {
+    pub async fn purge_quarantine(&self, force: bool) -> Result<WithRawJson<Quarantine>, ClientError> {
         let path = RequestPath::new("/v1/cluster/storage/purge");
         let path = path.query_optional("force", force.then_some("true"));
         self.request_json(Method::POST, path, "purge the quarantine")
@@ -378,35 +378,35 @@ impl Client {
     }
 
     /// Returns the state of the node's encryption at rest.
-    pub(crate) async fn encryption(&self) -> Result<WithRawJson<NodeEncryption>, ClientError> {
+    pub async fn encryption(&self) -> Result<WithRawJson<NodeEncryption>, ClientError> {
         let path = RequestPath::new("/v1/cluster/encryption");
         self.request_json(Method::GET, path, "get the encryption state")
             .await
     }
 
     /// Wraps the node's data key with its current root key.
-    pub(crate) async fn rewrap(&self, force: bool) -> Result<WithRawJson<NodeEncryption>, ClientError> {
+    pub async fn rewrap(&self, force: bool) -> Result<WithRawJson<NodeEncryption>, ClientError> {
         let path = RequestPath::new("/v1/cluster/encryption/rewrap");
         let path = path.query_optional("force", force.then_some("true"));
         self.request_json(Method::POST, path, "rewrap the data key").await
     }
 
     /// Returns the node's scrub progress.
-    pub(crate) async fn scrub(&self) -> Result<WithRawJson<Scrub>, ClientError> {
+    pub async fn scrub(&self) -> Result<WithRawJson<Scrub>, ClientError> {
         let path = RequestPath::new("/v1/cluster/scrub");
         self.request_json(Method::GET, path, "get the scrub progress")
             .await
     }
 
     /// Starts a scrub immediately. `trusted` is the authoritative region if regions disagree.
-    pub(crate) async fn start_scrub(&self, trusted: Option<&str>) -> Result<WithRawJson<Scrub>, ClientError> {
+    pub async fn start_scrub(&self, trusted: Option<&str>) -> Result<WithRawJson<Scrub>, ClientError> {
         let path = RequestPath::new("/v1/cluster/scrub").query_optional("trust", trusted);
         self.request_json(Method::POST, path, "start a scrub").await
     }
 
     /// Fetches the digest of `region`, which defaults to the connected node's region. Also returns
     /// the name of the responding region, if the response includes it.
-    pub(crate) async fn digest(&self, region: Option<&str>) -> Result<(Option<String>, Digest), ClientError> {
+    pub async fn digest(&self, region: Option<&str>) -> Result<(Option<String>, Digest), ClientError> {
         let operation = || "get the digest".to_owned();
         let path = RequestPath::new("/v1/cluster/digest").query_optional("region", region);
         let response = self.send(Request::get(path), &operation).await?;
@@ -417,7 +417,7 @@ impl Client {
     }
 
     /// Makes the region act as a home region without ruling out a rollback.
-    pub(crate) async fn resume_homes(&self) -> Result<(), ClientError> {
+    pub async fn resume_homes(&self) -> Result<(), ClientError> {
         let path = RequestPath::new("/v1/cluster/homes/resume");
         let operation = || "resume strong requests".to_owned();
         self.send(Request::new(Method::POST, path), &operation).await?;
@@ -425,7 +425,7 @@ impl Client {
     }
 
     /// Pauses or resumes the link to `region`. `action` is `pause` or `resume`.
-    pub(crate) async fn link(&self, region: RegionId, action: &str) -> Result<(), ClientError> {
+    pub async fn link(&self, region: RegionId, action: &str) -> Result<(), ClientError> {
         let path = RequestPath::new("/v1/cluster/links")
             .segment(region.as_str())?
             .segment(action)?;
@@ -435,7 +435,7 @@ impl Client {
     }
 
     /// Sets or removes the bandwidth cap of the link to `region`.
-    pub(crate) async fn cap_link(&self, region: RegionId, mbit: Option<u32>) -> Result<(), ClientError> {
+    pub async fn cap_link(&self, region: RegionId, mbit: Option<u32>) -> Result<(), ClientError> {
         let path = RequestPath::new("/v1/cluster/links")
             .segment(region.as_str())?
             .segment("cap")?;
@@ -450,10 +450,7 @@ impl Client {
 
     /// Lists access keys. `session` is the session token from an earlier key change. If the
     /// responding region has not applied that change, it lists itself as unconfirmed.
-    pub(crate) async fn access_keys(
-        &self,
-        session: Option<&str>,
-    ) -> Result<WithRawJson<AccessKeys>, ClientError> {
+    pub async fn access_keys(&self, session: Option<&str>) -> Result<WithRawJson<AccessKeys>, ClientError> {
         let mut request = Request::get(RequestPath::new("/v1/cluster/keys"));
         request.set_header(ATOLL_SESSION, session)?;
         let operation = || "list the keys".to_owned();
@@ -475,7 +472,7 @@ impl Client {
 
     /// Creates an access key. An empty `namespaces` allows all namespaces, and `tenant` defaults to
     /// the caller's tenant.
-    pub(crate) async fn create_access_key(
+    pub async fn create_access_key(
         &self,
         name: &str,
         role: &str,
@@ -496,7 +493,7 @@ impl Client {
     }
 
     /// Sets or clears the policy of an access key.
-    pub(crate) async fn set_access_key_policy(
+    pub async fn set_access_key_policy(
         &self,
         id: &str,
         policy: Option<&RawValue>,
@@ -508,7 +505,7 @@ impl Client {
     }
 
     /// Sets or clears the rate limit of an access key.
-    pub(crate) async fn limit_access_key(
+    pub async fn limit_access_key(
         &self,
         id: &str,
         limit: KeyLimit,
@@ -520,7 +517,7 @@ impl Client {
     }
 
     /// Generates a new secret. The previous secret remains valid for `overlap_seconds`.
-    pub(crate) async fn rotate_access_key(
+    pub async fn rotate_access_key(
         &self,
         id: &str,
         overlap_seconds: u64,
@@ -530,14 +527,14 @@ impl Client {
         self.change_access_key(request, "rotate the key").await
     }
 
-    pub(crate) async fn revoke_access_key(&self, id: &str) -> Result<WithRawJson<ChangedKey>, ClientError> {
+    pub async fn revoke_access_key(&self, id: &str) -> Result<WithRawJson<ChangedKey>, ClientError> {
         let path = key_path(id, "revoke")?;
         let request = Request::new(Method::POST, path);
         self.change_access_key(request, "revoke the key").await
     }
 
     /// Revokes temporary credentials, or all sessions of an access key or user. Returns the scope.
-    pub(crate) async fn revoke_sessions(&self, id: &str) -> Result<Option<String>, ClientError> {
+    pub async fn revoke_sessions(&self, id: &str) -> Result<Option<String>, ClientError> {
         let body = serde_json::json!({ "id": id });
         let request = Request::json(Method::POST, RequestPath::new("/v1/auth/revoke"), &body);
         let response = self.send(request, &|| "revoke the sessions".to_owned()).await?;
@@ -545,7 +542,7 @@ impl Client {
     }
 
     /// Revokes the client's own session. Succeeds if the session has already ended.
-    pub(crate) async fn sign_out(&self) -> Result<(), ClientError> {
+    pub async fn sign_out(&self) -> Result<(), ClientError> {
         let request = Request::new(Method::DELETE, RequestPath::new("/v1/auth/session"));
         let operation = || "revoke the session".to_owned();
         match self.send(request, &operation).await {
@@ -555,13 +552,13 @@ impl Client {
     }
 
     /// Returns the last published audit log line of each node.
-    pub(crate) async fn audit_heads(&self) -> Result<Vec<String>, ClientError> {
+    pub async fn audit_heads(&self) -> Result<Vec<String>, ClientError> {
         let request = Request::get(RequestPath::new("/v1/cluster/audit"));
         let response: AuditHeads = self.send_json(request, "get the audit log heads").await?;
         Ok(response.heads)
     }
 
-    pub(crate) async fn conflicts_page(
+    pub async fn conflicts_page(
         &self,
         namespace: Option<&Namespace>,
         query: &PageQuery<'_>,
@@ -573,7 +570,7 @@ impl Client {
     }
 
     /// Writes the losing version of a conflict again.
-    pub(crate) async fn restore_conflict(&self, id: &str) -> Result<(), ClientError> {
+    pub async fn restore_conflict(&self, id: &str) -> Result<(), ClientError> {
         let path = RequestPath::new("/v1/cluster/conflicts/restore").query("id", id);
         let operation = || "restore the losing version".to_owned();
         self.send(Request::new(Method::POST, path), &operation).await?;

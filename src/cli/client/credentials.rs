@@ -9,21 +9,21 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use atoll_api::v1::auth::Tokens;
+use atoll_auth::{AuthKey, AuthKeyError};
+use atoll_net::certificates::{Overwrite, write_atomic};
+use atoll_net::https::ClientTls;
+use atoll_runtime::env::error_chain;
 use parking_lot::Mutex;
 
-use crate::api::v1::auth::Tokens;
-use crate::auth::{AuthKey, AuthKeyError};
-use crate::cli::client::options::{BearerKey, RequestOptions};
-use crate::cli::client::{ClientError, sso};
-use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::note;
-use crate::cli::text;
-use crate::ports::error_chain;
-use crate::transport::certificates::{Overwrite, write_atomic};
-use crate::transport::https::ClientTls;
+use crate::client::options::{BearerKey, RequestOptions};
+use crate::client::{ClientError, sso};
+use crate::endpoints::BaseUrl;
+use crate::error::note;
+use crate::text;
 
 /// Environment variable that holds an access key.
-pub(crate) const KEY_VARIABLE: &str = "ATOLL_KEY";
+pub const KEY_VARIABLE: &str = "ATOLL_KEY";
 /// Environment variable that holds the path of `auth.key`. The file is used to log in only if no
 /// other credentials are available. Intended for commands run inside a node's container, where the
 /// user already has admin access.
@@ -34,8 +34,8 @@ const REFRESH_RETRY_SECONDS: u64 = 15;
 
 /// The credentials that `atoll login` saves.
 #[derive(Clone)]
-pub(crate) struct Login {
-    pub(crate) key: BearerKey,
+pub struct Login {
+    pub key: BearerKey,
     /// Time of the next refresh in seconds since the Unix epoch, and the refresh token.
     refresh: Option<(u64, String)>,
 }
@@ -48,7 +48,7 @@ impl From<BearerKey> for Login {
 
 impl Login {
     /// Validates the tokens from a node, which must not be able to add lines to the login file.
-    pub(crate) fn from_tokens(tokens: Tokens) -> Result<Self, ClientError> {
+    pub fn from_tokens(tokens: Tokens) -> Result<Self, ClientError> {
         let malformed = || ClientError::Setup("the node returned a malformed token".to_owned());
         let due = epoch_seconds().saturating_add(tokens.refresh_in);
         let token = tokens
@@ -81,10 +81,7 @@ struct SavedLogin {
 
 /// Returns the credential to send to the endpoints in `urls`. Prints a warning for each remote
 /// endpoint that would receive the credential unencrypted.
-pub(crate) fn key_to_send(
-    urls: &[BaseUrl],
-    options: &RequestOptions,
-) -> Result<Option<BearerKey>, ClientError> {
+pub fn key_to_send(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<BearerKey>, ClientError> {
     let key = key_for(urls, options)?;
     if key.is_some() {
         urls.iter().for_each(warn_if_plaintext);
@@ -93,7 +90,7 @@ pub(crate) fn key_to_send(
 }
 
 /// Warns, once per endpoint, that credentials will travel unencrypted to another host.
-pub(crate) fn warn_if_plaintext(url: &BaseUrl) {
+pub fn warn_if_plaintext(url: &BaseUrl) {
     static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let address = url.address();
     let is_local = address.is_loopback() || address.ip().is_some_and(|ip| ip.is_unspecified());
@@ -107,7 +104,7 @@ pub(crate) fn warn_if_plaintext(url: &BaseUrl) {
 }
 
 /// Returns the CA file for `url`: `--ca` or `ATOLL_CA`, or else the CA saved with the login.
-pub(crate) fn ca_for(url: &BaseUrl, options: &RequestOptions) -> Option<PathBuf> {
+pub fn ca_for(url: &BaseUrl, options: &RequestOptions) -> Option<PathBuf> {
     let saved = || {
         let login = saved_login(&url.advertised()).ok()??;
         Some(login_file()?.with_file_name(login.ca?))
@@ -116,7 +113,7 @@ pub(crate) fn ca_for(url: &BaseUrl, options: &RequestOptions) -> Option<PathBuf>
 }
 
 /// Returns the TLS settings for `url`, or `None` for plain HTTP.
-pub(crate) fn tls_for(url: &BaseUrl, options: &RequestOptions) -> Result<Option<ClientTls>, ClientError> {
+pub fn tls_for(url: &BaseUrl, options: &RequestOptions) -> Result<Option<ClientTls>, ClientError> {
     let tls = url.tls(ca_for(url, options).as_deref());
     tls.map_err(|error| ClientError::Setup(error_chain(&error)))
 }
@@ -135,7 +132,7 @@ fn saved_login(url: &BaseUrl) -> Result<Option<SavedLogin>, ClientError> {
 }
 
 /// Selects one credential to use for all endpoints in `urls`. Returns `None` for anonymous access.
-pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<BearerKey>, ClientError> {
+pub fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<BearerKey>, ClientError> {
     if let Some(key) = &options.key {
         return Ok(Some(key.clone()));
     }
@@ -217,13 +214,13 @@ fn lock(file: &Path) -> io::Result<fs::File> {
 
 /// Returns the path of `auth.key` given by `--auth-key`. Falls back to `ATOLL_AUTH_KEY` if that
 /// variable points to an existing file.
-pub(crate) fn auth_key_file(options: &RequestOptions) -> Option<PathBuf> {
+pub fn auth_key_file(options: &RequestOptions) -> Option<PathBuf> {
     let variable = || std::env::var_os(AUTH_KEY_VARIABLE).filter(|value| !value.is_empty());
     let from_env = || variable().map(PathBuf::from).filter(|path| path.exists());
     options.auth_key.clone().or_else(from_env)
 }
 
-pub(crate) fn load_auth_key(path: &Path) -> Result<AuthKey, ClientError> {
+pub fn load_auth_key(path: &Path) -> Result<AuthKey, ClientError> {
     let missing = || AuthKeyError::Missing {
         path: path.to_owned(),
     };
@@ -232,16 +229,12 @@ pub(crate) fn load_auth_key(path: &Path) -> Result<AuthKey, ClientError> {
 }
 
 /// Creates an admin login from the `auth.key` file at `path`.
-pub(crate) fn log_in(path: &Path) -> Result<BearerKey, ClientError> {
+pub fn log_in(path: &Path) -> Result<BearerKey, ClientError> {
     Ok(BearerKey(load_auth_key(path)?.log_in(SystemTime::now())))
 }
 
 /// Saves the key for each node in `file`, and copies the CA files next to it.
-pub(crate) fn save_login_to(
-    file: &Path,
-    nodes: &[(BaseUrl, Option<PathBuf>)],
-    login: &Login,
-) -> io::Result<()> {
+pub fn save_login_to(file: &Path, nodes: &[(BaseUrl, Option<PathBuf>)], login: &Login) -> io::Result<()> {
     if let Some(dir) = file.parent() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
@@ -258,12 +251,12 @@ pub(crate) fn save_login_to(
 }
 
 /// Returns the key that `atoll login` saved for `url`.
-pub(crate) fn saved_key(url: &BaseUrl) -> Result<Option<BearerKey>, ClientError> {
+pub fn saved_key(url: &BaseUrl) -> Result<Option<BearerKey>, ClientError> {
     Ok(saved_login(url)?.map(|saved| saved.login.key))
 }
 
 /// Removes a login from all endpoints that share it.
-pub(crate) fn remove_login(key: &BearerKey) -> io::Result<()> {
+pub fn remove_login(key: &BearerKey) -> io::Result<()> {
     let Some(file) = login_file() else {
         return Ok(());
     };
@@ -294,7 +287,7 @@ fn save_ca(file: &Path, ca: &Path) -> io::Result<String> {
 }
 
 /// Returns the path of `atoll/keys` in the user's configuration directory.
-pub(crate) fn login_file() -> Option<PathBuf> {
+pub fn login_file() -> Option<PathBuf> {
     let dir = |name| {
         std::env::var_os(name)
             .filter(|value| !value.is_empty())

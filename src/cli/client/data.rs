@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use super::types::Namespaces;
 use super::{Client, ClientError, Request, RequestPath};
-use crate::cli::error::note;
+use crate::error::note;
 
 /// Reports the regions in which a namespace change may not be in effect yet.
 fn note_unreachable(headers: &HeaderMap) {
@@ -21,14 +21,14 @@ fn note_unreachable(headers: &HeaderMap) {
 
 impl Client {
     /// Returns a namespace's configuration, or the defaults if it was never configured.
-    pub(crate) async fn namespace_get(&self, namespace: &str) -> Result<Map<String, Value>, ClientError> {
+    pub async fn namespace_get(&self, namespace: &str) -> Result<Map<String, Value>, ClientError> {
         let path = RequestPath::new("/v1/data").segment(namespace)?;
         self.send_json(Request::get(path), &format!("get namespace {namespace}"))
             .await
     }
 
     /// Updates the given settings of a namespace and returns its full configuration.
-    pub(crate) async fn namespace_put(
+    pub async fn namespace_put(
         &self,
         namespace: &str,
         change: &Map<String, Value>,
@@ -42,7 +42,7 @@ impl Client {
     }
 
     /// Drops a namespace or a whole tenant.
-    pub(crate) async fn namespace_drop(
+    pub async fn namespace_drop(
         &self,
         namespace: &str,
         is_forced: bool,
@@ -60,12 +60,12 @@ impl Client {
     }
 
     /// Lists the namespaces and their usage.
-    pub(crate) async fn namespaces(&self) -> Result<Namespaces, ClientError> {
+    pub async fn namespaces(&self) -> Result<Namespaces, ClientError> {
         self.list_namespaces("list the namespaces").await
     }
 
     /// Returns the node's S3 endpoint, or `None` if it does not serve S3.
-    pub(crate) async fn s3_url(&self) -> Result<Option<String>, ClientError> {
+    pub async fn s3_url(&self) -> Result<Option<String>, ClientError> {
         // Every access key may list namespaces.
         Ok(self.list_namespaces("get the node's S3 endpoint").await?.s3)
     }

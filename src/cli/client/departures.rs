@@ -1,12 +1,12 @@
 //! Client methods for decommissioning, evicting and readmitting regions.
 
+use atoll_api::v1::cluster::departures::RegionDetail;
+use atoll_api::v1::cluster::unshipped::UnshippedPage;
+use atoll_core::model::ids::RegionId;
 use bytes::Bytes;
 use hyper::Method;
 
 use super::{Client, ClientError, Request, RequestPath, WithRawJson};
-use crate::api::v1::cluster::departures::RegionDetail;
-use crate::api::v1::cluster::unshipped::UnshippedPage;
-use crate::model::ids::RegionId;
 
 type DetailResult = Result<WithRawJson<RegionDetail>, ClientError>;
 
@@ -15,7 +15,7 @@ fn region_path(region: RegionId) -> Result<RequestPath, ClientError> {
 }
 
 impl Client {
-    pub(crate) async fn region(&self, region: RegionId) -> DetailResult {
+    pub async fn region(&self, region: RegionId) -> DetailResult {
         let operation = format!("get the state of region {region}");
         self.request_json(Method::GET, region_path(region)?, &operation)
             .await
@@ -23,7 +23,7 @@ impl Client {
 
     /// Changes a region's membership. `action` is `decommission` or `evict`, and `flags`
     /// lists the Boolean query parameters to set.
-    pub(crate) async fn change_region(
+    pub async fn change_region(
         &self,
         region: RegionId,
         action: &str,
@@ -38,7 +38,7 @@ impl Client {
     }
 
     /// Readmits a region. `nodes` replaces its previous nodes, unless it is empty.
-    pub(crate) async fn readmit_region(&self, region: RegionId, nodes: &[String]) -> DetailResult {
+    pub async fn readmit_region(&self, region: RegionId, nodes: &[String]) -> DetailResult {
         let nodes = (!nodes.is_empty()).then(|| nodes.join(","));
         let path = region_path(region)?.segment("readmit")?;
         let path = path.query_optional("nodes", nodes.as_deref());
@@ -46,7 +46,7 @@ impl Client {
             .await
     }
 
-    pub(crate) async fn cancel_decommission(&self, region: RegionId, force: bool) -> DetailResult {
+    pub async fn cancel_decommission(&self, region: RegionId, force: bool) -> DetailResult {
         let path = region_path(region)?
             .segment("decommission")?
             .query_optional("force", force.then_some("true"));
@@ -54,7 +54,7 @@ impl Client {
         self.request_json(Method::DELETE, path, &operation).await
     }
 
-    pub(crate) async fn unshipped(
+    pub async fn unshipped(
         &self,
         region: RegionId,
         after: Option<&str>,
@@ -66,7 +66,7 @@ impl Client {
         self.send_json(Request::get(path), &operation).await
     }
 
-    pub(crate) async fn unshipped_chunk(&self, region: RegionId, chunk: &str) -> Result<Bytes, ClientError> {
+    pub async fn unshipped_chunk(&self, region: RegionId, chunk: &str) -> Result<Bytes, ClientError> {
         let path = region_path(region)?.segment("unshipped")?.segment(chunk)?;
         let operation = || format!("export object data from region {region}");
         Ok(self.send(Request::get(path), &operation).await?.body)

@@ -1,16 +1,16 @@
 //! Client methods for `/v1/cluster/erasures`.
 
+use atoll_api::v1::cluster::erasures::{Erasure, Erasures};
 use hyper::Method;
 
 use super::types::PageQuery;
 use super::{Client, ClientError, Request, RequestPath};
-use crate::api::v1::cluster::erasures::{Erasure, Erasures};
 
 const PATH: &str = "/v1/cluster/erasures";
 
 impl Client {
     /// Starts to erase `key`, the keys with `prefix`, or all keys if both are `None`.
-    pub(crate) async fn start_erasure(
+    pub async fn start_erasure(
         &self,
         namespace: &str,
         key: Option<&str>,
@@ -25,13 +25,13 @@ impl Client {
             .await
     }
 
-    pub(crate) async fn erasure(&self, id: &str) -> Result<Erasure, ClientError> {
+    pub async fn erasure(&self, id: &str) -> Result<Erasure, ClientError> {
         let request = Request::get(RequestPath::new(PATH).segment(id)?);
         self.send_json(request, &format!("get erasure {id}")).await
     }
 
     /// Fetches one page of erasures, oldest first.
-    pub(crate) async fn erasures_page(&self, query: &PageQuery<'_>) -> Result<Erasures, ClientError> {
+    pub async fn erasures_page(&self, query: &PageQuery<'_>) -> Result<Erasures, ClientError> {
         let request = Request::get(query.apply(RequestPath::new(PATH)));
         self.send_json(request, "list the erasures").await
     }

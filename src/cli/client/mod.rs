@@ -5,17 +5,17 @@
 //! and only idempotent requests. Response bodies are limited in size, and every failure becomes a
 //! [`ClientError`] that names the operation.
 
-pub(crate) mod cluster;
-pub(crate) mod credentials;
+pub mod cluster;
+pub mod credentials;
 mod data;
 mod departures;
 mod erasures;
 mod hint;
-pub(crate) mod options;
-pub(crate) mod placements;
-pub(crate) mod s3;
-pub(crate) mod sso;
-pub(crate) mod types;
+pub mod options;
+pub mod placements;
+pub mod s3;
+pub mod sso;
+pub mod types;
 
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -27,17 +27,17 @@ use hyper::Method;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::de::DeserializeOwned;
 
-use crate::cli::endpoints::BaseUrl;
-use crate::cli::limits;
+use crate::endpoints::BaseUrl;
+use crate::limits;
 
-pub(crate) use atoll_client::ClientError;
-pub(crate) use atoll_client::node::{DotSegment, Request, RequestPath};
-pub(crate) use hint::hint;
+pub use atoll_client::ClientError;
+pub use atoll_client::node::{DotSegment, Request, RequestPath};
+pub use hint::hint;
 use options::{Consistency, RequestOptions};
 
 /// A [`NodeClient`] with the command line's credentials and the administrative requests.
 #[derive(Debug, Clone)]
-pub(crate) struct Client {
+pub struct Client {
     node: NodeClient,
     base: BaseUrl,
 }
@@ -57,17 +57,17 @@ impl DerefMut for Client {
 }
 
 /// A response in two forms: untyped JSON for `--json` output, and the parsed value.
-pub(crate) type WithRawJson<T> = (serde_json::Value, T);
+pub type WithRawJson<T> = (serde_json::Value, T);
 
 impl Client {
     /// Creates a client for one node. Connects on first use.
-    pub(crate) fn new(base: BaseUrl, options: &RequestOptions) -> Result<Self, ClientError> {
+    pub fn new(base: BaseUrl, options: &RequestOptions) -> Result<Self, ClientError> {
         let node_timeout = Duration::from_millis(options.timeout_ms);
         Self::with_timeout(base, options, node_timeout.saturating_add(limits::TIMEOUT_GRACE))
     }
 
     /// Like [`Client::new`], but times out after `timeout` regardless of the server-side deadline.
-    pub(crate) fn with_timeout(
+    pub fn with_timeout(
         base: BaseUrl,
         options: &RequestOptions,
         timeout: Duration,
@@ -85,7 +85,7 @@ impl Client {
     }
 
     /// Creates a client that sends no `Authorization` header.
-    pub(crate) fn without_key(
+    pub fn without_key(
         base: BaseUrl,
         options: &RequestOptions,
         timeout: Duration,
@@ -99,7 +99,7 @@ impl Client {
 
     /// Checks that the endpoint is reachable, so that a wrong address is detected before a command
     /// starts its work. Any HTTP response counts as success, except an `invalid_request` error.
-    pub(crate) async fn probe(&self) -> Result<(), ClientError> {
+    pub async fn probe(&self) -> Result<(), ClientError> {
         let request = Request::get(RequestPath::new("/health/live"));
         match self
             .send(request, &|| "check whether the node is live".to_owned())

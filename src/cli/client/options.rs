@@ -4,49 +4,48 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
+use atoll_core::model::cluster::placement::PlacementName;
+use atoll_core::model::limits::REQUEST_TIMEOUT_MS_MAX;
 use clap::Args;
 use clap::builder::OsStringValueParser;
 
-use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
-use crate::model::limits::REQUEST_TIMEOUT_MS_MAX;
-use crate::model::placement::PlacementName;
-
-pub(crate) use atoll_client::Consistency;
+pub use atoll_client::Consistency;
 
 /// Consistency, timeout, authentication and TLS options for requests.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct RequestOptions {
+pub struct RequestOptions {
     /// Consistency level for reads and writes [default: the namespace's default level]
     #[arg(long, value_name = "LEVEL", global = true, help_heading = "Connection")]
-    pub(crate) consistency: Option<Consistency>,
+    pub consistency: Option<Consistency>,
 
     /// Session token from an earlier response (shown by `--json`); guarantees that this request
     /// sees at least the same state
     #[arg(long, value_name = "TOKEN", global = true, help_heading = "Connection")]
-    pub(crate) session: Option<String>,
+    pub session: Option<String>,
 
     /// Fail without effect if the endpoint leads to another region. Use with a global DNS name,
     /// because idempotency keys replicate asynchronously
     #[arg(long, value_name = "REGION", global = true, help_heading = "Connection")]
-    pub(crate) expect_region: Option<String>,
+    pub expect_region: Option<String>,
 
     /// Region that received the first attempt of a write with the same idempotency key
     #[arg(long, value_name = "REGION", global = true, help_heading = "Connection")]
-    pub(crate) retry_of: Option<String>,
+    pub retry_of: Option<String>,
 
     /// Placement of a new namespace or bucket, or the placement that a listing or a cluster command
     /// applies to; `global` selects the data that all regions store
     #[arg(long, value_name = "NAME", global = true, help_heading = "Connection")]
-    pub(crate) placement: Option<PlacementName>,
+    pub placement: Option<PlacementName>,
 
     /// Log in as an admin with the cluster's auth.key [default: the key in ATOLL_KEY, or the key
     /// saved by `atoll login`]
     #[arg(long, value_name = "FILE", global = true, help_heading = "Connection")]
-    pub(crate) auth_key: Option<PathBuf>,
+    pub auth_key: Option<PathBuf>,
 
     /// A key that takes precedence over all other credential sources.
     #[arg(skip)]
-    pub(crate) key: Option<BearerKey>,
+    pub key: Option<BearerKey>,
 
     /// Server-side timeout for each request, in milliseconds
     #[arg(
@@ -57,7 +56,7 @@ pub(crate) struct RequestOptions {
         global = true,
         help_heading = "Connection"
     )]
-    pub(crate) timeout_ms: u64,
+    pub timeout_ms: u64,
 
     /// CA certificates for https:// endpoints, such as the cluster's ca.pem [default: the CA saved
     /// by `atoll login`, or else the system's CAs]
@@ -69,40 +68,40 @@ pub(crate) struct RequestOptions {
         global = true,
         help_heading = "Connection"
     )]
-    pub(crate) ca: Option<OsString>,
+    pub ca: Option<OsString>,
 }
 
 impl RequestOptions {
     /// Returns the CA file, if set. An empty value, as from a blank environment variable, counts as
     /// unset.
-    pub(crate) fn ca_file(&self) -> Option<&Path> {
+    pub fn ca_file(&self) -> Option<&Path> {
         self.ca.as_deref().filter(|path| !path.is_empty()).map(Path::new)
     }
 }
 
 /// A credential of the form `ID.SECRET`. Redacted in debug output.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct BearerKey(pub(super) String);
+pub struct BearerKey(pub(super) String);
 
 impl BearerKey {
     /// Returns the well-known credential for anonymous S3 requests.
-    pub(crate) fn anonymous() -> Self {
+    pub fn anonymous() -> Self {
         Self(format!("{ANONYMOUS_ID}.{ANONYMOUS_SECRET}"))
     }
 
     /// Returns the ID and the secret.
-    pub(crate) fn parts(&self) -> (&str, &str) {
+    pub fn parts(&self) -> (&str, &str) {
         self.0.split_once('.').expect("a key always contains a dot")
     }
 
     /// Returns the value of the `Authorization` header.
-    pub(crate) fn authorization(&self) -> String {
+    pub fn authorization(&self) -> String {
         format!("Bearer {}", self.0)
     }
 
     /// Extracts an `ID.SECRET` key from pasted text. Ignores surrounding quotes, byte order marks
     /// and words such as `Bearer`. Returns `None` unless the text contains exactly one key.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let is_key_char = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
         let words = text.split(|letter: char| !is_key_char(letter));
         let mut keys = words.filter(|word| word.contains('.'));
@@ -120,7 +119,7 @@ impl fmt::Debug for BearerKey {
 #[cfg(test)]
 impl RequestOptions {
     /// Returns the default options.
-    pub(crate) fn for_test() -> Self {
+    pub fn for_test() -> Self {
         Self {
             consistency: None,
             session: None,

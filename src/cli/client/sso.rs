@@ -7,19 +7,19 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use atoll_api::v1::auth::{SignInOptions, TokenRequest, Tokens};
+use atoll_auth::new_secret;
+use atoll_auth::oidc::code_challenge;
+use atoll_core::model::limits::HEAD_BYTES_MAX;
 use hyper::Method;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::api::v1::auth::{SignInOptions, TokenRequest, Tokens};
-use crate::auth::new_secret;
-use crate::auth::oidc::code_challenge;
-use crate::cli::client::options::RequestOptions;
-use crate::cli::client::{Client, ClientError, Request, RequestPath};
-use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::{CliError, note};
-use crate::model::limits::HEAD_BYTES_MAX;
+use crate::client::options::RequestOptions;
+use crate::client::{Client, ClientError, Request, RequestPath};
+use crate::endpoints::BaseUrl;
+use crate::error::{CliError, note};
 
 /// Timeout for a request to the node, which may send several requests to the provider.
 const NODE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -31,7 +31,7 @@ const PAGE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nConnection:
 type Parameters = BTreeMap<String, String>;
 
 /// Signs in with `provider`, or with the only configured provider. A `port` of 0 selects a free port.
-pub(crate) async fn sign_in(
+pub async fn sign_in(
     node: &BaseUrl,
     options: &RequestOptions,
     provider: Option<String>,

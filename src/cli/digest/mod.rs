@@ -6,17 +6,17 @@ mod compare;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use atoll_api::v1::cluster::digest::Digest;
+use atoll_api::v1::cluster::exposure::Exposure;
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::api::v1::cluster::digest::Digest;
-use crate::api::v1::cluster::exposure::Exposure;
-use crate::cli::client::Client;
-use crate::cli::client_command::Context;
-use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::survey::{self, NodeQueryResult, SurveyTarget};
-use crate::cli::{exposure, text};
+use crate::client::Client;
+use crate::client_command::Context;
+use crate::endpoints::SurveyArgs;
+use crate::error::{CliError, CommandOutcome};
+use crate::survey::{self, NodeQueryResult, SurveyTarget};
+use crate::{exposure, text};
 use compare::{DigestComparison, Verdict, compare};
 
 /// Interval between polls with `--wait`.
@@ -42,7 +42,7 @@ Regions without an endpoint are queried through one of the given nodes, and are 
 Each placement is compared among its own regions. --placement restricts the check to one placement.
 
 Exits with 0 only if all regions responded, are equal and report no missing object data, and with 1 otherwise. While clients are writing, regions differ by the changes in flight. A partition is reported as diverged only if it differs between regions that have applied the same changes.")]
-pub(crate) struct DigestArgs {
+pub struct DigestArgs {
     #[command(flatten)]
     survey: SurveyArgs,
     /// Poll until the regions are equal and have all object data, for at most this many seconds
@@ -58,7 +58,7 @@ struct Survey {
 }
 
 /// Runs `digest`.
-pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: DigestArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     let deadline = tokio::time::Instant::now() + args.wait.map_or(MEASUREMENT_WAIT, Duration::from_secs);
     let selected = context.connection.options.placement;
@@ -253,10 +253,11 @@ fn as_json(survey: &Survey, comparison: &DigestComparison) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::cluster::exposure::TransferBacklog;
+
     use super::*;
-    use crate::cli::client::ClientError;
-    use crate::cli::endpoints::{BaseUrl, NodeEndpoint};
-    use crate::model::exposure::TransferBacklog;
+    use crate::client::ClientError;
+    use crate::endpoints::{BaseUrl, NodeEndpoint};
 
     /// Returns the text and JSON output for the given root hashes. `None` is a node that did not
     /// respond.

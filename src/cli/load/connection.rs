@@ -14,11 +14,10 @@ use super::nodes::LoadNodes;
 use super::record::InputRecord;
 use super::shared::LoadState;
 use super::stats::StopReason;
-use crate::cli::args::random_key;
-use crate::cli::backoff;
-use crate::cli::client::ClientError;
-use crate::cli::client::types::{PutOptions, RecordName};
-use crate::cli::limits;
+use crate::args::random_key;
+use crate::client::ClientError;
+use crate::client::types::{PutOptions, RecordName};
+use crate::{backoff, limits};
 
 /// Value of `Atoll-Retry` before the first response. The node then checks all regions.
 const UNKNOWN_REGION: &str = "unknown";
@@ -35,18 +34,18 @@ struct Invocation {
 struct UncertainWrite(ClientError);
 
 /// A queued or in-flight record.
-pub(crate) struct LoadJob {
+pub struct LoadJob {
     /// Line number in the input.
-    pub(crate) line: u64,
-    pub(crate) record: InputRecord,
+    pub line: u64,
+    pub record: InputRecord,
     /// Permit that counts this record toward the limit on buffered bytes. Released when the job is
     /// dropped.
     #[expect(dead_code, reason = "releases the permit on drop")]
-    pub(crate) memory: OwnedSemaphorePermit,
+    pub memory: OwnedSemaphorePermit,
 }
 
 /// Worker that sends the records from one queue.
-pub(crate) struct LoadWorker {
+pub struct LoadWorker {
     pub(super) nodes: Arc<LoadNodes>,
     /// Index of this connection's default node in `nodes`.
     pub(super) node_index: usize,
@@ -58,7 +57,7 @@ pub(crate) struct LoadWorker {
 impl LoadWorker {
     /// Writes queued records until the queue is closed. If the bulk load is stopped early, the
     /// remaining records are counted as unconfirmed.
-    pub(crate) async fn run(mut self, mut jobs: mpsc::Receiver<LoadJob>) {
+    pub async fn run(mut self, mut jobs: mpsc::Receiver<LoadJob>) {
         let shared = &self.shared;
         while let Some(job) = jobs.recv().await {
             let started = Instant::now();

@@ -5,10 +5,10 @@
 
 use csv_core::{ReadFieldResult, ReaderBuilder, Terminator};
 
-use crate::cli::limits;
+use crate::limits;
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CsvError {
+pub enum CsvError {
     #[error("expected two columns, key and value; found {0}")]
     Columns(usize),
     #[error("a quoted field is never closed")]

@@ -15,18 +15,22 @@ use tokio::io::AsyncBufRead;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use super::connection::{LoadWorker, LoadJob};
+use super::connection::{LoadJob, LoadWorker};
 use super::line::Overrides;
 use super::nodes::LoadNodes;
 use super::record::{InputRecord, InputRecordError, InputRecordReader};
 use super::shared::LoadState;
-use super::stats::{StopReason, LoadSummary};
-use crate::cli::limits;
-use crate::cli::lines::LineReader;
+use super::stats::{LoadSummary, StopReason};
+use crate::limits;
+use crate::lines::LineReader;
 
 /// Writes the records in `input` to the cluster until the input ends or the bulk load is stopped.
 /// Connections are spread across the nodes.
-pub(crate) async fn load(input: impl AsyncBufRead + Unpin, nodes: LoadNodes, shared: &Arc<LoadState>) -> LoadSummary {
+pub async fn load(
+    input: impl AsyncBufRead + Unpin,
+    nodes: LoadNodes,
+    shared: &Arc<LoadState>,
+) -> LoadSummary {
     let started = Instant::now();
     tokio::select! {
         () = feed(input, Arc::new(nodes), shared) => {}

@@ -14,12 +14,12 @@ use axum::routing::put;
 
 use super::nodes::LoadNodes;
 use super::shared::LoadState;
-use super::stats::{StopReason, LoadSummary};
+use super::stats::{LoadSummary, StopReason};
 use super::{LoadArgs, engine};
-use crate::cli::client::Client;
-use crate::cli::client::options::RequestOptions;
-use crate::cli::endpoints::BaseUrl;
-use crate::cli::fake_node::{self, unreachable_url};
+use crate::client::Client;
+use crate::client::options::RequestOptions;
+use crate::endpoints::BaseUrl;
+use crate::fake_node::{self, unreachable_url};
 
 /// State and fault injection settings of the fake node.
 #[derive(Default)]

@@ -3,28 +3,28 @@
 mod connection;
 mod csv;
 mod engine;
-pub(crate) mod line;
+pub mod line;
 #[cfg(test)]
 mod load_test;
 mod nodes;
 mod progress;
-pub(crate) mod record;
+pub mod record;
 mod shared;
 mod stats;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use atoll_core::model::ids::Namespace;
 use clap::Args;
 use tokio::fs::File;
 use tokio::io::{AsyncBufRead, BufReader};
 
-use crate::cli::args::hint_if_terminal;
-use crate::cli::client::Client;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::limits;
-use crate::model::ids::Namespace;
+use crate::args::hint_if_terminal;
+use crate::client::Client;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::limits;
 use nodes::LoadNodes;
 use record::InputFormat;
 use shared::LoadState;
@@ -45,7 +45,7 @@ Tab-separated: the text before the first tab is the key, and the rest of the lin
 JSON lines with a \"type\" field, as written by `atoll export`, load records of any type. Expired records are skipped.
 
 Malformed lines and rejected records are counted and reported with their line numbers. The remaining records are still loaded, and the exit code is 1. Transient failures (429, 503, lost connections) are retried. It is safe to load the same file again.")]
-pub(crate) struct LoadArgs {
+pub struct LoadArgs {
     /// Input file; `-` reads stdin
     file: PathBuf,
     /// Namespace to load the records into
@@ -83,7 +83,7 @@ pub(crate) struct LoadArgs {
 }
 
 /// Runs `load`.
-pub(crate) async fn run(mut args: LoadArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(mut args: LoadArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let connection = &context.connection;
     let clients = connection.nodes().into_iter();
     let clients = clients.map(|node| Client::new(node, &connection.options));

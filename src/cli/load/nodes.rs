@@ -6,9 +6,10 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::cli::client::{Client, ClientError};
-use crate::model::ids::{Key, Namespace, PartitionCount};
-use crate::model::partitioning::partition_of;
+use atoll_core::model::ids::{Key, Namespace, PartitionCount};
+use atoll_core::model::partitions::partitioning::partition_of;
+
+use crate::client::{Client, ClientError};
 
 /// Sentinel in the leader cache. The partition's leader is either unknown or not one of the target
 /// nodes.
@@ -16,7 +17,7 @@ const UNKNOWN: usize = usize::MAX;
 
 /// The nodes that a bulk load writes to.
 #[derive(Debug)]
-pub(crate) struct LoadNodes {
+pub struct LoadNodes {
     /// One client per target node. Never empty.
     clients: Vec<Client>,
     /// Cache of partition leaders. `None` if there is only one target node, the nodes span several
@@ -35,7 +36,7 @@ struct Leaders {
 
 impl LoadNodes {
     /// Creates a set of target nodes that does not route records to partition leaders.
-    pub(crate) fn new(clients: Vec<Client>) -> Self {
+    pub fn new(clients: Vec<Client>) -> Self {
         assert!(!clients.is_empty(), "a load needs at least one node");
         Self {
             clients,
@@ -45,7 +46,7 @@ impl LoadNodes {
 
     /// Checks that all nodes are reachable and sets up routing to partition leaders. A wrong
     /// address therefore causes one error at startup instead of an error for every input line.
-    pub(crate) async fn connect(clients: Vec<Client>) -> Result<Self, ClientError> {
+    pub async fn connect(clients: Vec<Client>) -> Result<Self, ClientError> {
         for client in &clients {
             client.probe().await?;
         }
@@ -56,20 +57,20 @@ impl LoadNodes {
         Ok(nodes)
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.clients.len()
     }
 
     /// Returns the client for the record's leader, or the client at index `default_index` if the
     /// leader is unknown.
-    pub(crate) fn client(&self, default_index: usize, record: (&Namespace, &Key)) -> &Client {
+    pub fn client(&self, default_index: usize, record: (&Namespace, &Key)) -> &Client {
         let leader = self.leaders.as_ref().and_then(|leaders| leaders.get(record));
         &self.clients[leader.unwrap_or(default_index)]
     }
 
     /// Caches the leader that a response reported for the record's partition. `None` clears the
     /// entry.
-    pub(crate) fn update_leader(&self, record: (&Namespace, &Key), leader: Option<&str>) {
+    pub fn update_leader(&self, record: (&Namespace, &Key), leader: Option<&str>) {
         if let Some(leaders) = &self.leaders {
             let index = leader.and_then(|leader| leaders.names.iter().position(|name| name == leader));
             leaders

@@ -9,8 +9,8 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use parking_lot::Mutex;
 
 use super::stats::{LineCounts, LoadStats};
-use crate::cli::error::note;
-use crate::cli::{limits, text};
+use crate::error::note;
+use crate::{limits, text};
 
 /// Refresh interval of the progress bar, short enough to appear responsive.
 const BAR_INTERVAL: Duration = Duration::from_millis(200);
@@ -20,7 +20,7 @@ const BAR_INTERVAL: Duration = Duration::from_millis(200);
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Prints the progress and errors of a bulk load.
-pub(crate) struct LoadProgress {
+pub struct LoadProgress {
     /// The progress bar, or `None` if stderr is not a terminal.
     bar: Option<ProgressBar>,
     input_size_bytes: Option<u64>,
@@ -28,7 +28,7 @@ pub(crate) struct LoadProgress {
 }
 
 impl LoadProgress {
-    pub(crate) fn new(input_size_bytes: Option<u64>) -> Self {
+    pub fn new(input_size_bytes: Option<u64>) -> Self {
         Self {
             bar: io::stderr().is_terminal().then(|| bar(input_size_bytes)),
             input_size_bytes,
@@ -38,7 +38,7 @@ impl LoadProgress {
 
     /// Prints an error above the bar. Errors beyond [`limits::ERRORS_PRINTED_MAX`] are only
     /// counted.
-    pub(crate) fn error(&self, message: &str) {
+    pub fn error(&self, message: &str) {
         let printed = self.errors_printed.fetch_add(1, Ordering::Relaxed);
         if printed < limits::ERRORS_PRINTED_MAX {
             self.print(&format!("atoll: {}", text::escape_lines(message)));
@@ -55,7 +55,7 @@ impl LoadProgress {
     }
 
     /// Periodically reports the progress in `stats`. Never returns.
-    pub(crate) async fn report_periodically(&self, stats: &Mutex<LoadStats>) {
+    pub async fn report_periodically(&self, stats: &Mutex<LoadStats>) {
         let interval = if self.bar.is_some() {
             BAR_INTERVAL
         } else {
@@ -84,7 +84,7 @@ impl LoadProgress {
     }
 
     /// Clears the progress bar.
-    pub(crate) fn finish(&self) {
+    pub fn finish(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }

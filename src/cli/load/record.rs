@@ -2,15 +2,15 @@
 
 use std::time::SystemTime;
 
+use atoll_core::model::ids::{Key, NameError};
+use atoll_core::model::limits;
 use bytes::Bytes;
 use clap::ValueEnum;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::csv::{CsvError, CsvReader};
-use super::line::{RecordLine, LineError, Overrides};
-use crate::model::ids::{Key, NameError};
-use crate::model::limits;
+use super::line::{LineError, Overrides, RecordLine};
 
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 const BINARY: &str = "application/octet-stream";
@@ -18,7 +18,7 @@ const JSON: &str = "application/json";
 
 /// Input format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum InputFormat {
+pub enum InputFormat {
     /// Key, tab, value; the value is the rest of the line, including any quotes
     Tsv,
     /// Two columns separated by a comma, semicolon or tab, with optional quoting
@@ -31,7 +31,7 @@ impl InputFormat {
     /// Detects the input format from the first non-blank line. The line is NDJSON only if it starts
     /// with `{` followed by a quote or `}`. A TSV key such as `{tag}name` is therefore not mistaken
     /// for JSON.
-    pub(crate) fn detect(line: &[u8]) -> Self {
+    pub fn detect(line: &[u8]) -> Self {
         let object = line
             .trim_ascii_start()
             .strip_prefix(b"{")
@@ -45,16 +45,16 @@ impl InputFormat {
 
 /// Turns lines of input into records.
 #[derive(Debug)]
-pub(crate) struct InputRecordReader {
+pub struct InputRecordReader {
     format: Option<InputFormat>,
     csv: Option<CsvReader>,
     /// Applies to typed lines. Other lines are overridden when they are sent.
-    pub(crate) overrides: Overrides,
+    pub overrides: Overrides,
 }
 
 impl InputRecordReader {
     /// Creates a reader. If `format` is `None`, it is detected from the first non-blank line.
-    pub(crate) fn new(format: Option<InputFormat>) -> Self {
+    pub fn new(format: Option<InputFormat>) -> Self {
         Self {
             format,
             csv: None,
@@ -64,7 +64,7 @@ impl InputRecordReader {
 
     /// Parses one line. `line` is `None` if the line was too long. Returns `None` for blank lines,
     /// for expired records and while a CSV record is incomplete.
-    pub(crate) fn read(&mut self, line: Option<Vec<u8>>) -> Option<Result<InputRecord, InputRecordError>> {
+    pub fn read(&mut self, line: Option<Vec<u8>>) -> Option<Result<InputRecord, InputRecordError>> {
         let Some(line) = line else {
             self.csv = None;
             return Some(Err(InputRecordError::LineTooLong));
@@ -88,7 +88,7 @@ impl InputRecordReader {
     }
 
     /// Returns an error if the input ended in the middle of a record.
-    pub(crate) fn finish(&self) -> Option<InputRecordError> {
+    pub fn finish(&self) -> Option<InputRecordError> {
         let has_partial_record = self.csv.as_ref().is_some_and(CsvReader::has_partial_record);
         has_partial_record.then_some(InputRecordError::Csv(CsvError::QuoteNotClosed))
     }
@@ -96,17 +96,17 @@ impl InputRecordReader {
 
 /// A register to write, or a batch that writes a record of any type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct InputRecord {
-    pub(crate) key: Key,
-    pub(crate) value: Bytes,
+pub struct InputRecord {
+    pub key: Key,
+    pub value: Bytes,
     /// Content type inferred from the line.
-    pub(crate) content_type: &'static str,
+    pub content_type: &'static str,
     /// Whether `value` is the body of a batch.
-    pub(crate) is_batch: bool,
+    pub is_batch: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum InputRecordError {
+pub enum InputRecordError {
     #[error(
         "no tab: expected key<TAB>value; use --format csv for spreadsheets, or one JSON object \
          per line (`jq -c '.[]'`)"
@@ -190,12 +190,14 @@ fn is_typed(line: &[u8]) -> bool {
 fn parse_typed(line: &[u8], overrides: &Overrides) -> Result<Option<InputRecord>, InputRecordError> {
     let line: RecordLine = serde_json::from_slice(line).map_err(InputRecordError::TypedJson)?;
     let key = Key::new(&line.key)?;
-    Ok(line.to_batch(overrides, SystemTime::now())?.map(|body| InputRecord {
-        key,
-        value: body.into(),
-        content_type: JSON,
-        is_batch: true,
-    }))
+    Ok(line
+        .to_batch(overrides, SystemTime::now())?
+        .map(|body| InputRecord {
+            key,
+            value: body.into(),
+            content_type: JSON,
+            is_batch: true,
+        }))
 }
 
 /// Parses an NDJSON line. A string value is decoded, and any other value is kept as verbatim JSON.
@@ -253,9 +255,15 @@ mod tests {
             ok_record("vim", b"2:9.0", TEXT)
         );
         assert_eq!(parse(b"k\ta\tb", InputFormat::Tsv), ok_record("k", b"a\tb", TEXT));
-        assert_eq!(parse(b"k\t\"a\"", InputFormat::Tsv), ok_record("k", b"\"a\"", TEXT));
+        assert_eq!(
+            parse(b"k\t\"a\"", InputFormat::Tsv),
+            ok_record("k", b"\"a\"", TEXT)
+        );
         assert_eq!(parse(b"k\t", InputFormat::Tsv), ok_record("k", b"", TEXT));
-        assert_eq!(parse(b"k\t\xff", InputFormat::Tsv), ok_record("k", b"\xff", BINARY));
+        assert_eq!(
+            parse(b"k\t\xff", InputFormat::Tsv),
+            ok_record("k", b"\xff", BINARY)
+        );
     }
 
     #[test]
@@ -304,7 +312,11 @@ mod tests {
                 InputFormat::Ndjson,
                 "UTC time",
             ),
-            (b"{\"key\":1,\"value\":1}", InputFormat::Ndjson, "expected a string"),
+            (
+                b"{\"key\":1,\"value\":1}",
+                InputFormat::Ndjson,
+                "expected a string",
+            ),
             (
                 b"{\"key\":\"k\",\"value\":1,\"ttl\":3}",
                 InputFormat::Ndjson,
@@ -325,7 +337,11 @@ mod tests {
     #[test]
     fn format_is_detected_from_first_line() {
         for line in ["{\"key\": 1}", " { \"key\"", "{}"] {
-            assert_eq!(InputFormat::detect(line.as_bytes()), InputFormat::Ndjson, "{line}");
+            assert_eq!(
+                InputFormat::detect(line.as_bytes()),
+                InputFormat::Ndjson,
+                "{line}"
+            );
         }
         for line in ["vim\t9.1", "{tag}key\tvalue", "{", "[1]"] {
             assert_eq!(InputFormat::detect(line.as_bytes()), InputFormat::Tsv, "{line}");

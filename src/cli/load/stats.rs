@@ -5,7 +5,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::cli::text;
+use crate::text;
 
 /// Highest latency that the histogram tracks. Higher values are clamped. Large enough to cover the
 /// retries of one record.
@@ -13,29 +13,29 @@ const LATENCY_MICROS_MAX: u64 = 3_600_000_000;
 
 /// Counts of input lines by outcome.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub(crate) struct LineCounts {
-    pub(crate) loaded: u64,
+pub struct LineCounts {
+    pub loaded: u64,
     /// Records that were rejected or ran out of retries.
-    pub(crate) failed: u64,
+    pub failed: u64,
     /// Lines that could not be parsed.
-    pub(crate) malformed: u64,
+    pub malformed: u64,
     /// Records that were unsent or unacknowledged when the load was stopped.
-    pub(crate) unconfirmed: u64,
-    pub(crate) retries: u64,
-    pub(crate) value_bytes: u64,
+    pub unconfirmed: u64,
+    pub retries: u64,
+    pub value_bytes: u64,
 }
 
 /// Statistics of a bulk load in progress.
-pub(crate) struct LoadStats {
-    pub(crate) counts: LineCounts,
-    pub(crate) input_bytes: u64,
+pub struct LoadStats {
+    pub counts: LineCounts,
+    pub input_bytes: u64,
     latencies: Histogram<u64>,
 }
 
 /// Reason why a load stopped before the end of its input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum StopReason {
+pub enum StopReason {
     /// The user pressed Ctrl-C.
     Interrupted,
     TooManyErrors,
@@ -48,26 +48,26 @@ pub(crate) enum StopReason {
 /// The result of a load. Latencies are from a record's first attempt to its acknowledgement,
 /// retries included.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct LoadSummary {
+pub struct LoadSummary {
     #[serde(flatten)]
-    pub(crate) counts: LineCounts,
-    pub(crate) duration_seconds: f64,
-    pub(crate) rate_per_second: f64,
-    pub(crate) p50_ms: f64,
-    pub(crate) p99_ms: f64,
-    pub(crate) max_ms: f64,
-    pub(crate) stopped: Option<StopReason>,
+    pub counts: LineCounts,
+    pub duration_seconds: f64,
+    pub rate_per_second: f64,
+    pub p50_ms: f64,
+    pub p99_ms: f64,
+    pub max_ms: f64,
+    pub stopped: Option<StopReason>,
 }
 
 impl LineCounts {
     /// Returns the number of failed and malformed lines.
-    pub(crate) fn errors(&self) -> u64 {
+    pub fn errors(&self) -> u64 {
         self.failed + self.malformed
     }
 }
 
 impl LoadStats {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         let latencies = Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, 3);
         Self {
             counts: LineCounts::default(),
@@ -77,7 +77,7 @@ impl LoadStats {
     }
 
     /// Counts an acknowledged record. `latency` is measured from the first attempt.
-    pub(crate) fn record_loaded(&mut self, latency: Duration, value_bytes: usize) {
+    pub fn record_loaded(&mut self, latency: Duration, value_bytes: usize) {
         self.counts.loaded += 1;
         self.counts.value_bytes += value_bytes as u64;
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
@@ -85,7 +85,7 @@ impl LoadStats {
     }
 
     /// Builds the summary of a load that ran for `duration`.
-    pub(crate) fn summarize(&self, duration: Duration, stopped: Option<StopReason>) -> LoadSummary {
+    pub fn summarize(&self, duration: Duration, stopped: Option<StopReason>) -> LoadSummary {
         let milliseconds = |micros: u64| micros as f64 / 1000.0;
         let quantile = |quantile| milliseconds(self.latencies.value_at_quantile(quantile));
         let seconds = duration.as_secs_f64();
@@ -107,12 +107,12 @@ impl LoadStats {
 
 impl LoadSummary {
     /// Whether every line of the input is in the store.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.counts.errors() == 0 && self.counts.unconfirmed == 0 && self.stopped.is_none()
     }
 
     /// Formats the summary as human-readable lines.
-    pub(crate) fn lines(&self) -> Vec<String> {
+    pub fn lines(&self) -> Vec<String> {
         let counts = &self.counts;
         let mut lines = vec![format!(
             "loaded    {} in {} ({:.0}/s)",

@@ -1,8 +1,8 @@
 //! Commands that run nodes or inspect their data directories.
 
 mod serve;
-pub(crate) mod signals;
-pub(crate) mod telemetry;
+pub mod signals;
+pub mod telemetry;
 mod verify;
 
 use std::error::Error;
@@ -14,10 +14,11 @@ use tokio::runtime::Runtime;
 pub(super) use serve::ServeArgs;
 pub(super) use verify::VerifyArgs;
 
-use crate::cli::error::note;
-use crate::node::LogGuard;
-use crate::ports::error_chain;
-use crate::storage::permissions;
+use atoll_node::LogGuard;
+use atoll_runtime::env::error_chain;
+use atoll_storage::permissions;
+
+use crate::error::note;
 use signals::ProcessSignals;
 
 /// Idle time after which a thread of the blocking pool exits.
@@ -43,7 +44,7 @@ pub(super) fn fail(error: &dyn Error) -> ExitCode {
 
 /// Runs a server to completion. Signal handlers are installed before anything else is started, so
 /// that signals during startup are deferred instead of killing the process.
-pub(crate) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
+pub fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
     start_logs: impl FnOnce() -> LogGuard,
     server: impl FnOnce(ProcessSignals) -> F,
 ) -> ExitCode {

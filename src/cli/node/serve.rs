@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use atoll_core::config::host_port::HostPortError;
+use atoll_core::config::{ClusterConfig, ConfigError, HostPort};
+use atoll_core::model::ids::{NameError, NodeId, RegionId};
+use atoll_node::{ConfigFile, Node, NodeOptions, StartError};
+use atoll_runtime::env::error_chain;
 use clap::Args;
 use clap::builder::OsStringValueParser;
 
-use crate::cli::node::signals::{ServerSignal, ProcessSignals};
-use crate::cli::node::telemetry::TelemetryArgs;
-use crate::config::host_port::HostPortError;
-use crate::config::{ClusterConfig, ConfigError, HostPort};
-use crate::model::ids::{NameError, NodeId, RegionId};
-use crate::node::{ConfigFile, Node, NodeOptions, StartError};
-use crate::ports::error_chain;
+use crate::node::signals::{ProcessSignals, ServerSignal};
+use crate::node::telemetry::TelemetryArgs;
 
 /// Arguments of `atoll serve`.
 #[derive(Debug, Args)]
@@ -27,7 +27,7 @@ use crate::ports::error_chain;
 Ctrl-C or SIGTERM shuts down gracefully, and a second signal exits immediately. Acknowledged writes are safe in both cases.
 SIGHUP reloads regions.toml, the certificates and auth.key, like `atoll config reload`.
 After SIGTERM, probes return 503 for [http] drain_ms before requests are rejected, so that load balancers can route traffic elsewhere.")]
-pub(crate) struct ServeArgs {
+pub struct ServeArgs {
     /// Cluster configuration file
     #[arg(long, value_name = "FILE", default_value = "regions.toml")]
     config: PathBuf,
@@ -94,7 +94,7 @@ fn parse_peer(text: &str) -> Result<(RegionId, HostPort), String> {
 
 impl ServeArgs {
     /// Runs the node until a signal arrives.
-    pub(crate) fn run(self) -> ExitCode {
+    pub fn run(self) -> ExitCode {
         let telemetry = self.telemetry.clone();
         super::run(|| telemetry.start_logs(), |signals| self.serve(signals))
     }

@@ -7,11 +7,11 @@ use std::io::{self, IsTerminal as _};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::cli::error::note;
+use crate::error::note;
 
 /// A signal received by a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ServerSignal {
+pub enum ServerSignal {
     /// SIGINT: an interactive shutdown request.
     Interrupt,
     /// SIGTERM: a shutdown request from a process supervisor.
@@ -21,7 +21,7 @@ pub(crate) enum ServerSignal {
 }
 
 /// Listeners for the signals that a server handles.
-pub(crate) struct ProcessSignals {
+pub struct ProcessSignals {
     interrupt: Signal,
     terminate: Signal,
     hang_up: Signal,
@@ -31,7 +31,7 @@ pub(crate) struct ProcessSignals {
 }
 
 impl ProcessSignals {
-    pub(crate) fn new() -> Result<Self, std::io::Error> {
+    pub fn new() -> Result<Self, std::io::Error> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
@@ -41,7 +41,7 @@ impl ProcessSignals {
     }
 
     /// Waits for the next signal.
-    pub(crate) async fn next(&mut self) -> ServerSignal {
+    pub async fn next(&mut self) -> ServerSignal {
         tokio::select! {
             _ = self.interrupt.recv() => ServerSignal::Interrupt,
             _ = self.terminate.recv() => ServerSignal::Terminate,
@@ -50,7 +50,7 @@ impl ProcessSignals {
     }
 
     /// Waits for SIGINT or SIGTERM. A SIGHUP stays pending for the next call to [`Self::next`].
-    pub(crate) async fn wait_for_shutdown(&mut self) {
+    pub async fn wait_for_shutdown(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
@@ -58,13 +58,13 @@ impl ProcessSignals {
     }
 
     /// Waits for SIGINT or SIGTERM, or for the terminal to close.
-    #[cfg_attr(not(feature = "lab"), allow(dead_code, reason = "only `lab` calls this"))]
-    pub(crate) async fn wait_for_foreground_shutdown(&mut self) {
+    #[cfg_attr(not(feature = "devtools"), allow(dead_code, reason = "only `lab` calls this"))]
+    pub async fn wait_for_foreground_shutdown(&mut self) {
         while self.next().await == ServerSignal::HangUp && !self.has_terminal {}
     }
 
     /// Runs `stopping` to completion. Exits the process immediately on another SIGINT or SIGTERM.
-    pub(crate) async fn finish_or_exit(&mut self, stopping: impl Future<Output = ()>) {
+    pub async fn finish_or_exit(&mut self, stopping: impl Future<Output = ()>) {
         tokio::select! {
             () = stopping => {}
             () = self.wait_for_shutdown() => {

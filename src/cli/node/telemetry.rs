@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
+use atoll_node::{LogGuard, OtlpError, OtlpSink, init_telemetry};
+use atoll_runtime::env::error_chain;
+use atoll_runtime::env::spans::SpanSink;
+use atoll_runtime::telemetry::tracer::TraceOptions;
 use clap::{Args, ValueEnum};
 
-use crate::cli::endpoints::BaseUrl;
-use crate::node::{LogGuard, OtlpError, OtlpSink, init_telemetry};
-use crate::ports::error_chain;
-use crate::ports::spans::SpanSink;
-use crate::telemetry::tracer::TraceOptions;
+use crate::endpoints::BaseUrl;
 
 /// Standard environment variable for the OpenTelemetry collector endpoint.
 const COLLECTOR_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 
 /// Logging and tracing options.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct TelemetryArgs {
+pub struct TelemetryArgs {
     /// Format of the logs, which are written to standard error
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t = LogFormat::Text)]
     log_format: LogFormat,
@@ -33,7 +33,7 @@ pub(crate) struct TelemetryArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum LogFormat {
+pub enum LogFormat {
     /// Human-readable lines
     Text,
     /// One JSON object per line; events of a traced request include its `trace_id` in `span`
@@ -56,20 +56,20 @@ fn parse_percent(text: &str) -> Result<u64, String> {
 
 /// Trace exporter and sampling rate of a server.
 #[derive(Default)]
-pub(crate) struct Traces {
+pub struct Traces {
     sink: Option<Arc<OtlpSink>>,
     sampled_per_million: u64,
 }
 
 impl TelemetryArgs {
     /// Starts logging. Logging stops when the returned guard is dropped.
-    pub(crate) fn start_logs(&self) -> LogGuard {
+    pub fn start_logs(&self) -> LogGuard {
         init_telemetry(self.log_json || self.log_format == LogFormat::Json)
     }
 
     /// Starts exporting traces if a collector is configured. Must be called within the Tokio
     /// runtime.
-    pub(crate) fn start_traces(&self) -> Result<Traces, OtlpError> {
+    pub fn start_traces(&self) -> Result<Traces, OtlpError> {
         let Some(endpoint) = self.collector() else {
             return Ok(Traces::default());
         };
@@ -112,7 +112,7 @@ fn warn_invalid_collector(error: &dyn std::error::Error) {
 
 impl Traces {
     /// Returns the tracing options for a node.
-    pub(crate) fn options(&self) -> TraceOptions {
+    pub fn options(&self) -> TraceOptions {
         let sink = self.sink.clone();
         TraceOptions {
             sink: sink.map(|sink| -> Arc<dyn SpanSink> { sink }),
@@ -121,7 +121,7 @@ impl Traces {
     }
 
     /// Flushes the remaining spans.
-    pub(crate) async fn finish(self) {
+    pub async fn finish(self) {
         if let Some(sink) = self.sink {
             // Flushing blocks on the collector. An error means that the runtime is shutting down.
             let _ = tokio::task::spawn_blocking(move || sink.finish()).await;

@@ -7,23 +7,23 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::cluster::placement::CopyId;
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::records::record::RowId;
+use atoll_crypto::Cipher;
+use atoll_node::verify::{VerifyReport, placement_copies, verify};
+use atoll_node::{init_telemetry, load_cipher};
+use atoll_objects::ScanDepth;
+use atoll_storage::{is_encrypted, permissions};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::cli::connection::ConnectionArgs;
-use crate::cli::error::CliError;
-use crate::cli::node::fail;
-use crate::cli::output::print_line;
-use crate::cli::{client_command, missing_objects};
-use crate::config::ClusterConfig;
-use crate::crypto::Cipher;
-use crate::model::ids::SubKey;
-use crate::model::placement::CopyId;
-use crate::model::record::RowId;
-use crate::node::verify::{VerifyReport, placement_copies, verify};
-use crate::node::{init_telemetry, load_cipher};
-use crate::objects::ScanDepth;
-use crate::storage::{is_encrypted, permissions};
+use crate::connection::ConnectionArgs;
+use crate::error::CliError;
+use crate::node::fail;
+use crate::output::print_line;
+use crate::{client_command, missing_objects};
 
 /// Arguments of `atoll verify`.
 #[derive(Debug, Args)]
@@ -38,7 +38,7 @@ Examples:
   atoll verify --endpoint http://127.0.0.1:8101
   atoll verify --data .atoll/us-east-1"
 )]
-pub(crate) struct VerifyArgs {
+pub struct VerifyArgs {
     /// Data directory of a stopped node
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
@@ -81,7 +81,7 @@ impl VerifyArgs {
     }
 
     /// Verifies the data directory or the cluster, prints the report and returns the exit code.
-    pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
+    pub fn run(self, connection: ConnectionArgs) -> ExitCode {
         let Some(data) = &self.data else {
             return client_command::run(connection, async |context| {
                 Box::pin(missing_objects::run(ScanDepth::Locate, context)).await
@@ -228,9 +228,10 @@ fn describe(report: &VerifyReport, is_strict: bool) -> String {
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::ids::{Incarnation, PartitionCount};
+    use atoll_storage::{ChunkExamples, FORMAT_VERSION, Identity, VerifiedChunks};
+
     use super::*;
-    use crate::model::ids::{Incarnation, PartitionCount};
-    use crate::storage::{ChunkExamples, FORMAT_VERSION, Identity, VerifiedChunks};
 
     #[test]
     fn missing_and_unused_chunks_fail_only_in_strict_mode() {

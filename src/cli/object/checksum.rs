@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use crc_fast::{CrcAlgorithm, checksum, checksum_combine};
 use hyper::HeaderMap;
 
-use crate::cli::limits;
+use crate::limits;
 
 /// A checksum algorithm and its S3 header.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -21,7 +21,7 @@ pub(super) struct Kind {
 }
 
 /// The checksum algorithm that this client uses for uploads. The checksum is sent in the
-/// [`CHECKSUM`](crate::cli::client::s3::CHECKSUM) header.
+/// [`CHECKSUM`](crate::client::s3::CHECKSUM) header.
 pub(super) const CRC64NVME: Kind = Kind {
     header: "x-amz-checksum-crc64nvme",
     algorithm: CrcAlgorithm::Crc64Nvme,

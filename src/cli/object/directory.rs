@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::cli::client::s3::ObjectName;
-use crate::cli::error::{CliError, note};
+use crate::client::s3::ObjectName;
+use crate::error::{CliError, note};
 
 /// A local file and its destination object.
 pub(super) struct LocalFile {

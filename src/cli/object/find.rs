@@ -4,12 +4,12 @@ use clap::Args;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::cli::client::s3::ObjectName;
-use crate::cli::client::{ClientError, Request, RequestPath};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::pages::Paginator;
-use crate::cli::text;
+use crate::client::s3::ObjectName;
+use crate::client::{ClientError, Request, RequestPath};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
+use crate::pages::Paginator;
+use crate::text;
 
 /// Arguments of `object find`.
 #[derive(Debug, Args)]

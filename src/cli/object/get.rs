@@ -10,16 +10,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use crate::cli::client::s3::{ObjectHead, ObjectName, S3Client};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::limits;
-use crate::cli::object::checksum::{self, CRC64NVME, Checksum, Kind};
-use crate::cli::object::directory::path_for_key;
-use crate::cli::object::transfer::{Transfer, TransferredObject};
-use crate::cli::object::{RequestsArg, checksum_of_file, into_prefix, pages, report_not_found, require_key};
-use crate::cli::output::replacement_options;
-use crate::cli::text;
+use crate::client::s3::{ObjectHead, ObjectName, S3Client};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::object::checksum::{self, CRC64NVME, Checksum, Kind};
+use crate::object::directory::path_for_key;
+use crate::object::transfer::{Transfer, TransferredObject};
+use crate::object::{RequestsArg, checksum_of_file, into_prefix, pages, report_not_found, require_key};
+use crate::output::replacement_options;
+use crate::{limits, text};
 
 /// Arguments of `object get`.
 #[derive(Debug, Args)]
@@ -29,7 +28,7 @@ use crate::cli::text;
   atoll object get backups/shop.sql - | psql shop
 
 To resume an interrupted download, run the command again.")]
-pub(crate) struct ObjectGetArgs {
+pub struct ObjectGetArgs {
     /// BUCKET/KEY
     from: ObjectName,
     /// Destination file or directory; `-` writes to stdout [default: the object's name in the
@@ -44,7 +43,11 @@ pub(crate) struct ObjectGetArgs {
 }
 
 /// Runs `object get`.
-pub(super) async fn run(args: ObjectGetArgs, s3: &S3Client, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(super) async fn run(
+    args: ObjectGetArgs,
+    s3: &S3Client,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
     let transfer = &Transfer::new(s3, args.requests.requests, true);
     if args.recursive {
         return get_all(transfer, &into_prefix(args.from), &args.to, context).await;

@@ -13,27 +13,27 @@ mod transfer;
 
 use std::path::Path;
 
+use atoll_core::model::security::access::AccessKeyId;
 use clap::{Args, Subcommand};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Map, Value};
 
-use crate::cli::client::ClientError;
-use crate::cli::client::credentials::{ca_for, key_for};
-use crate::cli::client::options::BearerKey;
-use crate::cli::client::s3::{ObjectHead, ObjectName, ObjectsPage, S3Client};
-use crate::cli::client_command::Context;
-use crate::cli::connection::ConnectionArgs;
-use crate::cli::endpoints::BaseUrl;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::lock::ObjectLockArgs;
-use crate::cli::{limits, text};
-use crate::model::access::AccessKeyId;
+use crate::client::ClientError;
+use crate::client::credentials::{ca_for, key_for};
+use crate::client::options::BearerKey;
+use crate::client::s3::{ObjectHead, ObjectName, ObjectsPage, S3Client};
+use crate::client_command::Context;
+use crate::connection::ConnectionArgs;
+use crate::endpoints::BaseUrl;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::lock::ObjectLockArgs;
+use crate::{limits, text};
 use checksum::{Checksum, Kind};
 use transfer::{Transfer, TransferredObject};
 
 /// S3 connection options.
 #[derive(Debug, Args)]
-pub(crate) struct S3Args {
+pub struct S3Args {
     /// S3 address of a node or load balancer [default: the address advertised by the --endpoint
     /// node]
     #[arg(
@@ -48,7 +48,7 @@ pub(crate) struct S3Args {
 
 impl S3Args {
     /// Creates an S3 client that uses the same credentials as the other commands.
-    pub(crate) async fn client(&self, connection: &ConnectionArgs) -> Result<S3Client, CliError> {
+    pub async fn client(&self, connection: &ConnectionArgs) -> Result<S3Client, CliError> {
         let node = connection.nodes().swap_remove(0);
         let key = key_for(std::slice::from_ref(&node), &connection.options)?;
         if key
@@ -94,7 +94,7 @@ struct RequestsArg {
 
 /// Arguments of `object`.
 #[derive(Debug, Args)]
-pub(crate) struct ObjectArgs {
+pub struct ObjectArgs {
     #[command(flatten)]
     s3: S3Args,
     #[command(subcommand)]
@@ -162,7 +162,7 @@ enum S3Command {
 }
 
 /// Runs `object`.
-pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: ObjectArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let command = match args.command {
         ObjectCommand::Find(args) => return Box::pin(find::run(args, context)).await,
         ObjectCommand::S3(command) => command,
@@ -256,7 +256,11 @@ async fn list(
 }
 
 /// Deletes every object under a prefix, with one request per page of the listing.
-async fn delete_all(prefix: &ObjectName, s3: &S3Client, context: &mut Context) -> Result<CommandOutcome, CliError> {
+async fn delete_all(
+    prefix: &ObjectName,
+    s3: &S3Client,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
     let deleted = pages(s3, prefix, None).and_then(|page| async move {
         s3.delete_page(&prefix.bucket, &page).await?;
         let mut objects: Vec<Result<TransferredObject, CliError>> = Vec::new();

@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use super::checksum::{CRC64NVME, Checksum};
 use super::directory::LocalFile;
 use super::transfer::Transfer;
-use crate::cli::client::options::{BearerKey, RequestOptions};
-use crate::cli::client::s3::{ObjectName, ObjectOptions, S3Client};
-use crate::cli::fake_node;
+use crate::client::options::{BearerKey, RequestOptions};
+use crate::client::s3::{ObjectName, ObjectOptions, S3Client};
+use crate::fake_node;
 
 const MIB: usize = 1024 * 1024;
 

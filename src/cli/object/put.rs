@@ -6,25 +6,24 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use atoll_core::model::limits::UPLOAD_PARTS_MAX;
+use atoll_core::model::objects::storage_class::{CLASS_HEADER, StorageClass};
 use bytes::{Bytes, BytesMut};
 use clap::Args;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use crate::cli::args::hint_if_terminal;
-use crate::cli::client::ClientError;
-use crate::cli::client::s3::ObjectHead;
-use crate::cli::client::s3::{ObjectName, ObjectOptions, Part, S3Client};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::limits;
-use crate::cli::object::checksum::{self, CRC64NVME, Checksum};
-use crate::cli::object::directory::{LocalFile, files_in};
-use crate::cli::object::transfer::{Transfer, TransferredObject};
-use crate::cli::object::{RequestsArg, checksum_of_file, into_prefix};
-use crate::model::limits::UPLOAD_PARTS_MAX;
-use crate::model::storage_class::{CLASS_HEADER, StorageClass};
+use crate::args::hint_if_terminal;
+use crate::client::ClientError;
+use crate::client::s3::{ObjectHead, ObjectName, ObjectOptions, Part, S3Client};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
+use crate::limits;
+use crate::object::checksum::{self, CRC64NVME, Checksum};
+use crate::object::directory::{LocalFile, files_in};
+use crate::object::transfer::{Transfer, TransferredObject};
+use crate::object::{RequestsArg, checksum_of_file, into_prefix};
 
 /// Arguments of `object put`.
 #[derive(Debug, Args)]
@@ -35,7 +34,7 @@ use crate::model::storage_class::{CLASS_HEADER, StorageClass};
   atoll object put lock.json state/lock --new        fails if the object exists in any region
 
 To resume an interrupted upload, run the command again. Files and parts that were already uploaded are skipped.")]
-pub(crate) struct ObjectPutArgs {
+pub struct ObjectPutArgs {
     /// Source file, or directory with --recursive; `-` reads stdin
     from: PathBuf,
     /// BUCKET/KEY; if it ends with a slash, the file name is appended
@@ -63,7 +62,11 @@ fn parse_class(text: &str) -> Result<StorageClass, &'static str> {
 }
 
 /// Runs `object put`.
-pub(super) async fn run(args: ObjectPutArgs, s3: &S3Client, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(super) async fn run(
+    args: ObjectPutArgs,
+    s3: &S3Client,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
     let options = &ObjectOptions {
         content_type: args.content_type,
         storage_class: args.storage_class.map(|class| class.to_string()),

@@ -9,13 +9,13 @@ use futures_util::{Stream, StreamExt as _};
 use serde::Serialize;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::cli::backup::ignore_closed_output;
-use crate::cli::client::ClientError;
-use crate::cli::client::s3::{ObjectName, S3Client};
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::object::progress::Progress;
-use crate::cli::{args, backoff, limits, text};
+use crate::backup::ignore_closed_output;
+use crate::client::ClientError;
+use crate::client::s3::{ObjectName, S3Client};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::object::progress::Progress;
+use crate::{args, backoff, limits, text};
 
 /// Result of transferring one object.
 #[derive(Debug, Serialize)]

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use atoll_core::model::ids::RegionId;
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::cli::args::{self, IdempotencyArgs, RecordArgs};
-use crate::cli::client::types::RecordKind::BoundedCounters;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::model::ids::RegionId;
+use crate::args::{self, IdempotencyArgs, RecordArgs};
+use crate::client::types::RecordKind::BoundedCounters;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
 
 /// Subcommands of `bounded-counter`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum BoundedCommand {
+pub enum BoundedCommand {
     /// Create a bounded counter; fails if it exists
     Create {
         #[command(flatten)]
@@ -78,7 +78,7 @@ struct State {
 }
 
 /// Runs `bounded-counter`.
-pub(crate) async fn run(command: BoundedCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: BoundedCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let state: State = match command {
         BoundedCommand::Create { record, value, floor } => {

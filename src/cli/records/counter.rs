@@ -5,14 +5,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use crate::cli::args::{self, IdempotencyArgs, RecordArgs};
-use crate::cli::client::types::RecordKind::Counters;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
+use crate::args::{self, IdempotencyArgs, RecordArgs};
+use crate::client::types::RecordKind::Counters;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
 
 /// Subcommands of `counter`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum CounterCommand {
+pub enum CounterCommand {
     /// Add N (1 if not given; may be negative) and print the value
     #[command(after_help = "\
 Examples:
@@ -56,7 +56,7 @@ struct CounterValue {
 }
 
 /// Runs `counter`.
-pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: CounterCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let value: CounterValue = match command {
         CounterCommand::Add {

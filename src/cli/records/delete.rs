@@ -2,10 +2,10 @@
 
 use clap::Args;
 
-use crate::cli::args::RecordArgs;
-use crate::cli::client::types::RecordKind::Registers;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
+use crate::args::RecordArgs;
+use crate::client::types::RecordKind::Registers;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
 
 /// Arguments of `delete`.
 #[derive(Debug, Args)]
@@ -13,13 +13,13 @@ use crate::cli::error::{CliError, CommandOutcome};
   atoll delete packages vim
 
 Succeeds even if the register does not exist.")]
-pub(crate) struct DeleteArgs {
+pub struct DeleteArgs {
     #[command(flatten)]
     record: RecordArgs,
 }
 
 /// Runs `delete`.
-pub(crate) async fn run(args: DeleteArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: DeleteArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let deleting = client.write_record("delete", Registers, args.record.name(), None);
     let receipt = deleting.await?;

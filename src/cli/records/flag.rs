@@ -4,15 +4,15 @@ use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::cli::args::RecordArgs;
-use crate::cli::client::types::RecordKind::Flags;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::text;
+use crate::args::RecordArgs;
+use crate::client::types::RecordKind::Flags;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::text;
 
 /// Subcommands of `flag`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum FlagCommand {
+pub enum FlagCommand {
     /// Print whether the flag is enabled or disabled; exit code 1 if it was never written
     Get {
         #[command(flatten)]
@@ -26,7 +26,7 @@ pub(crate) enum FlagCommand {
 
 /// Arguments of `flag enable` and `flag disable`.
 #[derive(Debug, Args)]
-pub(crate) struct WriteArgs {
+pub struct WriteArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// Expire the flag after this many seconds
@@ -40,7 +40,7 @@ struct Flag {
 }
 
 /// Runs `flag`.
-pub(crate) async fn run(command: FlagCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: FlagCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (args, action, enabled) = match command {
         FlagCommand::Get { record } => return get(&record, context).await,
         FlagCommand::Enable(args) => (args, "enable", true),

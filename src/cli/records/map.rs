@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::limits;
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::cli::args::{RecordArgs, ValueSource, parse_sub_key};
-use crate::cli::client::types::RecordKind::Maps;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::pages::Paginator;
-use crate::cli::text;
-use crate::model::ids::SubKey;
-use crate::model::limits;
+use crate::args::{RecordArgs, ValueSource, parse_sub_key};
+use crate::client::types::RecordKind::Maps;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::pages::Paginator;
+use crate::text;
 
 /// Subcommands of `map`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum MapCommand {
+pub enum MapCommand {
     /// Write a field
     #[command(after_help = "Examples:
   atoll map set users alice age 42
@@ -52,7 +52,7 @@ pub(crate) enum MapCommand {
 
 /// Arguments of `map set`.
 #[derive(Debug, Args)]
-pub(crate) struct MapSetArgs {
+pub struct MapSetArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// Field name, up to 1024 bytes of UTF-8
@@ -68,7 +68,7 @@ pub(crate) struct MapSetArgs {
 
 /// Arguments of `map fields`.
 #[derive(Debug, Args)]
-pub(crate) struct FieldsArgs {
+pub struct FieldsArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// Start the listing after this field
@@ -107,7 +107,7 @@ struct FieldsPage {
 }
 
 /// Runs `map`.
-pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: MapCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         MapCommand::Set(args) => set(args, context).await,
         MapCommand::Get { record, field } => {

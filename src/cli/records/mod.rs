@@ -12,12 +12,12 @@ mod set;
 
 use clap::Subcommand;
 
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
 
 /// Commands for records.
 #[derive(Debug, Subcommand)]
-pub(crate) enum RecordCommand {
+pub enum RecordCommand {
     /// Write a register
     Put(put::PutArgs),
     /// Read a register and write its raw value to stdout

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::cli::args::{RecordArgs, ValueSource};
-use crate::cli::client::types::PutOptions;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::records::get::write_file;
+use crate::args::{RecordArgs, ValueSource};
+use crate::client::types::PutOptions;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
+use crate::records::get::write_file;
 
 /// Arguments of `put`.
 #[derive(Debug, Args)]
@@ -19,7 +19,7 @@ Examples:
   atoll put assets logo.png @logo.png --content-type image/png
   date | atoll put facts now -
   atoll put sessions abc '{\"user\":1}' --content-type application/json --ttl-seconds 3600")]
-pub(crate) struct PutArgs {
+pub struct PutArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// The value; `-` reads stdin and `@FILE` reads a file (use stdin for text that starts with
@@ -43,7 +43,7 @@ pub(crate) struct PutArgs {
 }
 
 /// Runs `put`.
-pub(crate) async fn run(args: PutArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: PutArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let source = ValueSource::parse(args.value);
     let is_literal = matches!(source, ValueSource::Literal(_));
     let value = source.read()?;

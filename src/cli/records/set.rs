@@ -1,26 +1,26 @@
 //! `atoll set`: sets of strings.
 
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::limits::OPERATIONS_PER_REQUEST_MAX;
 use clap::{Args, Subcommand};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::io::BufReader;
 
-use crate::cli::args::{RecordArgs, hint_if_terminal, parse_sub_key};
-use crate::cli::client::Client;
-use crate::cli::client::types::RecordKind::Sets;
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::limits::MEMBER_BATCH_BYTES_MAX;
-use crate::cli::lines::LineReader;
-use crate::cli::pages::Paginator;
-use crate::cli::text;
-use crate::model::ids::SubKey;
-use crate::model::limits::OPERATIONS_PER_REQUEST_MAX;
+use crate::args::{RecordArgs, hint_if_terminal, parse_sub_key};
+use crate::client::Client;
+use crate::client::types::RecordKind::Sets;
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
+use crate::limits::MEMBER_BATCH_BYTES_MAX;
+use crate::lines::LineReader;
+use crate::pages::Paginator;
+use crate::text;
 
 /// Subcommands of `set`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum SetCommand {
+pub enum SetCommand {
     /// Add members
     #[command(after_help = "\
 Examples:
@@ -54,7 +54,7 @@ Examples:
 
 /// Arguments of `set add` and `set remove`.
 #[derive(Debug, Args)]
-pub(crate) struct SetChangeArgs {
+pub struct SetChangeArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// The members, each up to 1024 bytes of UTF-8; a single `-` reads them from stdin, one per
@@ -65,7 +65,7 @@ pub(crate) struct SetChangeArgs {
 
 /// Arguments of `set members`.
 #[derive(Debug, Args)]
-pub(crate) struct MembersArgs {
+pub struct MembersArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// Start the listing after this member
@@ -105,7 +105,7 @@ struct MembersPage {
 }
 
 /// Runs `set`.
-pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: SetCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         SetCommand::Add { args, ttl_seconds } => change(args, Direction::Add { ttl_seconds }, context).await,
         SetCommand::Remove(args) => change(args, Direction::Remove, context).await,
@@ -148,7 +148,11 @@ async fn members(args: MembersArgs, context: &mut Context) -> Result<CommandOutc
     Ok(CommandOutcome::Success)
 }
 
-async fn change(args: SetChangeArgs, direction: Direction, context: &mut Context) -> Result<CommandOutcome, CliError> {
+async fn change(
+    args: SetChangeArgs,
+    direction: Direction,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
     let mut batcher = MemberBatcher {
         client: context.connection.client()?,
         record: &args.record,

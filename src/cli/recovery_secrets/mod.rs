@@ -11,8 +11,8 @@ use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
-use crate::cli::client_command::Context;
-use crate::cli::error::{CliError, CommandOutcome};
+use crate::client_command::Context;
+use crate::error::{CliError, CommandOutcome};
 
 const FORMAT: u32 = 1;
 /// The name of the cluster secret among the saved files.
@@ -20,7 +20,7 @@ const AUTH_KEY: &str = "certs/auth.key";
 
 /// Subcommands of `backup secrets`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum SecretsCommand {
+pub enum SecretsCommand {
     /// Save regions.toml, auth.key and the backups' keys, after checking that they open the backups
     ///
     /// Run this on a node. If the node cannot open every backup, repeat the command with the same
@@ -57,7 +57,7 @@ struct Summary {
 
 /// The contents of the file, which is stored as JSON.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct RecoverySecrets {
+pub struct RecoverySecrets {
     format: u32,
     /// The text of `regions.toml`.
     config: String,
@@ -124,5 +124,5 @@ fn absolute(path: &Path) -> Result<PathBuf, CliError> {
 }
 
 fn invalid(error: impl std::error::Error + 'static) -> CliError {
-    CliError::Input(crate::ports::error_chain(&error))
+    CliError::Input(atoll_runtime::env::error_chain(&error))
 }

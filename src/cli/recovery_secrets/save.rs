@@ -3,20 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use atoll_auth::AuthKey;
+use atoll_core::config::{BackupConfig, ClusterConfig};
+use atoll_net::certificates::{CertificateDir, Overwrite, write_atomic};
+use atoll_services::backup::{Manifest, Target, find_unusable_key};
 use clap::Args;
 use data_encoding::BASE64;
 use toml::Table;
 
 use super::{AUTH_KEY, FORMAT, RecoverySecrets, Summary, absolute, file_options, invalid, read_text};
-use crate::auth::{self, AuthKey};
-use crate::backup::{Manifest, Target, find_unusable_key};
-use crate::cli::error::CliError;
-use crate::config::{BackupConfig, ClusterConfig};
-use crate::transport::certificates::{CertificateDir, Overwrite, write_atomic};
+use crate::error::CliError;
 
 /// Arguments of `backup secrets save`.
 #[derive(Debug, Args)]
-pub(crate) struct SaveArgs {
+pub struct SaveArgs {
     /// The file to create or complete
     file: PathBuf,
     /// Cluster configuration file
@@ -53,7 +53,12 @@ pub(super) async fn run(args: &SaveArgs) -> Result<Summary, CliError> {
     let opened = open_backups(&secrets, &cluster, &mut summary).await;
     let mut global = cluster.backups.iter().filter(|backup| backup.placement.is_none());
     if let Some(backup) = global.find(|backup| opened.contains(backup.name.as_str())) {
-        Box::pin(check_auth_key(backup, &certs.join(auth::FILE_NAME), &mut summary)).await?;
+        Box::pin(check_auth_key(
+            backup,
+            &certs.join(atoll_auth::FILE_NAME),
+            &mut summary,
+        ))
+        .await?;
     }
     for option in file_options(&mut table, "secrets") {
         let path = Path::new(option.value.as_str());
@@ -88,7 +93,7 @@ fn add_certificate_directory(
             cluster.cluster
         )));
     }
-    let auth_key = certs.join(auth::FILE_NAME);
+    let auth_key = certs.join(atoll_auth::FILE_NAME);
     match AuthKey::load(&auth_key).map_err(invalid)? {
         Some(_) => add(secrets, AUTH_KEY, &auth_key)?,
         None => summary

@@ -6,16 +6,16 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Component, Path, PathBuf};
 use std::time::SystemTime;
 
+use atoll_core::config::{BackupLocation, ClusterConfig, RootKeyConfig};
+use atoll_core::model::ids::BackupName;
+use atoll_net::certificates::{CertificateDir, Overwrite, Validity, create_ca};
+use atoll_node::add_root_key;
 use clap::Args;
 use data_encoding::BASE64;
 use toml::{Table, Value};
 
 use super::{AUTH_KEY, RecoverySecrets, Summary, absolute, file_options, invalid, read_text};
-use crate::cli::error::CliError;
-use crate::config::{BackupLocation, ClusterConfig, RootKeyConfig};
-use crate::model::ids::BackupName;
-use crate::node::add_root_key;
-use crate::transport::certificates::{CertificateDir, Overwrite, Validity, create_ca};
+use crate::error::CliError;
 
 /// The defaults of `atoll certs`.
 const CA_DAYS: u32 = 3650;
@@ -23,7 +23,7 @@ const NODE_DAYS: u32 = 365;
 
 /// Arguments of `backup secrets unpack`.
 #[derive(Debug, Args)]
-pub(crate) struct UnpackArgs {
+pub struct UnpackArgs {
     /// The file from `atoll backup secrets save`
     file: PathBuf,
     /// An empty or new directory, which must have the same path on the nodes

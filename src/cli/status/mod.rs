@@ -11,13 +11,13 @@ use clap::Args;
 use serde_json::Value;
 
 use self::redundancy::RedundancyByRegion;
-use crate::cli::client::WithRawJson;
-use crate::cli::client::cluster::NodeStatus;
-use crate::cli::client_command::Context;
-use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, CommandOutcome, note};
-use crate::cli::survey::{self, NodeQueryResult, SurveyTarget};
-use crate::cli::text;
+use crate::client::WithRawJson;
+use crate::client::cluster::NodeStatus;
+use crate::client_command::Context;
+use crate::endpoints::SurveyArgs;
+use crate::error::{CliError, CommandOutcome, note};
+use crate::survey::{self, NodeQueryResult, SurveyTarget};
+use crate::text;
 
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ Each node has one row per peer region, with the link state, round-trip time, lag
 For regions with several nodes, a second table shows each node's view of the other nodes: whether they are reachable and how many partitions they lead. If an unreachable or lagging region blocks purging, further lines name it and the tombstones that are waiting.
 
 The last section shows how many more node failures each region's data can survive, and names the objects that cannot be read. The exit code is 1 if data is lost, if no reachable node has the data of an object, or if no node responds.")]
-pub(crate) struct StatusArgs {
+pub struct StatusArgs {
     #[command(flatten)]
     survey: SurveyArgs,
     /// Refresh every second until Ctrl-C
@@ -47,7 +47,7 @@ pub(crate) struct StatusArgs {
 type NodeReport = NodeQueryResult<WithRawJson<NodeStatus>>;
 
 /// Runs `status`.
-pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(args: StatusArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     if args.watch {
         return watch(&nodes, context).await;
@@ -71,7 +71,9 @@ pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<Comma
         return Ok(CommandOutcome::Negative);
     }
     let has_response = reports.iter().any(|report| report.result.is_ok());
-    Ok(CommandOutcome::from(has_response && !redundancy.has_unreadable_data()))
+    Ok(CommandOutcome::from(
+        has_response && !redundancy.has_unreadable_data(),
+    ))
 }
 
 async fn watch(nodes: &[SurveyTarget], context: &mut Context) -> Result<CommandOutcome, CliError> {
@@ -195,7 +197,7 @@ fn deduplicate(mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
 fn report(raw: Value) -> NodeReport {
     let status = serde_json::from_value(raw.clone()).unwrap();
     NodeReport {
-        endpoint: crate::cli::endpoints::NodeEndpoint {
+        endpoint: crate::endpoints::NodeEndpoint {
             region: None,
             url: "127.0.0.1:1".parse().unwrap(),
         },
@@ -209,7 +211,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cli::client::ClientError;
+    use crate::client::ClientError;
 
     #[test]
     fn blocked_purge_names_the_region_and_the_waiting_data() {
@@ -238,6 +240,9 @@ mod tests {
             output.contains("us-1") && output.contains("unreachable") && output.contains("setup failed"),
             "{output}"
         );
-        assert_eq!(as_json(&reports, &RedundancyByRegion::default())[1]["reachable"], false);
+        assert_eq!(
+            as_json(&reports, &RedundancyByRegion::default())[1]["reachable"],
+            false
+        );
     }
 }

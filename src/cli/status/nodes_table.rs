@@ -5,8 +5,8 @@ use comfy_table::{ContentArrangement, Row};
 
 use super::NodeReport;
 use super::table::{colored, plain};
-use crate::cli::client::cluster::{NodeStatus, RegionNodeStatus};
-use crate::cli::text;
+use crate::client::cluster::{NodeStatus, RegionNodeStatus};
+use crate::text;
 
 const HEADER: [&str; 7] = ["region", "node", "sees", "state", "leads", "rtt", "last error"];
 
@@ -76,7 +76,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cli::status::report;
+    use crate::status::report;
 
     fn render_status(nodes: &Value, leaderless: &Value) -> Option<String> {
         let node = json!({

@@ -2,17 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::v1::cluster::durability::{RegionDurability, UnreadableObject};
+use atoll_cluster::health::durability::DataDurability;
+use atoll_core::model::durability::DurabilityState;
+use atoll_core::model::health::Subject;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::NodeReport;
-use crate::api::v1::cluster::durability::{RegionDurability, UnreadableObject};
-use crate::cli::client::{Client, ClientError};
-use crate::cli::survey::SurveyTarget;
-use crate::cli::{durability, missing_objects, text};
-use crate::health::durability::DataDurability;
-use crate::model::durability::DurabilityState;
-use crate::model::health::Subject;
+use crate::client::{Client, ClientError};
+use crate::survey::SurveyTarget;
+use crate::{durability, missing_objects, text};
 
 /// The redundancy of each region that responded.
 #[derive(Default)]

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use comfy_table::{Cell, Color, ContentArrangement, Row, Table};
 
 use super::NodeReport;
-use crate::cli::client::cluster::{NodeStatus, PeerStatus};
-use crate::cli::{exposure, text};
+use crate::client::cluster::{NodeStatus, PeerStatus};
+use crate::{exposure, text};
 
 const HEADER: [&str; 10] = [
     "region",
@@ -235,7 +235,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cli::status::report;
+    use crate::status::report;
 
     #[test]
     fn lag_includes_missing_changes_and_catch_up_time() {

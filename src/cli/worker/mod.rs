@@ -4,20 +4,20 @@ mod table;
 #[cfg(test)]
 mod worker_test;
 
+use atoll_api::v1::cluster::workers::Workers;
+use atoll_runtime::supervision::ActivityStatus;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
-use crate::api::v1::cluster::workers::Workers;
-use crate::cli::client::WithRawJson;
-use crate::cli::client_command::Context;
-use crate::cli::endpoints::SurveyArgs;
-use crate::cli::error::{CliError, CommandOutcome};
-use crate::cli::survey::{self, NodeQueryResult};
-use crate::supervision::ActivityStatus;
+use crate::client::WithRawJson;
+use crate::client_command::Context;
+use crate::endpoints::SurveyArgs;
+use crate::error::{CliError, CommandOutcome};
+use crate::survey::{self, NodeQueryResult};
 
 /// Subcommands of `worker`.
 #[derive(Debug, Subcommand)]
-pub(crate) enum WorkerCommand {
+pub enum WorkerCommand {
     /// List the background workers of each node
     #[command(after_help = "Examples:
   atoll worker list                     all workers of the nodes in ./regions.toml
@@ -40,7 +40,7 @@ Only the nodes named by --config or --endpoint are queried. The exit code is 1 i
 
 /// Selects the workers to list.
 #[derive(Debug, Args)]
-pub(crate) struct Filter {
+pub struct Filter {
     /// List only workers whose name starts with PREFIX, such as objects/
     prefix: Option<String>,
     /// List only workers that have reported an error
@@ -67,7 +67,7 @@ impl Filter {
 type Report = NodeQueryResult<WithRawJson<Workers>>;
 
 /// Runs `worker`.
-pub(crate) async fn run(command: WorkerCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub async fn run(command: WorkerCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let WorkerCommand::List { survey, filter, all } = command;
     let nodes = survey::prepare(&survey, context).await?;
     let reports: Vec<Report> = survey::query_all(&nodes, async |client, _| {

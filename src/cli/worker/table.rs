@@ -1,9 +1,10 @@
 //! Renders the workers of one node for an 80-column terminal. Errors follow the table, so that they
 //! are never truncated.
 
-use crate::api::v1::cluster::workers::Workers;
-use crate::cli::text;
-use crate::supervision::{ActivityState, ActivityStatus};
+use atoll_api::v1::cluster::workers::Workers;
+use atoll_runtime::supervision::{ActivityState, ActivityStatus};
+
+use crate::text;
 
 const HEADER: [&str; 7] = ["WORKER", "STATE", "FOR", "PROGRESS", "RUNS", "ERRORS", "RESTARTS"];
 

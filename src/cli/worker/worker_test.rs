@@ -1,11 +1,11 @@
 //! Tests the output, filters and exit code of `atoll worker list`.
 
+use atoll_api::v1::cluster::workers::Workers;
 use serde_json::{Value, json};
 
 use super::{Filter, Report, is_healthy, table};
-use crate::api::v1::cluster::workers::Workers;
-use crate::cli::client::WithRawJson;
-use crate::cli::endpoints::{BaseUrl, NodeEndpoint};
+use crate::client::WithRawJson;
+use crate::endpoints::{BaseUrl, NodeEndpoint};
 
 fn worker(name: &str, suffix: &str, changes: &Value) -> Value {
     let mut worker = json!({

@@ -16,16 +16,17 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 pub use self::root_key::{KeyError, add_root_key};
+use atoll_core::config::{ClusterConfig, DiskConfig, EncryptionConfig};
+use atoll_core::model::ids::RegionId;
+use atoll_crypto::{Cipher, KeyBytes, random};
+use atoll_runtime::env::error_chain;
+use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
+use atoll_services::admin::encryption::{EncryptionAdmin, EncryptionView};
+use atoll_storage::{DATA_KEY_COPY, DATA_KEY_FILE, FileChunks, FileShards, is_encrypted};
+
 use self::root_key::{RootKey, WrappedKey, read_optional, write_durably};
-use crate::config::{ClusterConfig, DiskConfig, EncryptionConfig};
-use crate::coordinator::encryption::{EncryptionAdmin, EncryptionView};
-use crate::crypto::{Cipher, KeyBytes, random};
-use crate::model::ids::RegionId;
-use crate::node::metrics_page::MetricsPage;
-use crate::node::options::NodeOptions;
-use crate::ports::error_chain;
-use crate::storage::{DATA_KEY_COPY, DATA_KEY_FILE, FileChunks, FileShards, is_encrypted};
-use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
+use crate::metrics::page::MetricsPage;
+use crate::options::NodeOptions;
 
 /// Interval between checks of the root key. Each check sends two requests to Vault.
 const ROOT_KEY_INTERVAL: Duration = Duration::from_secs(60);

@@ -5,14 +5,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use atoll_core::config::RootKeyConfig;
+use atoll_core::model::ids::RegionId;
+use atoll_crypto::{Cipher, KeyBytes, random};
+use atoll_net::certificates::{Overwrite, write_atomic};
 use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};
 use serde::{Deserialize, Serialize};
 
 use super::vault::VaultKey;
-use crate::config::RootKeyConfig;
-use crate::crypto::{Cipher, KeyBytes, random};
-use crate::model::ids::RegionId;
-use crate::transport::certificates::{Overwrite, write_atomic};
 
 /// Associated data of a data key that a key file wraps.
 const CONTEXT: &[u8] = b"data key";

@@ -3,16 +3,16 @@
 use std::path::PathBuf;
 
 use async_trait::async_trait;
+use atoll_auth::http::{self, BoxError};
+use atoll_crypto::KeyBytes;
+use atoll_runtime::env::error_chain;
 use data_encoding::BASE64;
 use hyper::{Request, StatusCode, header};
 use serde_json::{Value, json};
 
 use super::root_key::{KeyError, RootKey, WrappedKey};
-use crate::auth::http::{self, BoxError};
-use crate::crypto::KeyBytes;
-use crate::ports::error_chain;
 
-/// A [`VaultConfig`](crate::config::VaultConfig) with its paths and placeholders resolved.
+/// A [`VaultConfig`](atoll_core::config::VaultConfig) with its paths and placeholders resolved.
 pub(super) struct VaultKey {
     pub(super) url: String,
     pub(super) mount: String,

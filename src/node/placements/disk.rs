@@ -8,23 +8,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::cluster::placement::CopyId;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::Store;
+use atoll_runtime::supervision::{Spec, Supervisor};
+use atoll_storage::{
+    CommitterThread, Disks, FileChunks, FileShards, PLACEMENTS_DIRECTORY, RocksStore, read as read_identity,
+};
 use parking_lot::Mutex;
 
 use super::storage::{EngineStorage, PlacementStorage};
-use crate::config::ClusterConfig;
-use crate::model::hlc::WallTime;
-use crate::model::placement::CopyId;
-use crate::node::assemble::NodeHooks;
-use crate::node::encryption::ActiveDataKey;
-use crate::node::metrics::NodeMetrics;
-use crate::node::open::{OpenedStore, SCRATCH_DIRECTORY, open_store, retire_incarnation};
-use crate::node::options::NodeOptions;
-use crate::node::start_error::{StartError, with_component};
-use crate::ports::store::Store;
-use crate::storage::{
-    CommitterThread, Disks, FileChunks, FileShards, PLACEMENTS_DIRECTORY, RocksStore, read as read_identity,
-};
-use crate::supervision::{Spec, Supervisor};
+use crate::assemble::NodeHooks;
+use crate::encryption::ActiveDataKey;
+use crate::metrics::NodeMetrics;
+use crate::open::{OpenedStore, SCRATCH_DIRECTORY, open_store, retire_incarnation};
+use crate::options::NodeOptions;
+use crate::start_error::{StartError, with_component};
 
 struct OpenCopy {
     opened: OpenedStore,
@@ -72,7 +72,7 @@ impl OpenCopy {
 type CopyLock = Arc<tokio::sync::Mutex<Option<OpenCopy>>>;
 
 /// The copies in a node's data directory.
-pub(in crate::node) struct DiskStorage {
+pub struct DiskStorage {
     options: NodeOptions,
     /// Overrides [`NodeOptions::new_incarnation`], because a reload can set it.
     new_incarnation: AtomicBool,
@@ -82,11 +82,7 @@ pub(in crate::node) struct DiskStorage {
 }
 
 impl DiskStorage {
-    pub(in crate::node) fn new(
-        options: &NodeOptions,
-        disks: Disks,
-        encryption: Option<Arc<ActiveDataKey>>,
-    ) -> Self {
+    pub fn new(options: &NodeOptions, disks: Disks, encryption: Option<Arc<ActiveDataKey>>) -> Self {
         Self {
             disks,
             encryption,
@@ -101,7 +97,7 @@ impl DiskStorage {
     }
 
     /// Makes every copy continue as a new incarnation. Their engines must have stopped.
-    pub(in crate::node) async fn force_new_incarnation(&self, now: WallTime) -> Result<(), StartError> {
+    pub async fn force_new_incarnation(&self, now: WallTime) -> Result<(), StartError> {
         self.new_incarnation.store(true, Ordering::Release);
         let copies = self.copies.lock().clone();
         for (copy, lock) in copies {
@@ -115,7 +111,7 @@ impl DiskStorage {
     }
 
     /// Closes all copies. Their engines must have stopped.
-    pub(in crate::node) async fn close_all(&self) {
+    pub async fn close_all(&self) {
         let copies: Vec<CopyId> = self.copies.lock().keys().copied().collect();
         for copy in copies {
             self.close(copy).await;

@@ -5,6 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use atoll_cluster::engine_state::EngineState;
+use atoll_cluster::rpc::placements::PlacementNetwork;
+use atoll_core::format::keys::meta;
+use atoll_core::model::cluster::placement::{CopyId, PlacementId, PlacementRecord};
+use atoll_core::model::cluster::region_list::RegionList;
+use atoll_core::model::consensus::BootstrapState;
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_replication::multiraft::nodes_view::NodeState;
+use atoll_runtime::env::error_chain;
+use atoll_runtime::env::store::{Family, Store};
+use atoll_runtime::supervision::{Activity, Failure, Supervisor};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -12,26 +25,13 @@ use tokio_util::sync::CancellationToken;
 use super::host::HostParts;
 use super::storage::EngineStorage;
 use super::{ParentEngine, regions};
-use crate::health::engine_state::EngineState;
-use crate::model::consensus::BootstrapState;
-use crate::model::ids::NodeId;
-use crate::model::partition_set::PartitionScope;
-use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::placement::{CopyId, PlacementRecord, PlacementId};
-use crate::model::region_list::RegionList;
-use crate::node::assemble::Engine;
-use crate::node::bootstrap::stored_bootstrap;
-use crate::node::fence::CommitGate;
-use crate::node::ports::NodePorts;
-use crate::node::start_error::StartError;
-use crate::node::wiring::coordinator::Coordinator;
-use crate::node::wiring::handles::Handles;
-use crate::peers::placements::PlacementNetwork;
-use crate::ports::error_chain;
-use crate::ports::store::{Family, Store};
-use crate::region::nodes_view::NodeState;
-use crate::supervision::{Activity, Failure, Supervisor};
-use crate::wire::keys::meta;
+use crate::assemble::Engine;
+use crate::bootstrap::stored_bootstrap;
+use crate::fence::CommitGate;
+use crate::ports::NodePorts;
+use crate::start_error::StartError;
+use crate::wiring::coordinator::Coordinator;
+use crate::wiring::handles::Handles;
 
 /// Interval between checks while a new engine waits for other nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -39,16 +39,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The components of a running placement engine.
-pub(crate) struct PlacementEngine {
-    pub(crate) id: PlacementId,
-    pub(crate) copy: CopyId,
-    pub(crate) handles: Arc<Handles>,
-    pub(crate) coordinator: Arc<Coordinator>,
+pub struct PlacementEngine {
+    pub id: PlacementId,
+    pub copy: CopyId,
+    pub handles: Arc<Handles>,
+    pub coordinator: Arc<Coordinator>,
 }
 
 impl PlacementEngine {
     /// Returns whether the engine can serve requests at every consistency level.
-    pub(crate) fn is_ready(&self) -> bool {
+    pub fn is_ready(&self) -> bool {
         let EngineState {
             groups,
             peers,

@@ -4,25 +4,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_api::ApiService;
+use atoll_cluster::rpc::placements::PlacementNetworks;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord};
+use atoll_core::model::health::{Condition, Severity, Subject};
+use atoll_runtime::env::back_reference::BackReference;
+use atoll_runtime::env::cold::ColdError;
+use atoll_runtime::supervision::{Activity, Failure, Spec, Supervisor, external};
+use atoll_services::backup::Sites;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::engine::{PlacementEngine, EngineSlot};
+use super::engine::{EngineSlot, PlacementEngine};
 use super::storage::PlacementStorage;
-use crate::api::ApiService;
-use crate::backup::Sites;
-use crate::config::ClusterConfig;
-use crate::model::health::{Condition, Severity, Subject};
-use crate::model::placement::{PlacementRecord, PlacementName};
-use crate::node::assemble::NodeHooks;
-use crate::node::ports::NodePorts;
-use crate::node::wiring::coordinator::Coordinator;
-use crate::node::wiring::handles::Handles;
-use crate::peers::placements::PlacementNetworks;
-use crate::ports::back_reference::BackReference;
-use crate::ports::cold::ColdError;
-use crate::supervision::{Activity, Failure, Spec, Supervisor, external};
+use crate::assemble::NodeHooks;
+use crate::ports::NodePorts;
+use crate::wiring::coordinator::Coordinator;
+use crate::wiring::handles::Handles;
 
 /// Maximum time by which the engines of stored copies delay the start of the node.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ const DEFERRED_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The placement engines of a node. Does not keep them alive.
 #[derive(Default)]
-pub(crate) struct Engines(Mutex<BTreeMap<PlacementName, BackReference<EngineSlot>>>);
+pub struct Engines(Mutex<BTreeMap<PlacementName, BackReference<EngineSlot>>>);
 
 impl Engines {
     fn slots(&self) -> Vec<Arc<EngineSlot>> {
@@ -43,7 +43,7 @@ impl Engines {
     }
 
     /// Returns the running engines, sorted by name.
-    pub(crate) fn running(&self) -> Vec<Arc<PlacementEngine>> {
+    pub fn running(&self) -> Vec<Arc<PlacementEngine>> {
         self.slots()
             .iter()
             .filter_map(|slot| slot.engine().ok())
@@ -51,33 +51,33 @@ impl Engines {
     }
 
     /// Returns the placements whose engine should run on this node but does not, with the reasons.
-    pub(crate) fn pending(&self) -> Vec<(PlacementName, String)> {
+    pub fn pending(&self) -> Vec<(PlacementName, String)> {
         let reason = |slot: &Arc<EngineSlot>| Some((slot.id.name, slot.engine().err()?));
         self.slots().iter().filter_map(reason).collect()
     }
 }
 
 /// The parts of the global engine from which placement engines are built.
-pub(crate) struct HostParts {
-    pub(crate) config: ClusterConfig,
-    pub(crate) ports: NodePorts,
-    pub(crate) hooks: NodeHooks,
-    pub(crate) storage: Arc<dyn PlacementStorage>,
-    pub(crate) networks: PlacementNetworks,
-    pub(crate) handles: Arc<Handles>,
-    pub(crate) coordinator: Arc<Coordinator>,
-    pub(crate) sites: Arc<Sites>,
-    pub(crate) surface: ApiService,
+pub struct HostParts {
+    pub config: ClusterConfig,
+    pub ports: NodePorts,
+    pub hooks: NodeHooks,
+    pub storage: Arc<dyn PlacementStorage>,
+    pub networks: PlacementNetworks,
+    pub handles: Arc<Handles>,
+    pub coordinator: Arc<Coordinator>,
+    pub sites: Arc<Sites>,
+    pub surface: ApiService,
 }
 
 /// Owns the placement engines of a node. Dropping it cancels them.
-pub(crate) struct PlacementHost {
+pub struct PlacementHost {
     hosted: Arc<Hosted>,
     supervisor: Supervisor,
 }
 
 impl PlacementHost {
-    pub(crate) fn start(parts: HostParts) -> Self {
+    pub fn start(parts: HostParts) -> Self {
         let supervisor = parts.ports.supervisor.subtree("placements");
         let hosted = Arc::new(Hosted {
             parts: Arc::new(parts),
@@ -90,7 +90,7 @@ impl PlacementHost {
     }
 
     /// Waits until each engine has started, has failed, or depends on other nodes.
-    pub(crate) async fn wait_for_boot(&self) {
+    pub async fn wait_for_boot(&self) {
         let slots = self.hosted.parts.handles.engines.slots();
         let _ = timeout(
             BOOT_TIMEOUT,
@@ -100,7 +100,7 @@ impl PlacementHost {
     }
 
     /// Stops all engines gracefully.
-    pub(crate) async fn stop(self, deadline: Instant) {
+    pub async fn stop(self, deadline: Instant) {
         self.supervisor.stop().await;
         let slots = self.hosted.parts.handles.engines.slots();
         join_all(slots.iter().map(|slot| slot.stop(deadline))).await;

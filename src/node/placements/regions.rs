@@ -5,15 +5,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::state::signal::Subscription;
+use atoll_core::model::cluster::placement::PlacementRecord;
+use atoll_core::model::cluster::region_list::{RegionList, RegionListError};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use tokio::time::Instant;
 
-use super::{PlacementEngine, ParentEngine};
-use crate::model::errors::RequestError;
-use crate::model::partitioning::SYSTEM_PARTITION;
-use crate::model::placement::PlacementRecord;
-use crate::model::region_list::{RegionList, RegionListError};
-use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
-use crate::topology::signal::Subscription;
+use super::{ParentEngine, PlacementEngine};
 
 /// Interval between retries. A change of either list starts a run immediately.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use async_trait::async_trait;
+use atoll_cluster::state::continuity::Continuity;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::cluster::placement::CopyId;
+use atoll_runtime::env::chunks::ChunkStore;
+use atoll_runtime::env::shards::ShardStore;
+use atoll_runtime::env::store::{Committer, Store};
+use atoll_runtime::supervision::Supervisor;
+use atoll_storage::Identity;
 
-use crate::config::ClusterConfig;
-use crate::model::placement::CopyId;
-use crate::node::assemble::NodeHooks;
-use crate::node::start_error::StartError;
-use crate::ports::chunks::ChunkStore;
-use crate::ports::shards::ShardStore;
-use crate::ports::store::{Committer, Store};
-use crate::storage::Identity;
-use crate::supervision::Supervisor;
-use crate::topology::continuity::Continuity;
+use crate::assemble::NodeHooks;
+use crate::start_error::StartError;
 
 /// The open storage of one engine.
 pub struct EngineStorage {

@@ -3,26 +3,27 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::placements::{EngineRouter, Residency};
-use crate::api::relay::Relay;
-use crate::api::s3::access_log::AccessLogBuffer;
-use crate::api::s3::state::S3Api;
-use crate::api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
-use crate::api::v1::auth::throttle::SignInThrottle;
-use crate::api::{ApiService, DOCUMENT, NativeApi, RenderMetrics, RequestObserver, region_header};
-use crate::catalog::key_usage::RateLimiter;
-use crate::config::ClusterConfig;
-use crate::coordinator::lookups::RemoteLookups;
-use crate::erasure::ErasureService;
-use crate::model::lifecycle::Day;
-use crate::model::limits;
-use crate::node::wiring::consumers::LogConsumers;
-use crate::node::wiring::coordinator::Coordinator;
-use crate::node::wiring::handles::Handles;
-use crate::objects::{MissingObjects, Objects};
+use atoll_api::placements::{EngineRouter, Residency};
+use atoll_api::relay::Relay;
+use atoll_api::s3::access_log::AccessLogBuffer;
+use atoll_api::s3::state::S3Api;
+use atoll_api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
+use atoll_api::v1::auth::throttle::SignInThrottle;
+use atoll_api::{ApiService, DOCUMENT, NativeApi, RenderMetrics, RequestObserver, region_header};
+use atoll_cluster::metadata::key_usage::RateLimiter;
+use atoll_coordinator::consistency::lookups::RemoteLookups;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::limits;
+use atoll_core::model::objects::lifecycle::Day;
+use atoll_objects::{MissingObjects, Objects};
+use atoll_services::redaction::ErasureService;
+
+use crate::wiring::consumers::LogConsumers;
+use crate::wiring::coordinator::Coordinator;
+use crate::wiring::handles::Handles;
 
 #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
-pub(crate) fn build(
+pub fn build(
     config: &ClusterConfig,
     node: &Handles,
     coordinator: &Coordinator,
@@ -179,7 +180,7 @@ fn remote_lookups(node: &Handles, coordinator: &Coordinator) -> RemoteLookups {
     }
 }
 
-pub(crate) fn rate_limiter(node: &Handles) -> RateLimiter {
+pub fn rate_limiter(node: &Handles) -> RateLimiter {
     RateLimiter {
         namespaces: Arc::clone(&node.namespaces),
         admissions: Arc::clone(&node.admissions),

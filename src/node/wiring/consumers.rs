@@ -2,26 +2,27 @@
 
 use std::sync::Arc;
 
-use crate::backup::{BackupService, Jobs, OwnedColdStore, Sites};
-use crate::config::ClusterConfig;
-use crate::feeds::Feeds;
-use crate::node::ports::NodePorts;
-use crate::node::start_error::StartError;
-use crate::node::wiring::coordinator::{Coordinator, component};
-use crate::node::wiring::handles::Handles;
-use crate::node::wiring::replication::row_fetcher;
-use crate::objects::Objects;
-use crate::region::RaftHandles;
-use crate::sinks::SinkService;
-use crate::supervision::Supervisor;
+use atoll_core::config::ClusterConfig;
+use atoll_objects::Objects;
+use atoll_replication::multiraft::RaftHandles;
+use atoll_runtime::supervision::Supervisor;
+use atoll_services::backup::{BackupService, Jobs, OwnedColdStore, Sites};
+use atoll_services::cdc::feed::Feeds;
+use atoll_services::cdc::sink::SinkService;
 
-pub(crate) struct LogConsumers {
-    pub(crate) feeds: Arc<Feeds>,
-    pub(crate) sinks: Arc<SinkService>,
-    pub(crate) backups: Arc<BackupService>,
+use crate::ports::NodePorts;
+use crate::start_error::StartError;
+use crate::wiring::coordinator::{Coordinator, component};
+use crate::wiring::handles::Handles;
+use crate::wiring::replication::row_fetcher;
+
+pub struct LogConsumers {
+    pub feeds: Arc<Feeds>,
+    pub sinks: Arc<SinkService>,
+    pub backups: Arc<BackupService>,
 }
 
-pub(crate) fn build(
+pub fn build(
     cluster: &ClusterConfig,
     node: &Handles,
     coordinator: &Coordinator,
@@ -86,7 +87,7 @@ pub(crate) fn build(
 }
 
 /// Starts the workers that maintain the ownership of external targets, if any region writes to one.
-pub(crate) fn start_sites(cluster: &ClusterConfig, backups: &BackupService, supervisor: &Supervisor) {
+pub fn start_sites(cluster: &ClusterConfig, backups: &BackupService, supervisor: &Supervisor) {
     let has_targets = cluster.backups.iter().any(|backup| backup.region.is_some())
         || cluster.regions().iter().any(|region| region.cold.is_some());
     if has_targets && backups.scope.placement.is_none() {

@@ -3,78 +3,79 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::coordinator::access_keys::AccessKeyAdmin;
-use crate::coordinator::admitter::Admitter;
-use crate::coordinator::agreement::Agreement;
-use crate::coordinator::audit_head::AuditHeadPublisher;
-use crate::coordinator::bandwidth::BandwidthAllocator;
-use crate::coordinator::barriers::{Barriers, inactive_condition};
-use crate::coordinator::bindings::Bindings;
-use crate::coordinator::buckets::Buckets;
-use crate::coordinator::chunk_replicator::ChunkReplicator;
-use crate::coordinator::configuration::ConfigProvider;
-use crate::coordinator::confirmations::Confirmations;
-use crate::coordinator::consistency::Guarantees;
-use crate::coordinator::departure_survey::DepartureSurvey;
-use crate::coordinator::departures::Departures;
-use crate::coordinator::dropped_data::DroppedData;
-use crate::coordinator::durability::{DurabilityMonitor, Inventory, DurabilitySurveyor};
-use crate::coordinator::elections::ArbiterElections;
-use crate::coordinator::encryption::EncryptionAdmin;
-use crate::coordinator::escrow::{Escrow, Rebalancer};
-use crate::coordinator::executor::Executor;
-use crate::coordinator::failover::Failover;
-use crate::coordinator::forward::Forwarder;
-use crate::coordinator::frontiers::Frontiers;
-use crate::coordinator::gather::Gatherer;
-use crate::coordinator::global_quorum::GlobalQuorum;
-use crate::coordinator::handovers::Handovers;
-use crate::coordinator::home_claims::HomeClaims;
-use crate::coordinator::iam::IamRecords;
-use crate::coordinator::inspector::Inspector;
-use crate::coordinator::kms_keys::KmsKeys;
-use crate::coordinator::local_chunks::LocalChunks;
-use crate::coordinator::membership::RegionListManager;
-use crate::coordinator::merge_handlers::MergeHandlers;
-use crate::coordinator::missed_bindings::MissedBindings;
-use crate::coordinator::node_admin::NodeAdmin;
-use crate::coordinator::node_forwarder::NodeForwarder;
-use crate::coordinator::peers::PeerHandler;
-use crate::coordinator::placement_admin::PlacementAdmin;
-use crate::coordinator::placements::PlacementRouter;
-use crate::coordinator::reader::Reader;
-use crate::coordinator::region_admin::RegionAdmin;
-use crate::coordinator::region_log::RegionLog;
-use crate::coordinator::regions::ClusterRegions;
-use crate::coordinator::relay::RelayRouter;
-use crate::coordinator::release_gate::ReleaseGate;
-use crate::coordinator::replicas::Replicas;
-use crate::coordinator::replication_admin::ReplicationAdmin;
-use crate::coordinator::rollback_check::RollbackCheck;
-use crate::coordinator::rollback_survey::RollbackSurvey;
-use crate::coordinator::sessions::Sessions;
-use crate::coordinator::settings::Settings;
-use crate::coordinator::settings_store::SettingsStore;
-use crate::coordinator::staleness::Staleness;
-use crate::coordinator::upgrades::Upgrades;
-use crate::coordinator::usage::UsageRefresher;
-use crate::coordinator::writer::Writer;
-use crate::health::status::RequestTotalsFn;
-use crate::node::wiring::handles::Handles;
-use crate::objects::FailedUploads;
-use crate::packs::PackReader;
-use crate::partition::PartitionHandle;
-use crate::peers::PeerConnections;
-use crate::peers::placements::PlacementListeners;
-use crate::peers::request_handler::RequestHandlerSlot;
-use crate::ports::back_reference::BackReference;
-use crate::ports::clock::Clock as _;
-use crate::ports::link::CredentialsFn;
-use crate::region::RaftHandles;
-use crate::replication::shipper::Shippers;
-use crate::supervision::Supervisor;
-use crate::topology::region_table::RegionTable;
-use crate::wire::session::TokenCodec;
+use atoll_cluster::health::status::RequestTotalsFn;
+use atoll_cluster::rpc::PeerConnections;
+use atoll_cluster::rpc::placements::PlacementListeners;
+use atoll_cluster::rpc::request_handler::RequestHandlerSlot;
+use atoll_cluster::state::region_table::RegionTable;
+use atoll_coordinator::cluster::agreement::Agreement;
+use atoll_coordinator::cluster::membership::RegionListManager;
+use atoll_coordinator::cluster::rollback_check::RollbackCheck;
+use atoll_coordinator::cluster::rollback_survey::RollbackSurvey;
+use atoll_coordinator::consistency::barriers::{Barriers, inactive_condition};
+use atoll_coordinator::consistency::frontiers::Frontiers;
+use atoll_coordinator::consistency::global_quorum::GlobalQuorum;
+use atoll_coordinator::consistency::guarantees::Guarantees;
+use atoll_coordinator::consistency::release_gate::ReleaseGate;
+use atoll_coordinator::consistency::sessions::Sessions;
+use atoll_coordinator::consistency::staleness::Staleness;
+use atoll_coordinator::iam::IamRecords;
+use atoll_coordinator::namespaces::bindings::Bindings;
+use atoll_coordinator::namespaces::buckets::Buckets;
+use atoll_coordinator::namespaces::confirmations::Confirmations;
+use atoll_coordinator::namespaces::elections::ArbiterElections;
+use atoll_coordinator::namespaces::handovers::Handovers;
+use atoll_coordinator::namespaces::missed_bindings::MissedBindings;
+use atoll_coordinator::namespaces::settings::Settings;
+use atoll_coordinator::namespaces::settings_store::SettingsStore;
+use atoll_coordinator::request::admitter::Admitter;
+use atoll_coordinator::request::escrow::{Escrow, Rebalancer};
+use atoll_coordinator::request::executor::Executor;
+use atoll_coordinator::request::reader::Reader;
+use atoll_coordinator::request::replicas::Replicas;
+use atoll_coordinator::request::writer::Writer;
+use atoll_coordinator::routing::failover::Failover;
+use atoll_coordinator::routing::forward::Forwarder;
+use atoll_coordinator::routing::gather::Gatherer;
+use atoll_coordinator::routing::home_claims::HomeClaims;
+use atoll_coordinator::routing::node_forwarder::NodeForwarder;
+use atoll_coordinator::routing::placements::PlacementRouter;
+use atoll_coordinator::routing::regions::ClusterRegions;
+use atoll_coordinator::routing::relay::RelayRouter;
+use atoll_core::format::session::TokenCodec;
+use atoll_objects::FailedUploads;
+use atoll_objects::chunks::local::LocalChunks;
+use atoll_objects::chunks::replicator::ChunkReplicator;
+use atoll_objects::erasure_coding::PackReader;
+use atoll_replication::geo::shipper::Shippers;
+use atoll_replication::multiraft::RaftHandles;
+use atoll_replication::partition::PartitionHandle;
+use atoll_runtime::env::back_reference::BackReference;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::link::CredentialsFn;
+use atoll_runtime::supervision::Supervisor;
+use atoll_services::access::access_keys::AccessKeyAdmin;
+use atoll_services::access::audit_head::AuditHeadPublisher;
+use atoll_services::access::kms_keys::KmsKeys;
+use atoll_services::admin::bandwidth::BandwidthAllocator;
+use atoll_services::admin::configuration::ConfigProvider;
+use atoll_services::admin::departure_survey::DepartureSurvey;
+use atoll_services::admin::departures::Departures;
+use atoll_services::admin::dropped_data::DroppedData;
+use atoll_services::admin::durability::{DurabilityMonitor, DurabilitySurveyor, Inventory};
+use atoll_services::admin::encryption::EncryptionAdmin;
+use atoll_services::admin::inspector::Inspector;
+use atoll_services::admin::node_admin::NodeAdmin;
+use atoll_services::admin::placement_admin::PlacementAdmin;
+use atoll_services::admin::region_admin::RegionAdmin;
+use atoll_services::admin::replication_admin::ReplicationAdmin;
+use atoll_services::admin::upgrades::Upgrades;
+use atoll_services::admin::usage::UsageRefresher;
+use atoll_services::cdc::region_log::RegionLog;
+use atoll_services::merge_handlers::registry::MergeHandlers;
+
+use crate::peer_requests::PeerHandler;
+use crate::wiring::handles::Handles;
 
 /// Creates a shared component. Each field is cloned from the node's handle or the local
 /// variable of the same name.
@@ -89,55 +90,55 @@ macro_rules! component {
 pub(super) use component;
 
 /// The coordinator's dependencies, other than the node's shared handles.
-pub(crate) struct CoordinatorParts {
-    pub(crate) handles: Arc<[PartitionHandle]>,
-    pub(crate) shippers: Arc<Shippers>,
-    pub(crate) region_table: Arc<RegionTable>,
-    pub(crate) raft: Option<RaftHandles>,
-    pub(crate) packs: Arc<PackReader>,
-    pub(crate) max_staleness: Duration,
-    pub(crate) max_clock_drift: Duration,
-    pub(crate) credentials: CredentialsFn,
-    pub(crate) request_totals: RequestTotalsFn,
-    pub(crate) local_peers: PeerConnections,
-    pub(crate) placement_listeners: Arc<PlacementListeners>,
-    pub(crate) configuration: Arc<dyn ConfigProvider>,
-    pub(crate) encryption: Option<Arc<dyn EncryptionAdmin>>,
+pub struct CoordinatorParts {
+    pub handles: Arc<[PartitionHandle]>,
+    pub shippers: Arc<Shippers>,
+    pub region_table: Arc<RegionTable>,
+    pub raft: Option<RaftHandles>,
+    pub packs: Arc<PackReader>,
+    pub max_staleness: Duration,
+    pub max_clock_drift: Duration,
+    pub credentials: CredentialsFn,
+    pub request_totals: RequestTotalsFn,
+    pub local_peers: PeerConnections,
+    pub placement_listeners: Arc<PlacementListeners>,
+    pub configuration: Arc<dyn ConfigProvider>,
+    pub encryption: Option<Arc<dyn EncryptionAdmin>>,
 }
 
 /// The components from which the API and the object layer are built. The node serves requests from
 /// peers until this value is dropped.
-pub(crate) struct Coordinator {
-    pub(crate) executor: Arc<Executor>,
-    pub(crate) failed_uploads: Arc<FailedUploads>,
-    pub(crate) placements: Arc<PlacementRouter>,
-    pub(crate) admitter: Arc<Admitter>,
-    pub(crate) regions: Arc<ClusterRegions>,
-    pub(crate) relay_router: Arc<RelayRouter>,
-    pub(crate) relay_handler: Arc<RequestHandlerSlot>,
-    pub(crate) replicas: Arc<Replicas>,
-    pub(crate) sessions: Arc<Sessions>,
-    pub(crate) global_quorum: Arc<GlobalQuorum>,
-    pub(crate) writer: Arc<Writer>,
-    pub(crate) rollback_survey: Arc<RollbackSurvey>,
-    pub(crate) local_chunks: Arc<LocalChunks>,
-    pub(crate) chunk_replicator: Arc<ChunkReplicator>,
-    pub(crate) access_keys: Arc<AccessKeyAdmin>,
-    pub(crate) iam: Arc<IamRecords>,
-    pub(crate) merge_handlers: Arc<MergeHandlers>,
-    pub(crate) kms_keys: Arc<KmsKeys>,
-    pub(crate) region_log: Arc<RegionLog>,
-    pub(crate) audit_heads: Arc<AuditHeadPublisher>,
-    pub(crate) departures: Arc<Departures>,
-    pub(crate) departure_survey: Arc<DepartureSurvey>,
-    pub(crate) inspector: Arc<Inspector>,
-    pub(crate) membership: Arc<RegionListManager>,
-    pub(crate) placement_admin: Arc<PlacementAdmin>,
-    pub(crate) region_admin: Arc<RegionAdmin>,
-    pub(crate) upgrades: Arc<Upgrades>,
-    pub(crate) node_admin: Arc<NodeAdmin>,
-    pub(crate) replication_admin: Arc<ReplicationAdmin>,
-    pub(crate) bandwidth: Arc<BandwidthAllocator>,
+pub struct Coordinator {
+    pub executor: Arc<Executor>,
+    pub failed_uploads: Arc<FailedUploads>,
+    pub placements: Arc<PlacementRouter>,
+    pub admitter: Arc<Admitter>,
+    pub regions: Arc<ClusterRegions>,
+    pub relay_router: Arc<RelayRouter>,
+    pub relay_handler: Arc<RequestHandlerSlot>,
+    pub replicas: Arc<Replicas>,
+    pub sessions: Arc<Sessions>,
+    pub global_quorum: Arc<GlobalQuorum>,
+    pub writer: Arc<Writer>,
+    pub rollback_survey: Arc<RollbackSurvey>,
+    pub local_chunks: Arc<LocalChunks>,
+    pub chunk_replicator: Arc<ChunkReplicator>,
+    pub access_keys: Arc<AccessKeyAdmin>,
+    pub iam: Arc<IamRecords>,
+    pub merge_handlers: Arc<MergeHandlers>,
+    pub kms_keys: Arc<KmsKeys>,
+    pub region_log: Arc<RegionLog>,
+    pub audit_heads: Arc<AuditHeadPublisher>,
+    pub departures: Arc<Departures>,
+    pub departure_survey: Arc<DepartureSurvey>,
+    pub inspector: Arc<Inspector>,
+    pub membership: Arc<RegionListManager>,
+    pub placement_admin: Arc<PlacementAdmin>,
+    pub region_admin: Arc<RegionAdmin>,
+    pub upgrades: Arc<Upgrades>,
+    pub node_admin: Arc<NodeAdmin>,
+    pub replication_admin: Arc<ReplicationAdmin>,
+    pub bandwidth: Arc<BandwidthAllocator>,
     rollback_check: Arc<RollbackCheck>,
     handovers: Arc<Handovers>,
     usage_refresher: Arc<UsageRefresher>,
@@ -148,7 +149,7 @@ pub(crate) struct Coordinator {
 /// Creates the components and installs the handler for peer requests. A component refers only to
 /// components created before it.
 #[expect(clippy::too_many_lines, reason = "a table with one entry per component")]
-pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
+pub fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let (handles, shippers, raft) = (parts.handles, parts.shippers, parts.raft);
     let (credentials, configuration, encryption) = (parts.credentials, parts.configuration, parts.encryption);
     let (request_totals, local_peers) = (parts.request_totals, parts.local_peers);
@@ -271,8 +272,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let departure_survey = component!(DepartureSurvey:
         node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
     let surveyors = Arc::clone(&node.operations.surveyors);
-    let surveyor =
-        component!(DurabilitySurveyor: node.{namespaces}, inventory, chunk_replicator, departure_survey, surveyors);
+    let surveyor = component!(DurabilitySurveyor: node.{namespaces}, inventory, chunk_replicator, departure_survey, surveyors);
     let engines = Arc::clone(&node.operations.node_admins);
     let node_admin = component!(NodeAdmin:
         node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs, surveyor);
@@ -353,7 +353,7 @@ pub(crate) fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
 }
 
 /// Starts the coordinator's workers.
-pub(crate) fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supervisor) {
+pub fn start(node: &Handles, coordinator: &Coordinator, supervisor: &Supervisor) {
     let executor = Arc::clone(&coordinator.executor);
     Arc::clone(&coordinator.handovers).start(executor, supervisor);
     Arc::clone(&coordinator.rollback_check).start(supervisor);

@@ -2,27 +2,27 @@
 
 use std::sync::{Arc, OnceLock};
 
+use atoll_cluster::engine_state::{EngineState, EngineStateParts};
+use atoll_coordinator::routing::placements::PlacementRouter;
+use atoll_objects::erasure_coding::StorageStats;
+use atoll_storage::partition::ReadError;
 use parking_lot::RwLock;
 
-use crate::coordinator::placements::PlacementRouter;
-use crate::health::engine_state::{EngineState, EngineStateParts};
-use crate::node::placements::{Engines, ParentEngine};
-use crate::node::wiring::operations::AdminComponents;
-use crate::packs::StorageStats;
-use crate::storage::partition::ReadError;
+use crate::placements::{Engines, ParentEngine};
+use crate::wiring::operations::AdminComponents;
 
 /// All shared handles of a node, for wiring, metrics, tests and the simulator. A component receives
 /// only the fields that it uses (decision 0062). Dereferences to [`EngineState`].
 pub struct Handles {
-    pub(crate) state: EngineState,
+    pub state: EngineState,
     /// Shared by all engines of the node.
     pub placements: Arc<PlacementRouter>,
     /// The node's global engine. `None` in the global engine itself.
     pub parent: Option<Arc<ParentEngine>>,
     /// The placement engines that this engine hosts. Always empty in a placement's engine.
-    pub(crate) engines: Arc<Engines>,
+    pub engines: Arc<Engines>,
     pub storage_stats: Arc<StorageStats>,
-    pub(crate) operations: Arc<AdminComponents>,
+    pub operations: Arc<AdminComponents>,
 }
 
 impl std::ops::Deref for Handles {
@@ -43,12 +43,12 @@ impl std::fmt::Debug for Handles {
 
 impl Handles {
     /// Returns the handles of the node's global engine.
-    pub(crate) fn global(&self) -> &Self {
+    pub fn global(&self) -> &Self {
         self.parent.as_ref().map_or(self, |parent| &parent.handles)
     }
 
     /// Loads the catalogs and creates all handles. `parent` is `None` for the global engine.
-    pub(crate) fn new(parts: EngineStateParts, parent: Option<Arc<ParentEngine>>) -> Result<Self, ReadError> {
+    pub fn new(parts: EngineStateParts, parent: Option<Arc<ParentEngine>>) -> Result<Self, ReadError> {
         let engines = Arc::<Engines>::default();
         let hosted = Arc::clone(&engines);
         let global = parent.as_ref().map(|parent| (parent.id, &parent.handles.state));

@@ -3,24 +3,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::config::ClusterConfig;
+use atoll_replication::maintenance::holds::Holds;
+use atoll_replication::maintenance::redaction::Redactor;
+use atoll_replication::maintenance::watch::{self, LagObserver};
+use atoll_replication::maintenance::{
+    Comparer, ConflictLogTrimmer, LogAllowances, Purger, ReplicaFinder, RetentionPlanner, Scrubber,
+    SearchIndexer, SearchMeter, Verifier,
+};
+use atoll_replication::multiraft::RaftHandles;
+use atoll_replication::partition::PartitionHandle;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::supervision::Supervisor;
 use parking_lot::Mutex;
 
-use crate::config::ClusterConfig;
-use crate::maintenance::holds::Holds;
-use crate::maintenance::redaction::Redactor;
-use crate::maintenance::watch::{self, LagObserver};
-use crate::maintenance::{
-    Comparer, ConflictLogTrimmer, LogAllowances, Purger, ReplicaFinder, RetentionPlanner, Scrubber, SearchIndexer,
-    SearchMeter, Verifier,
-};
-use crate::node::wiring::handles::Handles;
-use crate::node::wiring::replication::row_fetcher;
-use crate::partition::PartitionHandle;
-use crate::ports::clock::Clock as _;
-use crate::region::RaftHandles;
-use crate::supervision::Supervisor;
+use crate::wiring::handles::Handles;
+use crate::wiring::replication::row_fetcher;
 
-pub(crate) fn start_retention(
+pub fn start_retention(
     node: &Handles,
     cluster: &ClusterConfig,
     handles: &Arc<[PartitionHandle]>,
@@ -57,11 +57,7 @@ pub(crate) fn start_retention(
     retention.start(conflict_log, allowances, supervisor);
 }
 
-pub(crate) fn redactor(
-    node: &Handles,
-    cluster: &ClusterConfig,
-    handles: &Arc<[PartitionHandle]>,
-) -> Arc<Redactor> {
+pub fn redactor(node: &Handles, cluster: &ClusterConfig, handles: &Arc<[PartitionHandle]>) -> Arc<Redactor> {
     Arc::new(Redactor {
         database: node.database.clone(),
         peers: Arc::clone(&node.peers),
@@ -73,7 +69,7 @@ pub(crate) fn redactor(
     })
 }
 
-pub(crate) fn start_purge(
+pub fn start_purge(
     node: &Handles,
     cluster: &ClusterConfig,
     handles: &Arc<[PartitionHandle]>,
@@ -94,7 +90,7 @@ pub(crate) fn start_purge(
     purger.start(cluster.storage.purge_interval, supervisor);
 }
 
-pub(crate) fn start_search(node: &Handles, handles: &Arc<[PartitionHandle]>, supervisor: &Supervisor) {
+pub fn start_search(node: &Handles, handles: &Arc<[PartitionHandle]>, supervisor: &Supervisor) {
     let meter = SearchMeter {
         database: node.database.clone(),
         namespaces: Arc::clone(&node.namespaces),
@@ -113,12 +109,12 @@ pub(crate) fn start_search(node: &Handles, handles: &Arc<[PartitionHandle]>, sup
     meter.start(supervisor);
 }
 
-pub(crate) fn start_health_watch(node: &Handles, lag: Arc<dyn LagObserver>, supervisor: &Supervisor) {
+pub fn start_health_watch(node: &Handles, lag: Arc<dyn LagObserver>, supervisor: &Supervisor) {
     let heartbeat = node.replication.heartbeat_interval;
     watch::start(Arc::clone(&node.health_checker), lag, heartbeat, supervisor);
 }
 
-pub(crate) fn scrubber(
+pub fn scrubber(
     node: &Handles,
     handles: &Arc<[PartitionHandle]>,
     raft: Option<RaftHandles>,

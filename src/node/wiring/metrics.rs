@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use crate::api::RenderMetrics;
-use crate::node::metrics_page::merge_pages;
-use crate::node::wiring::handles::Handles;
+use atoll_api::RenderMetrics;
+
+use crate::metrics::page::merge_pages;
+use crate::wiring::handles::Handles;
 
 /// Renders the metrics of a node as OpenMetrics text.
-pub(crate) type MetricsHook = Box<dyn Fn(&Handles) -> String + Send + Sync>;
+pub type MetricsHook = Box<dyn Fn(&Handles) -> String + Send + Sync>;
 
 /// Returns a function that renders the metrics of `node` and of its placement engines.
-pub(crate) fn bind(node: &Arc<Handles>, render: MetricsHook) -> RenderMetrics {
+pub fn bind(node: &Arc<Handles>, render: MetricsHook) -> RenderMetrics {
     let (handles, operations) = (Arc::clone(node), Arc::clone(&node.operations));
     let render: Arc<RenderMetrics> = Arc::new(Box::new(move || render(&handles)));
     if let Some(parent) = &node.parent {

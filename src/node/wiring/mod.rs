@@ -1,16 +1,16 @@
 //! Constructs each component from the handles that it uses (decision 0062).
 
-pub(crate) mod api;
-pub(crate) mod consumers;
-pub(crate) mod coordinator;
-pub(crate) mod erasure;
-pub(crate) mod handles;
-pub(crate) mod maintenance;
-pub(crate) mod metrics;
-pub(crate) mod net;
-pub(crate) mod objects;
-pub(crate) mod operations;
-pub(crate) mod packs;
-pub(crate) mod partition;
-pub(crate) mod region;
-pub(crate) mod replication;
+pub mod api;
+pub mod consumers;
+pub mod coordinator;
+pub mod erasure_coding;
+pub mod handles;
+pub mod maintenance;
+pub mod metrics;
+pub mod multiraft;
+pub mod net;
+pub mod objects;
+pub mod operations;
+pub mod partition;
+pub mod redaction;
+pub mod replication;

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::auth::audit::AuditLog;
-use crate::config::ClusterConfig;
-use crate::node::options::NodeOptions;
-use crate::node::servers::resolve;
-use crate::node::start_error::StartError;
-use crate::node::wiring::handles::Handles;
-use crate::ports::link::Network;
-use crate::storage::{CommitterThread, Disks, FileChunks};
-use crate::supervision::{Schedule, Spec, Supervisor};
-use crate::transport::certificates::{CertificateDir, HttpsCertificate, NodeName};
-use crate::transport::{BindError, QuicConfig, QuicNetwork};
+use atoll_auth::audit::AuditLog;
+use atoll_core::config::ClusterConfig;
+use atoll_net::certificates::{CertificateDir, HttpsCertificate, NodeName};
+use atoll_net::{BindError, QuicConfig, QuicNetwork};
+use atoll_runtime::env::link::Network;
+use atoll_runtime::supervision::{Schedule, Spec, Supervisor};
+use atoll_storage::{CommitterThread, Disks, FileChunks};
+
+use crate::options::NodeOptions;
+use crate::servers::resolve;
+use crate::start_error::StartError;
+use crate::wiring::handles::Handles;
 
 /// Time that a reload waits for the node's QUIC port to be released.
 const PORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,7 +26,7 @@ const BULK_TRAFFIC_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Adds the writer threads to the tree. The audit writer is not critical, because data requests
 /// succeed without it.
-pub(in crate::node) fn watch_threads(
+pub fn watch_threads(
     committer: &CommitterThread,
     chunks: &FileChunks,
     audit: &AuditLog,
@@ -37,7 +38,7 @@ pub(in crate::node) fn watch_threads(
 }
 
 /// Checks the markers and the free space of the node's disks periodically.
-pub(in crate::node) fn watch_disks(disks: &Disks, storage: &Supervisor) {
+pub fn watch_disks(disks: &Disks, storage: &Supervisor) {
     let check = |disks: Disks, _| async move {
         disks.check().await;
         Ok(())
@@ -51,7 +52,7 @@ pub(in crate::node) fn watch_disks(disks: &Disks, storage: &Supervisor) {
 }
 
 /// Loads the HTTPS certificate, if configured, and watches its files for changes.
-pub(in crate::node) fn https_certificate(
+pub fn https_certificate(
     cluster: &ClusterConfig,
     options: &NodeOptions,
     api: &Supervisor,
@@ -66,7 +67,7 @@ pub(in crate::node) fn https_certificate(
 }
 
 /// Binds the QUIC port. The endpoint owns the `transport` subtree.
-pub(in crate::node) async fn bind(
+pub async fn bind(
     cluster: &ClusterConfig,
     options: &NodeOptions,
     root: &Supervisor,
@@ -88,7 +89,7 @@ pub(in crate::node) async fn bind(
 }
 
 /// Lists a host setting that limits throughput as a problem, once the node receives bulk data.
-pub(in crate::node) fn report_host_limit(node: &Handles, network: &dyn Network) {
+pub fn report_host_limit(node: &Handles, network: &dyn Network) {
     let Some(condition) = network.host_limit() else {
         return;
     };
@@ -102,7 +103,7 @@ pub(in crate::node) fn report_host_limit(node: &Handles, network: &dyn Network) 
 }
 
 /// Binds the QUIC port after a reload, retrying until the old components have released it.
-pub(in crate::node) async fn rebind(
+pub async fn rebind(
     cluster: &ClusterConfig,
     options: &NodeOptions,
     root: &Supervisor,

@@ -3,20 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::RwLock;
-
-use crate::api::s3;
-use crate::config::{ClusterConfig, ObjectsOptions};
-use crate::node::wiring::coordinator::Coordinator;
-use crate::node::wiring::handles::Handles;
-use crate::objects::{
+use atoll_api::s3;
+use atoll_core::config::{ClusterConfig, ObjectsOptions};
+use atoll_objects::{
     ChunkPuller, ChunkReplicas, ChunkScrubber, Expirer, ExposureMeter, GarbageCollector, Lifecycle, Objects,
     OrphanedUploads, PullWorker, RecordExecutor, Reservations, Sweeper, Uploader,
 };
-use crate::supervision::Supervisor;
+use atoll_runtime::supervision::Supervisor;
+use tokio::sync::RwLock;
+
+use crate::wiring::coordinator::Coordinator;
+use crate::wiring::handles::Handles;
 
 /// Builds the service that handles object requests.
-pub(crate) fn build(node: &Handles, coordinator: &Coordinator, cluster: &ClusterConfig) -> Objects {
+pub fn build(node: &Handles, coordinator: &Coordinator, cluster: &ClusterConfig) -> Objects {
     let replicas = Arc::new(ChunkReplicas::new(
         node.identity.node,
         Arc::clone(&coordinator.local_chunks),
@@ -60,7 +60,7 @@ pub(crate) fn build(node: &Handles, coordinator: &Coordinator, cluster: &Cluster
 }
 
 /// Starts the background jobs under `supervisor`. Returns the sweeper, which erasures also use.
-pub(crate) fn start(
+pub fn start(
     node: &Handles,
     coordinator: &Coordinator,
     cluster: &ClusterConfig,
@@ -97,11 +97,7 @@ pub(crate) fn start(
     sweeper
 }
 
-pub(crate) fn garbage_collector(
-    node: &Handles,
-    coordinator: &Coordinator,
-    grace: Duration,
-) -> GarbageCollector {
+pub fn garbage_collector(node: &Handles, coordinator: &Coordinator, grace: Duration) -> GarbageCollector {
     GarbageCollector {
         consumers: Arc::clone(&node.consumers),
         identity: node.identity,
@@ -113,7 +109,7 @@ pub(crate) fn garbage_collector(
     }
 }
 
-pub(crate) fn lifecycle(node: &Handles, coordinator: &Coordinator, options: ObjectsOptions) -> Lifecycle {
+pub fn lifecycle(node: &Handles, coordinator: &Coordinator, options: ObjectsOptions) -> Lifecycle {
     let expirer = Expirer {
         identity: node.identity,
         executor: Arc::clone(&coordinator.executor),

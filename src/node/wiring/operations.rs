@@ -4,21 +4,22 @@
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use crate::api::RenderMetrics;
-use crate::coordinator::durability::DurabilitySurveyor;
-use crate::coordinator::node_admin::NodeAdmin;
-use crate::node::wiring::handles::Handles;
-use crate::region::NodeMembership;
-use crate::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
-use crate::topology::counterparts::Counterparts;
-use crate::topology::pauses::PauseTable;
+use atoll_api::RenderMetrics;
+use atoll_cluster::state::counterparts::Counterparts;
+use atoll_cluster::state::pauses::PauseTable;
+use atoll_replication::multiraft::NodeMembership;
+use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
+use atoll_services::admin::durability::DurabilitySurveyor;
+use atoll_services::admin::node_admin::NodeAdmin;
+
+use crate::wiring::handles::Handles;
 
 /// Schedule for comparing an engine's members with the region's members. The comparison is local.
 const MEMBERS: Schedule = Schedule::every(Duration::from_millis(500));
 
 /// The global engine's registry of administrative components.
 #[derive(Default)]
-pub(crate) struct AdminComponents {
+pub struct AdminComponents {
     /// The global engine's membership. Unset in a single-node region.
     membership: OnceLock<Weak<NodeMembership>>,
     pub(super) node_admins: Arc<Counterparts<NodeAdmin>>,
@@ -27,7 +28,7 @@ pub(crate) struct AdminComponents {
 }
 
 /// Connects an engine to the global engine. Must run before the engine connects to other regions.
-pub(crate) fn start(node: &Handles, admin: &Arc<NodeAdmin>, supervisor: &Supervisor) {
+pub fn start(node: &Handles, admin: &Arc<NodeAdmin>, supervisor: &Supervisor) {
     let membership = admin.raft.as_ref().map(|raft| Arc::clone(&raft.membership));
     let Some(parent) = &node.parent else {
         if let Some(membership) = &membership {

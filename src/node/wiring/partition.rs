@@ -2,17 +2,15 @@
 
 use std::sync::Arc;
 
-use crate::node::start_error::{StartError, with_component};
-use crate::node::wiring::handles::Handles;
-use crate::partition::fetch::Fetcher;
-use crate::partition::{self, EngineServices, PartitionHandle};
-use crate::supervision::Supervisor;
+use atoll_replication::partition::fetch::Fetcher;
+use atoll_replication::partition::{self, EngineServices, PartitionHandle};
+use atoll_runtime::supervision::Supervisor;
+
+use crate::start_error::{StartError, with_component};
+use crate::wiring::handles::Handles;
 
 /// Starts all partitions and returns their handles in ID order.
-pub(in crate::node) async fn start(
-    node: &Handles,
-    supervisor: &Supervisor,
-) -> Result<Arc<[PartitionHandle]>, StartError> {
+pub async fn start(node: &Handles, supervisor: &Supervisor) -> Result<Arc<[PartitionHandle]>, StartError> {
     let services = Arc::new(EngineServices::from(&node.state));
     let fetcher = Arc::new(Fetcher::from(&node.state));
     let mut handles = Vec::new();

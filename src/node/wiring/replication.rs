@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
-use crate::node::start_error::{StartError, with_component};
-use crate::node::wiring::handles::Handles;
-use crate::partition::PartitionHandle;
-use crate::peers::Peers;
-use crate::peers::fencing::Fencing;
-use crate::peers::fetch_rows::RowFetcher;
-use crate::replication::shipper::{ShipperShared, Shippers};
-use crate::replication::{LinkManager, LinkService, ReplicaIdCheck, Resyncer, RowImporter, PeerSurveyor};
-use crate::supervision::Supervisor;
-use crate::topology::fenced_nodes::FencedNodes;
+use atoll_cluster::rpc::Peers;
+use atoll_cluster::rpc::fencing::Fencing;
+use atoll_cluster::rpc::fetch_rows::RowFetcher;
+use atoll_cluster::state::fenced_nodes::FencedNodes;
+use atoll_replication::geo::shipper::{ShipperShared, Shippers};
+use atoll_replication::geo::{LinkManager, LinkService, PeerSurveyor, ReplicaIdCheck, Resyncer, RowImporter};
+use atoll_replication::partition::PartitionHandle;
+use atoll_runtime::supervision::Supervisor;
+
+use crate::start_error::{StartError, with_component};
+use crate::wiring::handles::Handles;
 
 /// Starts dialing, accepting and shipping to the nodes of other regions.
-pub(crate) async fn connect_regions(
+pub async fn connect_regions(
     peers: &Peers,
     fenced: &Arc<FencedNodes>,
     node: &Handles,
@@ -22,7 +23,10 @@ pub(crate) async fn connect_regions(
     shippers: Arc<Shippers>,
     supervisor: &Supervisor,
 ) -> Result<(), StartError> {
-    let service = Fencing::wrap(Arc::new(LinkService::new(node, handles, Arc::clone(&shippers))), fenced);
+    let service = Fencing::wrap(
+        Arc::new(LinkService::new(node, handles, Arc::clone(&shippers))),
+        fenced,
+    );
     let (dialers, dialer_tree) = peers.remote_dialers();
     let manager = LinkManager {
         shared: ShipperShared::new(node, handles),
@@ -38,7 +42,7 @@ pub(crate) async fn connect_regions(
     Ok(())
 }
 
-pub(crate) fn resyncer(node: &Handles, handles: &Arc<[PartitionHandle]>, start_empty: bool) -> Resyncer {
+pub fn resyncer(node: &Handles, handles: &Arc<[PartitionHandle]>, start_empty: bool) -> Resyncer {
     Resyncer {
         identity: node.identity,
         clock: Arc::clone(&node.clock),

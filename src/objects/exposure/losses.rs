@@ -4,23 +4,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_core::format::requests::PeerRequest;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::witnesses::Witnesses;
+use atoll_core::model::ids::{NodeId, PartitionId};
+use atoll_core::model::objects::object::ChunkId;
+use atoll_runtime::env::chunks::ChunkError;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
-use crate::model::feature_level::FeatureLevel;
-use crate::model::ids::{NodeId, PartitionId};
-use crate::model::object::ChunkId;
-use crate::model::witnesses::Witnesses;
-use crate::ports::chunks::ChunkError;
-use crate::wire::requests::PeerRequest;
+use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
 
 /// Maximum time for which an announcement delays a pass. The next pass repeats it.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the partitions that have lost any of the `missing` chunks. Ignores the chunks in the
 /// backlog, which have been checked before.
-pub(crate) async fn find_losses(
+pub async fn find_losses(
     replicator: &ChunkReplicator,
     missing: &[ChunkId],
 ) -> Result<BTreeSet<PartitionId>, ChunkError> {

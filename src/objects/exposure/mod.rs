@@ -14,22 +14,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::format::keys::exposure::Unconfirmed;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::model::cluster::exposure::{ExposureReport, TransferRate, WaitingTime};
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::ids::{Incarnation, PartitionId};
+use atoll_core::model::limits;
+use atoll_core::model::replication::leadership::LeadershipClaim;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::store::{Durability, Family, WriteSet};
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use atoll_storage::Database;
 use tokio::time::Instant;
 
-use crate::coordinator::chunk_replicator::ChunkReplicator;
-use crate::model::exposure::{ExposureReport, TransferRate, WaitingTime};
-use crate::model::feature_level::FeatureLevel;
-use crate::model::ids::{Incarnation, PartitionId};
-use crate::model::limits;
-use crate::model::replication::leadership::LeadershipClaim;
-use crate::ports::clock::Clock as _;
-use crate::ports::store::{Durability, Family, WriteSet};
-use crate::storage::Database;
-use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
-use crate::wire::keys::exposure::Unconfirmed;
-use crate::wire::keys::row::RowKey;
+use crate::chunks::replicator::ChunkReplicator;
 pub(super) use losses::find_losses;
-use pass::{Pass, ExposureQueue};
+use pass::{ExposureQueue, Pass};
 use prober::{ProbeBudget, Prober};
 use records::RecordMeter;
 use scans::{RowCursors, read_markers, read_versions};
@@ -56,7 +56,7 @@ struct Inputs {
 }
 
 /// Publishes this node's [`ExposureReport`].
-pub(crate) struct ExposureMeter {
+pub struct ExposureMeter {
     replicator: Arc<ChunkReplicator>,
     prober: Prober,
     records: RecordMeter,
@@ -99,7 +99,7 @@ impl Worker for ExposureMeter {
 }
 
 impl ExposureMeter {
-    pub(crate) fn start(replicator: Arc<ChunkReplicator>, supervisor: &Supervisor) {
+    pub fn start(replicator: Arc<ChunkReplicator>, supervisor: &Supervisor) {
         let schedule = Schedule::every(INTERVAL).first_after(Duration::ZERO);
         supervisor.spawn_worker(Spec::new("exposure"), schedule, move || Self {
             replicator: Arc::clone(&replicator),
@@ -278,7 +278,9 @@ impl ExposureMeter {
             );
             match queue {
                 _ if !pass.led.contains(&partition) => {}
-                ExposureQueue::Records(_) | ExposureQueue::Outgoing(_) => report.outgoing.include(contents.bytes, age_ms),
+                ExposureQueue::Records(_) | ExposureQueue::Outgoing(_) => {
+                    report.outgoing.include(contents.bytes, age_ms)
+                }
                 ExposureQueue::Incoming(origin) => {
                     report.incoming.include(contents.bytes, age_ms);
                     report.raise_lag(origin.region, age_ms);

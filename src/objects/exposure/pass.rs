@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::format::keys::exposure::Unconfirmed;
+use atoll_core::format::manifest;
+use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::ids::{PartitionId, ReplicaId};
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::{ChunkId, ObjectBytes};
+use atoll_core::model::time::hlc::Hlc;
+use atoll_runtime::supervision::Failure;
 use tokio::time::Instant;
 
 use super::prober::{ProbeBudget, Prober};
-use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
-use crate::model::hlc::Hlc;
-use crate::model::ids::{PartitionId, ReplicaId};
-use crate::model::limits;
-use crate::model::object::{ChunkId, ObjectBytes};
-use crate::model::vector::Dot;
-use crate::supervision::Failure;
-use crate::wire::keys::exposure::Unconfirmed;
-use crate::wire::manifest;
+use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
 
 /// A kind of waiting data from one origin.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -154,7 +154,12 @@ impl Pass {
         Ok(std::mem::take(&mut self.pending))
     }
 
-    async fn locate(&mut self, pieces: &[Piece], prober: &mut Prober, budget: ProbeBudget) -> Result<(), Failure> {
+    async fn locate(
+        &mut self,
+        pieces: &[Piece],
+        prober: &mut Prober,
+        budget: ProbeBudget,
+    ) -> Result<(), Failure> {
         for pieces in pieces.chunks(limits::CHUNK_PAGE_MAX) {
             let ids: Vec<ChunkId> = pieces.iter().map(|piece| piece.id).collect();
             let missing = self.replicator.local_chunks.chunks.missing(ids).await?;

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::model::cluster::exposure::CONFIRMED_CHUNKS_MAX;
+use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::objects::object::ChunkId;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::pass::Piece;
-use crate::coordinator::chunk_replicator::{ChunkReplicator, ChunkSource};
-use crate::model::exposure::CONFIRMED_CHUNKS_MAX;
-use crate::model::ids::{NodeId, PartitionId, RegionId};
-use crate::model::mutation::{self, Mutation};
-use crate::model::object::ChunkId;
+use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
 
 /// Time after which an unsuccessful probe of one chunk is paid for. Equals 2.4 kB/s.
 const PROBE_COST: Duration = Duration::from_millis(20);

@@ -4,22 +4,23 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use super::pass::{Pass, ExposureQueue, QueueContents};
+use atoll_core::format::keys::exposure::{decode_witnesses, encode_witnesses, witnesses_key};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::usage::UsageKey;
+use atoll_core::format::values::decode_usage;
+use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::cluster::witnesses::{WitnessReport, Witnesses};
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::store::{Family, Store};
+use atoll_runtime::supervision::Failure;
+use atoll_storage::Database;
+use atoll_storage::partition::{ReadError, commits_from, scan};
+
+use super::pass::{ExposureQueue, Pass, QueueContents};
 use super::write_lazily;
-use crate::coordinator::chunk_replicator::ChunkReplicator;
-use crate::model::hlc::{Hlc, WallTime};
-use crate::model::ids::PartitionId;
-use crate::model::vector::Dot;
-use crate::model::witnesses::{WitnessReport, Witnesses};
-use crate::ports::clock::Clock as _;
-use crate::ports::store::{Family, Store};
-use crate::storage::Database;
-use crate::storage::partition::{ReadError, commits_from, scan};
-use crate::supervision::Failure;
-use crate::wire::keys::exposure::{decode_witnesses, encode_witnesses, witnesses_key};
-use crate::wire::keys::row::RowKey;
-use crate::wire::keys::usage::UsageKey;
-use crate::wire::values::decode_usage;
+use crate::chunks::replicator::ChunkReplicator;
 
 /// Bytes that a pass reads per partition and origin. The size of a longer backlog is extrapolated.
 const SAMPLE_BYTES: u64 = 32 * 1024;
@@ -215,8 +216,10 @@ impl RecordMeter {
             if pass.led.contains(&gap.partition) {
                 self.reported.push((gap, contents.bytes));
             }
-            pass.queues
-                .insert((gap.partition, ExposureQueue::Records(gap.last.replica)), contents);
+            pass.queues.insert(
+                (gap.partition, ExposureQueue::Records(gap.last.replica)),
+                contents,
+            );
         }
         Ok(())
     }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use crate::model::ids::PartitionId;
-use crate::model::limits;
-use crate::model::rows::chunked_versions;
-use crate::ports::store::{Family, Store};
-use crate::storage::partition::{ReadError, scan};
-use crate::wire::keys::exposure::Unconfirmed;
-use crate::wire::keys::row::{KeyRange, RowKey};
-use crate::wire::values::decode_row;
+use atoll_core::format::keys::exposure::Unconfirmed;
+use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::format::values::decode_row;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::limits;
+use atoll_core::model::records::rows::chunked_versions;
+use atoll_runtime::env::store::{Family, Store};
+use atoll_storage::partition::{ReadError, scan};
 
 /// Row bytes that one pass verifies. Equals about 15,000 small objects with chunks.
 const ROW_BYTES_PER_PASS: usize = 4 << 20;

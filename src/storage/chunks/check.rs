@@ -3,24 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use atoll_core::format::chunks::SegmentNumber;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_crypto::Cipher;
+use atoll_runtime::env::chunks::ChunkError;
+use atoll_runtime::env::store::{Store, StoreError};
 use bytes::Bytes;
 
 use super::reader::SegmentReader;
 use super::recovery;
-use crate::crypto::Cipher;
-use crate::model::hlc::WallTime;
-use crate::model::object::ChunkId;
-use crate::ports::chunks::ChunkError;
-use crate::ports::store::{Store, StoreError};
-use crate::storage::disks::Disks;
-use crate::wire::chunks::SegmentNumber;
+use crate::disks::Disks;
 
 /// Reads every chunk in a data directory and calls `visit` with the chunk's ID, the time of its
 /// last `put`, and its data. Returns a description of each segment whose usage counters are wrong.
 ///
 /// # Errors
 /// Fails if the directory cannot be read, index recovery fails or `visit` fails.
-pub(in crate::storage) fn check_chunks(
+pub fn check_chunks(
     disks: Disks,
     store: Arc<dyn Store>,
     cipher: Option<Arc<Cipher>>,

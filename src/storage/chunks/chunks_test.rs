@@ -3,19 +3,19 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use atoll_core::format::chunks::{RecordHeader, SegmentNumber};
+use atoll_core::format::keys::chunks as keys;
+use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use futures_util::FutureExt as _;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
 use super::conformance::{self, ChunkStoreHarness, ManualClock, sample_bytes, unused};
 use super::*;
-use crate::ports::store::{Durability, Family, WriteSet};
-use crate::storage::disks::CHUNKS_DIRECTORY;
-use crate::storage::rocks_test_kit::{self, SmallVolume};
-use crate::storage::stopping_store::StoppingStore;
-use crate::storage::{MemoryStore, RocksStore};
-use crate::wire::chunks::{RecordHeader, SegmentNumber};
-use crate::wire::keys::chunks as keys;
+use crate::disks::CHUNKS_DIRECTORY;
+use crate::rocks::test_kit::{self, SmallVolume};
+use crate::stopping_store::StoppingStore;
+use crate::{MemoryStore, RocksStore};
 
 /// Small enough that a few chunks fill a segment.
 const SEGMENT_BYTES: u64 = 10_000;
@@ -107,7 +107,7 @@ impl ChunkStoreHarness for FileHarness {
     fn corrupt(&self, id: &ChunkId) {
         let location = locate(&self.store, id);
         let file = segment_path(self.data.path(), location.segment);
-        rocks_test_kit::flip(&file, location.offset as usize + RecordHeader::BYTES);
+        test_kit::flip(&file, location.offset as usize + RecordHeader::BYTES);
     }
 }
 
@@ -177,8 +177,8 @@ async fn corrupt_records_do_not_hide_the_rest_of_an_unindexed_segment() {
     }
     drop(chunks);
     let file = segment_path(data.path(), SegmentNumber(1));
-    rocks_test_kit::flip(&file, locate(&store, &ids[0]).offset as usize);
-    rocks_test_kit::flip(
+    test_kit::flip(&file, locate(&store, &ids[0]).offset as usize);
+    test_kit::flip(
         &file,
         locate(&store, &ids[2]).offset as usize + RecordHeader::BYTES,
     );
@@ -407,7 +407,7 @@ async fn check_reports_corruption_and_wrong_counts() {
 #[tokio::test]
 async fn full_disk_rejects_puts_but_allows_removal_and_compaction() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = rocks_test_kit::open(data.path());
+    let (store, _) = test_kit::open(data.path());
     let store = Arc::new(store);
     let (shared, clock) = (Arc::<RocksStore>::clone(&store), Arc::new(ManualClock::default()));
     let chunks =
@@ -524,7 +524,7 @@ async fn old_segments_are_encrypted_and_modified_chunks_are_rejected() {
         assert_eq!(chunks.get(*id).await.unwrap(), Some(content(number)));
     }
     let location = locate(&store, &ids[0]);
-    rocks_test_kit::flip(
+    test_kit::flip(
         &segment_path(data.path(), location.segment),
         location.offset as usize + 500,
     );

@@ -6,23 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::env::chunks::{ChunkError, ChunkStore, IsUsed};
+use atoll_runtime::env::clock::Clock;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
-use crate::model::hlc::WallTime;
-use crate::model::limits;
-use crate::model::object::ChunkId;
-use crate::model::tick::Tick;
-use crate::ports::chunks::{ChunkError, ChunkStore, IsUsed};
-use crate::ports::clock::Clock;
-
 /// A manually advanced clock.
 #[derive(Default)]
-pub(in crate::storage) struct ManualClock(AtomicU64);
+pub struct ManualClock(AtomicU64);
 
 impl ManualClock {
-    pub(in crate::storage) fn advance(&self, time: Duration) {
+    pub fn advance(&self, time: Duration) {
         let millis = u64::try_from(time.as_millis()).unwrap();
         self.0.fetch_add(millis, Ordering::SeqCst);
     }

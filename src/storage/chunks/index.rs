@@ -10,23 +10,23 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use atoll_core::format::chunks::{
+    ChunkLocation, RecordHeader, SegmentNumber, SegmentUsage, decode_owner_bytes, encode_owner_bytes,
+};
+use atoll_core::format::codec::DecodeError;
+use atoll_core::format::keys::chunks as keys;
+use atoll_core::format::keys::quarantine::deleted_segment;
+use atoll_core::format::keys::row::KeyRange;
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::ChunkOwner;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_crypto::Cipher;
+use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::segment;
-use crate::crypto::Cipher;
-use crate::model::chunk::ChunkOwner;
-use crate::model::limits;
-use crate::model::object::ChunkId;
-use crate::ports::store::{Durability, Family, Store, StoreError, WriteSet};
-use crate::storage::disks::{CHUNKS_DIRECTORY, DataDisk, Disks};
-use crate::wire::chunks::{
-    ChunkLocation, RecordHeader, SegmentNumber, SegmentUsage, decode_owner_bytes, encode_owner_bytes,
-};
-use crate::wire::codec::DecodeError;
-use crate::wire::keys::chunks as keys;
-use crate::wire::keys::quarantine::deleted_segment;
-use crate::wire::keys::row::KeyRange;
+use crate::disks::{CHUNKS_DIRECTORY, DataDisk, Disks};
 
 pub(super) struct Index {
     pub(super) disks: Disks,

@@ -9,20 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use atoll_core::format::chunks::ChunkSize;
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::{Chunk, ChunkOwner};
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::chunks::{
+    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, IsUsed,
+};
+use atoll_runtime::env::clock::Clock;
+use atoll_runtime::env::store::StoreError;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::put_clock::PutClock;
-use crate::model::chunk::{Chunk, ChunkOwner};
-use crate::model::hlc::WallTime;
-use crate::model::limits;
-use crate::model::object::ChunkId;
-use crate::ports::chunks::{
-    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, IsUsed,
-};
-use crate::ports::clock::Clock;
-use crate::ports::store::StoreError;
-use crate::wire::chunks::ChunkSize;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Corruption {
@@ -91,7 +91,7 @@ impl ChunkMemory {
 
     /// Returns the bytes of all stored chunks.
     #[cfg(test)]
-    pub(crate) fn contents(&self) -> Vec<Bytes> {
+    pub fn contents(&self) -> Vec<Bytes> {
         self.0
             .lock()
             .chunks

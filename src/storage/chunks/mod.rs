@@ -31,29 +31,29 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use atoll_core::format::chunks::{ChunkLocation, SegmentNumber};
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::{Chunk, ChunkOwner};
+use atoll_core::model::objects::object::ChunkId;
+use atoll_crypto::Cipher;
+use atoll_runtime::env::chunks::{
+    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, DiskChanges, IsUsed,
+};
+use atoll_runtime::env::clock::Clock;
+use atoll_runtime::env::store::{Store, StoreError};
+use atoll_runtime::supervision::{ThreadExit, spawn_thread};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
 use self::put_clock::PutClock;
-use self::queue::{Put, ChunkWriteQueue};
+use self::queue::{ChunkWriteQueue, Put};
 use self::reader::SegmentReader;
 use self::stalls::DiskOperations;
 use self::writer::SegmentWriter;
-use crate::crypto::Cipher;
-use crate::model::chunk::{Chunk, ChunkOwner};
-use crate::model::limits;
-use crate::model::object::ChunkId;
-use crate::ports::chunks::{
-    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, DiskChanges, IsUsed,
-};
-use crate::ports::clock::Clock;
-use crate::ports::store::{Store, StoreError};
-use crate::storage::compression::{compress, is_compressible};
-use crate::storage::disks::{Disks, store_error};
-use crate::supervision::{ThreadExit, spawn_thread};
-use crate::wire::chunks::{ChunkLocation, SegmentNumber};
+use crate::compression::{compress, is_compressible};
+use crate::disks::{Disks, store_error};
 
 pub(super) use check::check_chunks;
 #[cfg(any(test, feature = "testing"))]

@@ -9,15 +9,15 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use atoll_core::format::chunks::ChunkLocation;
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_runtime::env::store::StoreError;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::writer::SegmentWriter;
-use crate::model::limits;
-use crate::model::object::ChunkId;
-use crate::ports::store::StoreError;
-use crate::wire::chunks::ChunkLocation;
 
 /// Number of batches that skip the group commit delay after a delay has collected too few puts.
 const IMMEDIATE_BATCHES: u32 = 15;

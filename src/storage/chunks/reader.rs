@@ -6,18 +6,18 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
+use atoll_core::format::chunks::{ChunkLocation, SegmentNumber};
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_runtime::env::chunks::{ChunkError, ChunkPage};
+use atoll_runtime::env::store::StoreError;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::index::Index;
 use super::segment;
-use crate::model::limits;
-use crate::model::object::ChunkId;
-use crate::ports::chunks::{ChunkError, ChunkPage};
-use crate::ports::store::StoreError;
-use crate::storage::disks::store_error;
-use crate::wire::chunks::{ChunkLocation, SegmentNumber};
+use crate::disks::store_error;
 
 pub(super) struct SegmentReader {
     pub(super) index: Index,

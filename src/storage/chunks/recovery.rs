@@ -9,16 +9,16 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use atoll_core::format::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
+use atoll_core::model::limits;
+use atoll_crypto::Cipher;
+use atoll_runtime::env::store::{Durability, Store, StoreError};
 use bytes::Bytes;
 
 use super::index::Index;
 use super::segment::{self, OpenSegment};
-use crate::crypto::Cipher;
-use crate::model::limits;
-use crate::ports::store::{Durability, Store, StoreError};
-use crate::storage::chunk_references::manifest_references;
-use crate::storage::disks::{DataDisk, Disks, store_error};
-use crate::wire::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
+use crate::chunk_references::manifest_references;
+use crate::disks::{DataDisk, Disks, store_error};
 
 /// Upper bound on the size of a record, and thus on the distance between two record headers.
 const RECORD_BYTES_MAX: u64 = limits::CHUNK_BYTES_MAX as u64 + 1024;

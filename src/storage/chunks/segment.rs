@@ -8,14 +8,14 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use atoll_core::format::chunks::{RecordHeader, SEALED_OVERHEAD_BYTES, SegmentHeader, SegmentNumber};
+use atoll_crypto::Cipher;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::io::{pread, retry_on_intr};
 
-use crate::crypto::Cipher;
-use crate::storage::compression::decompress;
-use crate::storage::disks::DataDisk;
-use crate::wire::chunks::{RecordHeader, SEALED_OVERHEAD_BYTES, SegmentHeader, SegmentNumber};
+use crate::compression::decompress;
+use crate::disks::DataDisk;
 
 const EXTENSION: &str = "segment";
 /// Associated data of an encrypted record header. The data of a record is bound to the chunk ID.

@@ -11,24 +11,23 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use atoll_core::format::chunks::{ChunkLocation, ChunkSize, RecordHeader, SegmentHeader, SegmentNumber};
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::objects::storage_class::Tier;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::chunks::{ChunkPins, IsUsed};
+use atoll_runtime::env::store::{Durability, Store, StoreError};
 use bytes::Bytes;
 
-use super::Located;
 use super::index::IndexBatch;
 use super::put_clock::PutClock;
-use super::queue::{Put, ChunkWriteQueue, WorkItem};
+use super::queue::{ChunkWriteQueue, Put, WorkItem};
 use super::reader::SegmentReader;
-use super::recovery;
 use super::segment::{self, OpenSegment};
 use super::stalls::DiskOperations;
-use crate::model::hlc::WallTime;
-use crate::model::limits;
-use crate::model::object::ChunkId;
-use crate::model::storage_class::Tier;
-use crate::ports::chunks::{ChunkPins, IsUsed};
-use crate::ports::store::{Durability, Store, StoreError};
-use crate::storage::disks::{DataDisk, store_error};
-use crate::wire::chunks::{ChunkLocation, ChunkSize, RecordHeader, SegmentHeader, SegmentNumber};
+use super::{Located, recovery};
+use crate::disks::{DataDisk, store_error};
 
 /// Sets the threshold for sealing the newest segment before it is full. Compacting the segment must
 /// free at least `1 / EARLY_SEAL_DIVISOR` of the size of a full segment.
@@ -293,7 +292,7 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Implements [`ChunkStore::remove`](crate::ports::chunks::ChunkStore::remove).
+    /// Implements [`ChunkStore::remove`](atoll_runtime::env::chunks::ChunkStore::remove).
     pub(super) fn remove(
         &mut self,
         ids: &[ChunkId],

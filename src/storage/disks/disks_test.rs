@@ -2,18 +2,18 @@
 
 use std::os::unix::fs::symlink;
 
+use atoll_core::model::objects::chunk::{Chunk, ChunkId, ChunkScope};
+use atoll_runtime::env::chunks::ChunkStore as _;
+use atoll_runtime::env::clock::SystemClock;
 use bytes::Bytes;
 use tempfile::TempDir;
 
 use super::*;
-use crate::model::chunk::{Chunk, ChunkId, ChunkScope};
-use crate::ports::chunks::ChunkStore as _;
-use crate::ports::clock::SystemClock;
-use crate::storage::{FileChunks, MemoryStore};
+use crate::{FileChunks, MemoryStore};
 
 /// Returns the configuration of disks below the data directory. A trailing `-` marks a draining
 /// disk.
-pub(in crate::storage) fn configured(names: &[&str]) -> Vec<DiskConfig> {
+pub fn configured(names: &[&str]) -> Vec<DiskConfig> {
     let disks = names.iter().map(|name| DiskConfig {
         path: name.trim_end_matches('-').into(),
         class: if name.starts_with("warm") {
@@ -26,7 +26,7 @@ pub(in crate::storage) fn configured(names: &[&str]) -> Vec<DiskConfig> {
     disks.collect()
 }
 
-pub(in crate::storage) fn disks_in(data: &TempDir, names: &[&str]) -> Disks {
+pub fn disks_in(data: &TempDir, names: &[&str]) -> Disks {
     let disks = Disks::new(data.path(), 0);
     disks.configure(&configured(names)).unwrap();
     disks

@@ -12,12 +12,12 @@ use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use atoll_core::config::DiskConfig;
+use atoll_crypto::random;
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 
 use super::has_object_data;
-use crate::config::DiskConfig;
-use crate::crypto::random;
 
 const MARKER_FILE: &str = "atoll-disk";
 const REGISTRY_FILE: &str = "disks.json";
@@ -268,7 +268,7 @@ fn mount_point(path: &Path) -> Option<PathBuf> {
 
 /// The contents of `disks.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DiskRegistry {
+pub struct DiskRegistry {
     id: String,
     /// The configured disks, each with its [`Marker::volume`].
     disks: BTreeMap<PathBuf, Option<PathBuf>>,
@@ -442,8 +442,9 @@ impl DiskRegistry {
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::objects::storage_class::Tier;
+
     use super::*;
-    use crate::model::storage_class::Tier;
 
     fn start(data: &Path, disk: &Path) -> Result<(), DiskError> {
         let owner = DiskOwner {

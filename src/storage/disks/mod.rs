@@ -3,7 +3,7 @@
 //! A node without configured disks uses its data directory. Otherwise the data directory counts as
 //! a draining disk, so any object data in it moves to the configured disks.
 
-pub(crate) mod marker;
+pub mod marker;
 
 #[cfg(test)]
 pub(super) mod disks_test;
@@ -21,14 +21,15 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 pub use self::marker::{DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner, permit_adoption};
-use self::marker::{Marker, DiskRegistry};
-use crate::config::DiskConfig;
-use crate::model::limits;
-use crate::model::placement::CopyId;
-use crate::model::storage_class::Tier;
-use crate::model::storage_report::{DiskReport, DiskState};
-use crate::model::striping::weighted_score;
-use crate::ports::store::{DiskSpace, ReserveShare, StoreError};
+use atoll_core::config::DiskConfig;
+use atoll_core::model::cluster::placement::CopyId;
+use atoll_core::model::limits;
+use atoll_core::model::objects::storage_class::Tier;
+use atoll_core::model::objects::storage_report::{DiskReport, DiskState};
+use atoll_core::model::objects::striping::weighted_score;
+use atoll_runtime::env::store::{DiskSpace, ReserveShare, StoreError};
+
+use self::marker::{DiskRegistry, Marker};
 
 /// Subdirectory for the segments of replicated chunks.
 pub(super) const CHUNKS_DIRECTORY: &str = "chunks";
@@ -347,7 +348,10 @@ impl Disks {
         let mut disks = vec![Arc::clone(data)];
         for (config, (path, marker)) in configured.iter().zip(markers) {
             let known = previous[1..].iter().find(|disk| disk.path == path);
-            let disk = known.map_or_else(|| DataDisk::new(path, Some(marker), data.reserve_bytes), Arc::clone);
+            let disk = known.map_or_else(
+                || DataDisk::new(path, Some(marker), data.reserve_bytes),
+                Arc::clone,
+            );
             let mut status = disk.status.lock();
             (status.class, status.is_draining) = (config.class, config.is_draining);
             drop(status);

@@ -11,30 +11,30 @@
 //! permanently, even if it hosts the partition again. It also keeps its Raft vote. If the leader
 //! that reported the node's removal has a higher vote, the node stores that vote instead.
 
-use crate::model::consensus::GroupId;
-use crate::model::ids::{PartitionCount, PartitionId};
-use crate::model::mutation::{self, Mutation};
-use crate::model::raft::RaftIndex;
-use crate::model::rows::chunks_of;
-use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::partition::metadata::{read_checkpoint, set_synced};
-use crate::storage::partition::references::{decode_if_has_chunks, release, update_references};
-use crate::storage::partition::rows::{Pages, ReadError, StoredRows, read_value};
-use crate::storage::partition::search_index::SearchIndex;
-use crate::storage::partition::snapshot_stream::{family_of, range_of};
-use crate::storage::partition::staged::{SnapshotError, remove_staged};
-use crate::wire::keys::conflict_log::ConflictLogKey;
-use crate::wire::keys::names::NameKey;
-use crate::wire::keys::purge;
-use crate::wire::keys::raft::{self, RaftEntryKey};
-use crate::wire::keys::row::RowKey;
-use crate::wire::keys::search;
-use crate::wire::keys::staging::Staged;
-use crate::wire::raft::{
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::format::keys::names::NameKey;
+use atoll_core::format::keys::raft::{self, RaftEntryKey};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::staging::Staged;
+use atoll_core::format::keys::{purge, search};
+use atoll_core::format::raft::{
     StoredDrop, StoredLogId, StoredVote, decode_drop, decode_entry, decode_log_id, decode_vote, encode_drop,
     encode_vote,
 };
-use crate::wire::snapshot::Section;
+use atoll_core::format::snapshot::Section;
+use atoll_core::model::consensus::GroupId;
+use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::ids::{PartitionCount, PartitionId};
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::records::rows::chunks_of;
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
+
+use crate::partition::metadata::{read_checkpoint, set_synced};
+use crate::partition::references::{decode_if_has_chunks, release, update_references};
+use crate::partition::rows::{Pages, ReadError, StoredRows, read_value};
+use crate::partition::search_index::SearchIndex;
+use crate::partition::snapshot_stream::{family_of, range_of};
+use crate::partition::staged::{SnapshotError, remove_staged};
 
 /// Deletes all data of a partition in steps of bounded size. Each step must be written before the
 /// next is requested.

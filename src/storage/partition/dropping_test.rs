@@ -3,21 +3,22 @@
 
 use std::sync::Arc;
 
+use atoll_core::format::keys::meta;
+use atoll_core::format::raft::{StoredEntry, StoredPayload, encode_entry, encode_log_id};
+use atoll_core::model::consensus::raft::{RaftNodeId, Term};
+use atoll_core::model::ids::Incarnation;
+use atoll_core::model::limits;
+use atoll_core::model::partitions::digest::RowHasher;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::StoreError;
+
 use super::*;
-use crate::model::digest::RowHasher;
-use crate::model::hlc::WallTime;
-use crate::model::ids::Incarnation;
-use crate::model::limits;
-use crate::model::raft::{RaftNodeId, Term};
-use crate::ports::store::StoreError;
-use crate::storage::MemoryStore;
-use crate::storage::partition::load;
-use crate::storage::partition::snapshot_test_kit::{
+use crate::MemoryStore;
+use crate::partition::load;
+use crate::partition::snapshot_test_kit::{
     Keys, PARTITION, clone_store, dump_store, sample_store, split_by_partition, test_partition,
 };
-use crate::storage::stopping_store::StoppingStore;
-use crate::wire::keys::meta;
-use crate::wire::raft::{StoredEntry, StoredPayload, encode_entry, encode_log_id};
+use crate::stopping_store::StoppingStore;
 
 const GROUP: GroupId = GroupId::single(PARTITION);
 

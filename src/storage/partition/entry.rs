@@ -7,44 +7,46 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use atoll_core::format::access_key;
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::format::keys::log::{LogKey, LogSeqKey, encode_log_index};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::values::{self, ConflictLogEntry};
+use atoll_core::model::causality::lineage::Lineage;
+use atoll_core::model::causality::releases::{BucketHash, Releases};
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::ids::{Incarnation, Namespace, RegionId, ReplicaId};
+use atoll_core::model::limits;
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::namespaces::usage::{NamespaceUsage, Quota, QuotaExceeded, Usage};
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::objects::pack::PackChange;
+use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
+use atoll_core::model::partitions::entry::{AgedOutcome, Entry, Redaction, ResyncStep};
+use atoll_core::model::partitions::partition::{CommitRejection, PartitionState};
+use atoll_core::model::partitions::repair::{Repair, RowRepair};
+use atoll_core::model::records::change::{CommitTrailer, EncodedCommit};
+use atoll_core::model::records::idempotency::{
+    Idempotency, IdempotencyRecord, Outcome, TransactionRejection, WriteResult,
+};
+use atoll_core::model::records::overlay::{ApplyError, Preparation, Workspace};
+use atoll_core::model::records::record::{RecordId, RowId};
+use atoll_core::model::records::rows::{ConflictOutcome, JoinedVectors, Row};
+use atoll_core::model::replication::retention::LogTruncation;
+use atoll_core::model::request::{BatchRejection, Transaction, WriteRejection};
+use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_runtime::env::store::{Family, WriteSet};
 use bytes::Bytes;
 
-use crate::model::change::{CommitTrailer, EncodedCommit};
-use crate::model::digest::{DigestTree, RowHasher};
-use crate::model::entry::{AgedOutcome, Entry, Redaction, ResyncStep};
-use crate::model::feature_level::FeatureLevel;
-use crate::model::hlc::{Hlc, WallTime};
-use crate::model::idempotency::{Idempotency, IdempotencyRecord, Outcome, TransactionRejection, WriteResult};
-use crate::model::ids::{Incarnation, Namespace, RegionId, ReplicaId};
-use crate::model::limits;
-use crate::model::lineage::Lineage;
-use crate::model::mutation::{self, Mutation};
-use crate::model::object::ChunkId;
-use crate::model::pack::PackChange;
-use crate::model::partition::{CommitRejection, PartitionState};
-use crate::model::record::{RecordId, RowId};
-use crate::model::releases::{BucketHash, Releases};
-use crate::model::repair::{Repair, RowRepair};
-use crate::model::replication::retention::LogTruncation;
-use crate::model::request::{BatchRejection, Transaction, WriteRejection};
-use crate::model::rows::{ConflictOutcome, JoinedVectors, Row};
-use crate::model::usage::{NamespaceUsage, Quota, QuotaExceeded, Usage};
-use crate::model::workspace::{ApplyError, Preparation, Workspace};
-use crate::ports::store::{Family, WriteSet};
-use crate::storage::pack_catalog::PackCatalog;
-use crate::storage::partition::metadata::{put_releases, put_state};
-use crate::storage::partition::outcomes::Outcomes;
-use crate::storage::partition::purge_index::PurgeBatch;
-use crate::storage::partition::references::{chunks_with_changed_class, record_releases};
-use crate::storage::partition::row_writer::{Repairs, RowWriter};
-use crate::storage::partition::rows::{ReadError, StoredRows};
-use crate::storage::partition::search_index::SearchIndex;
-use crate::storage::partition::staged::put_step;
-use crate::wire::access_key;
-use crate::wire::keys::conflict_log::ConflictLogKey;
-use crate::wire::keys::log::{LogKey, LogSeqKey, encode_log_index};
-use crate::wire::keys::row::RowKey;
-use crate::wire::values::{self, ConflictLogEntry};
+use crate::pack_catalog::PackCatalog;
+use crate::partition::metadata::{put_releases, put_state};
+use crate::partition::outcomes::Outcomes;
+use crate::partition::purge_index::PurgeBatch;
+use crate::partition::references::{chunks_with_changed_class, record_releases};
+use crate::partition::row_writer::{Repairs, RowWriter};
+use crate::partition::rows::{ReadError, StoredRows};
+use crate::partition::search_index::SearchIndex;
+use crate::partition::staged::put_step;
 
 /// An error building an entry. Nothing was written.
 #[derive(Debug, thiserror::Error)]

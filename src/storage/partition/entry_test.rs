@@ -3,26 +3,29 @@
 
 use std::sync::Arc;
 
+use atoll_core::format::group::{decode_entry, encode_entry};
+use atoll_core::format::idempotency::encode_tally;
+use atoll_core::format::keys::idempotency::tally;
+use atoll_core::format::keys::references::{ReferenceKey, Referrer};
+use atoll_core::model::ids::{Incarnation, Key, LogIndex, PartitionId, RegionId, SubKey};
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::{
+    ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_version, version_id,
+};
+use atoll_core::model::records::change::{ConflictPolicy, Content};
+use atoll_core::model::records::idempotency::{
+    Fingerprint, IdempotencyKey, IdempotencyScope, IdempotencyTally,
+};
+use atoll_core::model::records::record::Version;
+use atoll_core::model::replication::retention::TruncationPlanner;
+use atoll_core::model::request::{Operation, Precondition, WriteRequest};
+use atoll_core::model::security::access::AccessKeyId;
+use atoll_runtime::env::store::{Durability, ReserveShare, Store as _, Update};
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::access::AccessKeyId;
-use crate::model::change::{ConflictPolicy, Content};
-use crate::model::idempotency::{Fingerprint, IdempotencyKey, IdempotencyScope, IdempotencyTally};
-use crate::model::ids::{Incarnation, Key, LogIndex, PartitionId, RegionId, SubKey};
-use crate::model::limits;
-use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_version, version_id};
-use crate::model::record::Version;
-use crate::model::replication::retention::TruncationPlanner;
-use crate::model::request::{Operation, Precondition, WriteRequest};
-use crate::ports::store::ReserveShare;
-use crate::ports::store::{Durability, Store as _, Update};
-use crate::storage::MemoryStore;
-use crate::storage::partition::{expired_outcomes, marks_from};
-use crate::wire::group::{decode_entry, encode_entry};
-use crate::wire::idempotency::encode_tally;
-use crate::wire::keys::idempotency::tally;
-use crate::wire::keys::references::{ReferenceKey, Referrer};
+use crate::MemoryStore;
+use crate::partition::{expired_outcomes, marks_from};
 
 const PARTITION: PartitionId = PartitionId(3);
 const HOUR: u64 = 3600 * 1_000_000;
@@ -204,7 +207,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
             operation,
             expires_at: None,
             notifications: Vec::new(),
-            lock_time: crate::model::hlc::WallTime::default(),
+            lock_time: atoll_core::model::time::hlc::WallTime::default(),
         };
         if write.has_entity_tag() {
             write.precondition = condition;

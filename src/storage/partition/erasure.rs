@@ -3,28 +3,29 @@
 
 use std::ops::ControlFlow;
 
-use crate::model::consensus::GroupId;
-use crate::model::entry::AgedOutcome;
-use crate::model::erasure::ErasureScope;
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Namespace, PartitionId};
-use crate::model::limits;
-use crate::model::raft::RaftIndex;
-use crate::model::record::RowId;
-use crate::model::request::WriteEffect;
-use crate::model::rows::Row;
-use crate::model::vector::VersionVector;
-use crate::ports::store::{Family, Store, WriteSet};
-use crate::storage::partition::rows::{ReadError, scan};
-use crate::storage::partition::staged::{SnapshotError, read_progress, remove_staged};
-use crate::wire::idempotency::decode_record;
-use crate::wire::keys::conflict_log::ConflictLogKey;
-use crate::wire::keys::idempotency::OutcomeKey;
-use crate::wire::keys::log::LogSeqKey;
-use crate::wire::keys::raft::RaftEntryKey;
-use crate::wire::keys::row::{KeyRange, RowKey};
-use crate::wire::keys::staging::{self, Staged};
-use crate::wire::values::{decode_conflict_log_entry, decode_row};
+use atoll_core::format::idempotency::decode_record;
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::format::keys::idempotency::OutcomeKey;
+use atoll_core::format::keys::log::LogSeqKey;
+use atoll_core::format::keys::raft::RaftEntryKey;
+use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::format::keys::staging::{self, Staged};
+use atoll_core::format::values::{decode_conflict_log_entry, decode_row};
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::consensus::GroupId;
+use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::ids::{Namespace, PartitionId};
+use atoll_core::model::limits;
+use atoll_core::model::partitions::entry::AgedOutcome;
+use atoll_core::model::records::record::RowId;
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::request::WriteEffect;
+use atoll_core::model::services::redaction::ErasureScope;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::{Family, Store, WriteSet};
+
+use crate::partition::rows::{ReadError, scan};
+use crate::partition::staged::{SnapshotError, read_progress, remove_staged};
 
 /// Maximum number of keys read in one step, which bounds the time that a step blocks.
 const STEP_KEYS_MAX: usize = 10_000;

@@ -12,42 +12,40 @@ use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use atoll_core::format::codec::DecodeError;
+use atoll_core::format::idempotency::decode_record;
+use atoll_core::format::keys::idempotency::OutcomeKey;
+use atoll_core::format::keys::raft;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::staging::{self, ChunkKey, Staged};
+use atoll_core::format::snapshot::{
+    ChunkContent, PendingRowMerge, Section, SnapshotId, SnapshotRecord, SnapshotRecordReader, decode_chunk,
+    decode_join, encode_join,
+};
+use atoll_core::format::values;
+use atoll_core::model::causality::lineage::Lineage;
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::limits;
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::partitions::digest::RowHasher;
+use atoll_core::model::partitions::partition::PartitionState;
+use atoll_core::model::partitions::repair::{EncodedRows, RowsByHash};
+use atoll_core::model::records::overlay::ApplyError;
+use atoll_core::model::records::rows::JoinedVectors;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 use bytes::Bytes;
 
-use crate::model::digest::RowHasher;
-use crate::model::hlc::WallTime;
-use crate::model::ids::PartitionId;
-use crate::model::limits;
-use crate::model::lineage::Lineage;
-use crate::model::mutation::{self, Mutation};
-use crate::model::partition::PartitionState;
-use crate::model::repair::{EncodedRows, RowsByHash};
-use crate::model::rows::JoinedVectors;
-use crate::model::vector::VersionVector;
-use crate::model::workspace::ApplyError;
-use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::partition::entry::{EntryBuilder, EntryError};
-use crate::storage::partition::metadata::{
+use crate::partition::entry::{EntryBuilder, EntryError};
+use crate::partition::metadata::{
     put_releases, put_state, read_digest, read_releases, read_state, read_usage, set_synced,
 };
-use crate::storage::partition::outcomes::Outcomes;
-use crate::storage::partition::rows::{Pages, ReadError, StoredRows, read_value};
-use crate::storage::partition::search_index::SearchIndex;
-use crate::storage::partition::snapshot_stream::{
-    PartitionSlot, SnapshotInconsistency, SnapshotValidator,
-};
-use crate::storage::partition::staged::{ReceivedChunks, SnapshotError, StagedRecords, remove_staged};
-use crate::wire::codec::DecodeError;
-use crate::wire::idempotency::decode_record;
-use crate::wire::keys::idempotency::OutcomeKey;
-use crate::wire::keys::raft;
-use crate::wire::keys::row::RowKey;
-use crate::wire::keys::staging::{self, ChunkKey, Staged};
-use crate::wire::snapshot::{
-    ChunkContent, SnapshotRecord, SnapshotRecordReader, Section, SnapshotId, PendingRowMerge, decode_chunk, decode_join,
-    encode_join,
-};
-use crate::wire::values;
+use crate::partition::outcomes::Outcomes;
+use crate::partition::rows::{Pages, ReadError, StoredRows, read_value};
+use crate::partition::search_index::SearchIndex;
+use crate::partition::snapshot_stream::{PartitionSlot, SnapshotInconsistency, SnapshotValidator};
+use crate::partition::staged::{ReceivedChunks, SnapshotError, StagedRecords, remove_staged};
 
 impl From<ReadError> for SnapshotError {
     fn from(error: ReadError) -> Self {
@@ -179,7 +177,11 @@ type RowPair = (Bytes, Option<Bytes>, Option<Bytes>);
 /// The caller must have exclusive access to the partition and must reload its in-memory state
 /// afterward. After an error, the partition must not be read until the next [`load`](super::load())
 /// has completed the join.
-pub fn join_rows(store: &dyn Store, partition: PartitionId, join: &PendingRowMerge) -> Result<(), SnapshotError> {
+pub fn join_rows(
+    store: &dyn Store,
+    partition: PartitionId,
+    join: &PendingRowMerge,
+) -> Result<(), SnapshotError> {
     let mut set = WriteSet::new();
     set.put(Family::Staging, &staging::joining(partition), &encode_join(join));
     // No fsync is needed: a crash preserves a prefix of the writes, so no joined row survives
@@ -211,7 +213,11 @@ pub(super) fn finish_join(store: &dyn Store, partition: PartitionId) -> Result<(
     join_staged(store, partition, &join)
 }
 
-fn join_staged(store: &dyn Store, partition: PartitionId, join: &PendingRowMerge) -> Result<(), SnapshotError> {
+fn join_staged(
+    store: &dyn Store,
+    partition: PartitionId,
+    join: &PendingRowMerge,
+) -> Result<(), SnapshotError> {
     let (hasher, rows) = (RowHasher::default(), StoredRows { store, partition });
     let mut state = read_state(store, partition)?;
     state.releases = read_releases(store, partition)?;

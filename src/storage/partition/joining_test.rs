@@ -3,20 +3,20 @@
 
 use std::sync::Arc;
 
+use atoll_core::format::keys::meta;
+use atoll_core::model::partitions::entry::ResyncStep;
+use atoll_core::model::time::hlc::WallTime;
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::entry::ResyncStep;
-use crate::model::hlc::WallTime;
-use crate::storage::MemoryStore;
-use crate::storage::partition::snapshot_test_kit::{
+use crate::MemoryStore;
+use crate::partition::snapshot_test_kit::{
     Keys, PARTITION, SNAPSHOT, Write, Writer, all_chunks, any_write, clone_store, dump_store, put,
     scan_usage, test_partition,
 };
-use crate::storage::partition::staged::put_step;
-use crate::storage::partition::{SnapshotSource, finish_installs, load};
-use crate::storage::stopping_store::StoppingStore;
-use crate::wire::keys::meta;
+use crate::partition::staged::put_step;
+use crate::partition::{SnapshotSource, finish_installs, load};
+use crate::stopping_store::StoppingStore;
 
 const NOW: WallTime = WallTime::from_millis(5_000);
 
@@ -38,7 +38,7 @@ fn convergent_keys(store: &dyn Store) -> Keys {
     keys
 }
 
-fn vector(store: &dyn Store) -> crate::model::vector::VersionVector {
+fn vector(store: &dyn Store) -> atoll_core::model::causality::vector::VersionVector {
     read_state(store, PARTITION).unwrap().vector
 }
 

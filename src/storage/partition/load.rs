@@ -3,24 +3,24 @@
 
 use std::ops::ControlFlow;
 
+use atoll_core::format::keys::log::LogKey;
+use atoll_core::model::ids::{LogIndex, PartitionId};
+use atoll_core::model::namespaces::usage::{NamespaceUsage, Usage};
+use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
+use atoll_core::model::partitions::partition::PartitionState;
+use atoll_core::model::records::change::EncodedCommit;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::{Durability, Family, Store, StoreError};
 use bytes::Bytes;
 
-use crate::model::change::EncodedCommit;
-use crate::model::digest::{DigestTree, RowHasher};
-use crate::model::hlc::WallTime;
-use crate::model::ids::{LogIndex, PartitionId};
-use crate::model::partition::PartitionState;
-use crate::model::usage::{NamespaceUsage, Usage};
-use crate::ports::store::{Durability, Family, Store, StoreError};
-use crate::storage::partition::dropping::read_drop;
-use crate::storage::partition::entry::{EntryBuilder, EntryError};
-use crate::storage::partition::joining::finish_join;
-use crate::storage::partition::metadata::{read_digest, read_releases, read_state, read_usage};
-use crate::storage::partition::rows::{ReadError, StoredRows, scan};
-use crate::storage::partition::search_index::SearchIndex;
-use crate::storage::partition::snapshot_install::finish_install;
-use crate::storage::partition::staged::SnapshotError;
-use crate::wire::keys::log::LogKey;
+use crate::partition::dropping::read_drop;
+use crate::partition::entry::{EntryBuilder, EntryError};
+use crate::partition::joining::finish_join;
+use crate::partition::metadata::{read_digest, read_releases, read_state, read_usage};
+use crate::partition::rows::{ReadError, StoredRows, scan};
+use crate::partition::search_index::SearchIndex;
+use crate::partition::snapshot_install::finish_install;
+use crate::partition::staged::SnapshotError;
 
 /// Maximum number of log entries replayed per write.
 const REPLAY_ENTRIES_MAX: usize = 256;

@@ -2,16 +2,16 @@
 
 use std::ops::{ControlFlow, Range};
 
+use atoll_core::format::keys::log::{LogKey, LogSeqKey, decode_log_index};
+use atoll_core::format::values::{self, CommitHeader};
+use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::ids::{LogIndex, PartitionId, Seq};
+use atoll_core::model::records::change::Commit;
+use atoll_core::model::replication::retention::LogEntryMeta;
+use atoll_runtime::env::store::{Family, Store};
 use bytes::Bytes;
 
-use crate::model::change::Commit;
-use crate::model::ids::{LogIndex, PartitionId, Seq};
-use crate::model::replication::retention::LogEntryMeta;
-use crate::model::vector::Dot;
-use crate::ports::store::{Family, Store};
-use crate::storage::partition::rows::{ReadError, scan};
-use crate::wire::keys::log::{LogKey, LogSeqKey, decode_log_index};
-use crate::wire::values::{self, CommitHeader};
+use crate::partition::rows::{ReadError, scan};
 
 /// Number of commits fetched by point lookup before switching to a sequential scan. Most requested
 /// commits are recent, so a lookup finds them in the memtable, whereas a scan has to seek in every
@@ -144,10 +144,11 @@ pub fn commits_from(
 mod tests {
     use std::sync::Arc;
 
+    use atoll_core::model::ids::{Incarnation, ReplicaId};
+
     use super::*;
-    use crate::model::ids::{Incarnation, ReplicaId};
-    use crate::storage::MemoryStore;
-    use crate::storage::partition::snapshot_test_kit::{PARTITION, Writer, put};
+    use crate::MemoryStore;
+    use crate::partition::snapshot_test_kit::{PARTITION, Writer, put};
 
     /// Builds a log with alternating runs of commits from `us` and `eu`, of the given lengths.
     fn log(runs: &[usize]) -> Arc<dyn Store> {

@@ -5,16 +5,17 @@
 
 use std::ops::ControlFlow;
 
-use crate::model::change::Commit;
-use crate::model::feed::Resolution;
-use crate::model::hlc::Hlc;
-use crate::model::ids::{LogIndex, PartitionId, ReplicaId, Seq};
-use crate::model::limits;
-use crate::model::vector::{Dot, VersionVector};
-use crate::ports::store::{Family, Store};
-use crate::storage::partition::rows::{ReadError, read_value, scan};
-use crate::wire::keys::log::{LogKey, LogSeqKey, decode_log_index, decode_resolutions};
-use crate::wire::values::{self, CommitHeader};
+use atoll_core::format::keys::log::{LogKey, LogSeqKey, decode_log_index, decode_resolutions};
+use atoll_core::format::values::{self, CommitHeader};
+use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::ids::{LogIndex, PartitionId, ReplicaId, Seq};
+use atoll_core::model::limits;
+use atoll_core::model::records::change::Commit;
+use atoll_core::model::services::feed::Resolution;
+use atoll_core::model::time::hlc::Hlc;
+use atoll_runtime::env::store::{Family, Store};
+
+use crate::partition::rows::{ReadError, read_value, scan};
 
 /// The first log entry that a position does not cover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,22 +3,23 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::model::consensus::GroupId;
-use crate::model::digest::DigestTree;
-use crate::model::ids::{PartitionCount, PartitionId};
-use crate::model::lineage::Lineage;
-use crate::model::partition::PartitionState;
-use crate::model::releases::Releases;
-use crate::model::usage::NamespaceUsage;
-use crate::ports::store::{Family, Store, StoreView, WriteSet};
-use crate::storage::partition::rows::{ReadError, read_value, scan};
-use crate::storage::partition::staged::{SnapshotError, read_progress};
-use crate::wire::group::PartitionPosition;
-use crate::wire::keys::digest::{DigestKey, decode_sum};
-use crate::wire::keys::usage::UsageKey;
-use crate::wire::keys::{meta, raft};
-use crate::wire::raft::{StoredApplied, decode_applied};
-use crate::wire::values;
+use atoll_core::format::group::PartitionPosition;
+use atoll_core::format::keys::digest::{DigestKey, decode_sum};
+use atoll_core::format::keys::usage::UsageKey;
+use atoll_core::format::keys::{meta, raft};
+use atoll_core::format::raft::{StoredApplied, decode_applied};
+use atoll_core::format::values;
+use atoll_core::model::causality::lineage::Lineage;
+use atoll_core::model::causality::releases::Releases;
+use atoll_core::model::consensus::GroupId;
+use atoll_core::model::ids::{PartitionCount, PartitionId};
+use atoll_core::model::namespaces::usage::NamespaceUsage;
+use atoll_core::model::partitions::digest::DigestTree;
+use atoll_core::model::partitions::partition::PartitionState;
+use atoll_runtime::env::store::{Family, Store, StoreView, WriteSet};
+
+use crate::partition::rows::{ReadError, read_value, scan};
+use crate::partition::staged::{SnapshotError, read_progress};
 
 /// Reads a partition's state, or returns the initial state if none is stored. Omits the
 /// releases and the search indexes.

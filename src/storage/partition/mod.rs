@@ -7,7 +7,7 @@ mod dropping;
 mod entry;
 mod erasure;
 mod joining;
-mod load;
+pub mod load;
 mod log;
 mod log_tail;
 mod metadata;

@@ -2,16 +2,19 @@
 
 use std::sync::Arc;
 
-use crate::model::ids::SubKey;
-use crate::model::lock::Lock;
-use crate::model::object::{ACL, ObjectValue, acl_sub_key, is_same_version, storage_sub_key, tags_sub_key};
-use crate::model::record::{RecordId, Version};
-use crate::model::results::ObjectView;
-use crate::model::rows::{ObjectSummary, Row, Summary};
-use crate::model::search::FoundObject;
-use crate::model::storage_class::ObjectStorage;
-use crate::model::workspace::{Overlay, RowSource as _};
-use crate::storage::partition::rows::{ReadError, StoredRows};
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::objects::lock::Lock;
+use atoll_core::model::objects::object::{
+    ACL, ObjectValue, acl_sub_key, is_same_version, storage_sub_key, tags_sub_key,
+};
+use atoll_core::model::objects::search::FoundObject;
+use atoll_core::model::objects::storage_class::ObjectStorage;
+use atoll_core::model::records::overlay::{Overlay, RowSource as _};
+use atoll_core::model::records::record::{RecordId, Version};
+use atoll_core::model::records::rows::{ObjectSummary, Row, Summary};
+use atoll_core::model::results::ObjectView;
+
+use crate::partition::rows::{ReadError, StoredRows};
 
 /// Maximum attempts to read the current version, which can be removed between the index lookup and
 /// the row read.

@@ -7,16 +7,17 @@ use std::collections::btree_map::Entry;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use crate::model::entry::{AgedOutcome, DecidedOutcome};
-use crate::model::hlc::WallTime;
-use crate::model::idempotency::{self, IdempotencyRecord, IdempotencyScope, IdempotencyTally};
-use crate::model::ids::{Namespace, PartitionId};
-use crate::model::limits;
-use crate::model::mutation::{self, Mutation};
-use crate::ports::store::{Family, Store, WriteSet};
-use crate::storage::partition::rows::{ReadError, StoredRows, read_value, scan};
-use crate::wire::idempotency as stored;
-use crate::wire::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
+use atoll_core::format::idempotency as stored;
+use atoll_core::format::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
+use atoll_core::model::ids::{Namespace, PartitionId};
+use atoll_core::model::limits;
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::partitions::entry::{AgedOutcome, DecidedOutcome};
+use atoll_core::model::records::idempotency::{self, IdempotencyRecord, IdempotencyScope, IdempotencyTally};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::{Family, Store, WriteSet};
+
+use crate::partition::rows::{ReadError, StoredRows, read_value, scan};
 
 /// A partition's idempotency records, including the pending changes of one entry.
 pub(super) struct Outcomes<'a> {

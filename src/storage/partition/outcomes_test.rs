@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
-use super::*;
-use crate::model::change::ConflictPolicy;
-use crate::model::digest::{DigestTree, RowHasher};
-use crate::model::hlc::Hlc;
-use crate::model::idempotency::{
+use atoll_core::model::ids::{Incarnation, Key, ReplicaId};
+use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
+use atoll_core::model::partitions::partition::PartitionState;
+use atoll_core::model::records::change::ConflictPolicy;
+use atoll_core::model::records::idempotency::{
     Fingerprint, Idempotency, IdempotencyKey, TransactionRejection, WriteResult,
 };
-use crate::model::ids::{Incarnation, Key, ReplicaId};
-use crate::model::partition::PartitionState;
-use crate::model::request::{Operation, Precondition, Transaction, WriteEffect, WriteRequest};
-use crate::ports::store::Durability;
-use crate::storage::MemoryStore;
-use crate::storage::partition::EntryBuilder;
+use atoll_core::model::request::{Operation, Precondition, Transaction, WriteEffect, WriteRequest};
+use atoll_core::model::time::hlc::Hlc;
+use atoll_runtime::env::store::Durability;
+
+use super::*;
+use crate::MemoryStore;
+use crate::partition::EntryBuilder;
 
 const PARTITION: PartitionId = PartitionId(3);
 const DAY: u64 = limits::IDEMPOTENCY_SECONDS * 1_000_000;
@@ -130,7 +131,7 @@ fn add(key: &str, amount: i64, fingerprint: u8) -> Transaction {
             operation: Operation::AddCounter { amount },
             expires_at: None,
             notifications: Vec::new(),
-            lock_time: crate::model::hlc::WallTime::default(),
+            lock_time: atoll_core::model::time::hlc::WallTime::default(),
         }],
         idempotency: Some(Idempotency {
             scope: scope(key),

@@ -4,16 +4,17 @@
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
-use crate::model::hlc::WallTime;
-use crate::model::ids::{PartitionId, RegionId};
-use crate::model::limits;
-use crate::model::record::RowId;
-use crate::model::rows::{PurgeTrigger, Row, TombstoneTally};
-use crate::model::vector::VersionVector;
-use crate::ports::store::{Family, Store, WriteSet};
-use crate::storage::partition::rows::{ReadError, scan};
-use crate::wire::keys::purge;
-use crate::wire::keys::row::{KeyRange, RowKey};
+use atoll_core::format::keys::purge;
+use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::ids::{PartitionId, RegionId};
+use atoll_core::model::limits;
+use atoll_core::model::records::record::RowId;
+use atoll_core::model::records::rows::{PurgeTrigger, Row, TombstoneTally};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::{Family, Store, WriteSet};
+
+use crate::partition::rows::{ReadError, scan};
 
 /// The index entries of one row.
 #[derive(Debug, Default)]

@@ -3,22 +3,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::model::digest::{DigestTree, DigestSum, DigestUpdate, RowHasher};
-use crate::model::ids::PartitionId;
-use crate::model::object::ChunkId;
-use crate::model::record::{RecordId, RowId};
-use crate::model::repair::LeafCorruption;
-use crate::model::rows::{Row, Summary, TombstoneTally};
-use crate::model::usage::{Growth, NamespaceUsage, Usage, UsageChanges};
-use crate::model::workspace::OverlayEntry;
-use crate::ports::store::{Family, WriteSet};
-use crate::storage::partition::purge_index::PurgeEntries;
-use crate::storage::partition::references::update_references;
-use crate::wire::keys::digest::{DigestKey, encode_sum};
-use crate::wire::keys::names::NameKey;
-use crate::wire::keys::row::RowKey;
-use crate::wire::keys::usage::UsageKey;
-use crate::wire::values;
+use atoll_core::format::keys::digest::{DigestKey, encode_sum};
+use atoll_core::format::keys::names::NameKey;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::usage::UsageKey;
+use atoll_core::format::values;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::namespaces::usage::{Growth, NamespaceUsage, Usage, UsageChanges};
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::partitions::digest::{DigestSum, DigestTree, DigestUpdate, RowHasher};
+use atoll_core::model::partitions::repair::LeafCorruption;
+use atoll_core::model::records::overlay::OverlayEntry;
+use atoll_core::model::records::record::{RecordId, RowId};
+use atoll_core::model::records::rows::{Row, Summary, TombstoneTally};
+use atoll_runtime::env::store::{Family, WriteSet};
+
+use crate::partition::purge_index::PurgeEntries;
+use crate::partition::references::update_references;
 
 /// Pending repairs of local corruption.
 #[derive(Default)]

@@ -2,20 +2,19 @@
 
 use std::ops::ControlFlow;
 
+use atoll_core::format::codec::{DecodeError, UNREADABLE_DATA};
+use atoll_core::format::keys::names::NameKey;
+use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::format::values;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{PartitionId, SubKey};
+use atoll_core::model::limits;
+use atoll_core::model::records::overlay::RowSource;
+use atoll_core::model::records::record::{RecordId, RowId};
+use atoll_core::model::records::rows::{Row, Summary};
+use atoll_runtime::env::error_chain;
+use atoll_runtime::env::store::{Family, Page, PageBuilder, Store, StoreError, StoreView};
 use bytes::Bytes;
-
-use crate::model::errors::RequestError;
-use crate::model::ids::{PartitionId, SubKey};
-use crate::model::limits;
-use crate::model::record::{RecordId, RowId};
-use crate::model::rows::{Row, Summary};
-use crate::model::workspace::RowSource;
-use crate::ports::error_chain;
-use crate::ports::store::{Family, Page, PageBuilder, Store, StoreError, StoreView};
-use crate::wire::codec::{DecodeError, UNREADABLE_DATA};
-use crate::wire::keys::names::NameKey;
-use crate::wire::keys::row::{KeyRange, RowKey};
-use crate::wire::values;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {

@@ -1,26 +1,26 @@
 //! Verifies all rows of a partition against its digest, using a point-in-time view.
 //!
 //! All calls block on disk I/O. Run them one at a time through
-//! [`BlockingWork`](crate::ports::blocking::BlockingWork).
+//! [`BlockingWork`](atoll_runtime::env::blocking::BlockingWork).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+use atoll_core::format::keys::digest::{DigestKey, decode_sum};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::values;
+use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::partitions::digest::{DigestSum, DigestTree, LeafId, RowHasher};
+use atoll_core::model::partitions::repair::{EncodedRows, LeafCorruption};
+use atoll_core::model::records::overlay::target_row;
+use atoll_core::model::records::record::RecordType;
+use atoll_runtime::env::store::{Family, Store, StoreView};
 use bytes::Bytes;
 
-use crate::model::digest::{DigestTree, DigestSum, LeafId, RowHasher};
-use crate::model::ids::PartitionId;
-use crate::model::record::RecordType;
-use crate::model::repair::{EncodedRows, LeafCorruption};
-use crate::model::vector::{Dot, VersionVector};
-use crate::model::workspace::target_row;
-use crate::ports::store::{Family, Store, StoreView};
-use crate::storage::partition::log::commits_from;
-use crate::storage::partition::metadata::view_state;
-use crate::storage::partition::rows::{Pages, ReadError};
-use crate::wire::keys::digest::{DigestKey, decode_sum};
-use crate::wire::keys::row::RowKey;
-use crate::wire::values;
+use crate::partition::log::commits_from;
+use crate::partition::metadata::view_state;
+use crate::partition::rows::{Pages, ReadError};
 
 /// An in-progress scrub of one partition.
 pub struct PartitionScrubber {

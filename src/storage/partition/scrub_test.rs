@@ -2,22 +2,23 @@
 
 use std::sync::Arc;
 
+use atoll_core::format::keys::digest::encode_sum;
+use atoll_core::format::messages::Message;
+use atoll_core::model::ids::Key;
+use atoll_core::model::partitions::digest::DigestUpdate;
+use atoll_core::model::partitions::partitioning::hashed_part;
+use atoll_core::model::partitions::repair::{Repair, RowSelection, known_rows, repair};
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::request::Operation;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::{Durability, WriteSet};
+
 use super::*;
-use crate::model::digest::DigestUpdate;
-use crate::model::hlc::WallTime;
-use crate::model::ids::Key;
-use crate::model::partitioning::hashed_part;
-use crate::model::repair::{Repair, RowSelection, known_rows, repair};
-use crate::model::request::Operation;
-use crate::model::rows::Row;
-use crate::ports::store::{Durability, WriteSet};
-use crate::storage::MemoryStore;
-use crate::storage::partition::snapshot_test_kit::{
+use crate::MemoryStore;
+use crate::partition::snapshot_test_kit::{
     PARTITION, SNAPSHOT, Write, Writer, all_chunks, put, test_partition,
 };
-use crate::storage::partition::{BuiltEntry, EntryBuilder, IncomingRows, SnapshotSource, StoredRows, load};
-use crate::wire::keys::digest::encode_sum;
-use crate::wire::messages::Message;
+use crate::partition::{BuiltEntry, EntryBuilder, IncomingRows, SnapshotSource, StoredRows, load};
 
 const NOW: WallTime = WallTime::from_millis(5_000);
 
@@ -184,8 +185,8 @@ fn large_partition(has_divergent_row: bool) -> Arc<dyn Store> {
 #[test]
 fn one_divergent_row_in_a_million_costs_three_round_trips_and_2_kib() {
     let (local_store, remote_store) = (large_partition(true), large_partition(false));
-    let [local, remote] =
-        [&local_store, &remote_store].map(|store| PartitionScrubber::open(store.as_ref(), PARTITION).unwrap());
+    let [local, remote] = [&local_store, &remote_store]
+        .map(|store| PartitionScrubber::open(store.as_ref(), PARTITION).unwrap());
     let (partition, mut bytes) = (PARTITION, 0);
     let mut leaves: BTreeSet<LeafId> = (0..1024).map(LeafId).collect();
     for has_differed in [false, true] {

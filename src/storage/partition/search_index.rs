@@ -6,16 +6,17 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use crate::model::hlc::WallTime;
-use crate::model::ids::Namespace;
-use crate::model::record::{RecordId, RecordType, RowId};
-use crate::model::search::{IndexState, SearchIndexes};
-use crate::model::workspace::Overlay;
-use crate::ports::store::{Family, WriteSet};
-use crate::storage::partition::object_reader::ObjectRowReader;
-use crate::storage::partition::rows::{ReadError, StoredRows, scan};
-use crate::wire::keys::row::{KeyRange, RowKey};
-use crate::wire::keys::search::{self, Terms};
+use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::format::keys::search::{self, Terms};
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::objects::search::{IndexState, SearchIndexes};
+use atoll_core::model::records::overlay::Overlay;
+use atoll_core::model::records::record::{RecordId, RecordType, RowId};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::{Family, WriteSet};
+
+use crate::partition::object_reader::ObjectRowReader;
+use crate::partition::rows::{ReadError, StoredRows, scan};
 
 /// Maximum number of rows or documents in one step of a build or removal. A step delays the
 /// partition's writes by a few milliseconds.

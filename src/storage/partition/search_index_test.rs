@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use atoll_core::model::partitions::digest::RowHasher;
+use atoll_core::model::partitions::repair::{Repair, RowRepair};
+use atoll_runtime::env::store::{Durability, Store};
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::digest::RowHasher;
-use crate::model::repair::{Repair, RowRepair};
-use crate::ports::store::{Durability, Store};
-use crate::storage::MemoryStore;
-use crate::storage::partition::snapshot_test_kit::{
+use crate::MemoryStore;
+use crate::partition::snapshot_test_kit::{
     Keys, PARTITION, Writer, any_write, clone_store, dump_store, install_on, object, sample_store,
     snapshot_chunks,
 };

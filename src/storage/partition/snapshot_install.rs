@@ -12,22 +12,23 @@
 //! old and new, are located through the rows, so they are deleted before the rows and written after
 //! them.
 
-use crate::model::ids::{PartitionCount, PartitionId};
-use crate::model::limits;
-use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::chunk_references::reference_key;
-use crate::storage::partition::dropping::Removal;
-use crate::storage::partition::joining::finish_join;
-use crate::storage::partition::metadata::{decode_state, read_state};
-use crate::storage::partition::purge_index::PurgeEntries;
-use crate::storage::partition::references::update_references;
-use crate::storage::partition::snapshot_stream::family_of;
-use crate::storage::partition::staged::{SnapshotError, StagedRecords, read_progress, remove_staged};
-use crate::wire::keys::references::Referrer;
-use crate::wire::keys::row::RowKey;
-use crate::wire::keys::staging::Staged;
-use crate::wire::snapshot::Section;
-use crate::wire::values::decode_row;
+use atoll_core::format::keys::references::Referrer;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::staging::Staged;
+use atoll_core::format::snapshot::Section;
+use atoll_core::format::values::decode_row;
+use atoll_core::model::ids::{PartitionCount, PartitionId};
+use atoll_core::model::limits;
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
+
+use crate::chunk_references::reference_key;
+use crate::partition::dropping::Removal;
+use crate::partition::joining::finish_join;
+use crate::partition::metadata::{decode_state, read_state};
+use crate::partition::purge_index::PurgeEntries;
+use crate::partition::references::update_references;
+use crate::partition::snapshot_stream::family_of;
+use crate::partition::staged::{SnapshotError, StagedRecords, read_progress, remove_staged};
 
 /// Completes snapshot installations and joins that were interrupted by a crash. Must be called at
 /// startup, before reading any data shared between partitions.

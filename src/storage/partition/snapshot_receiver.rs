@@ -2,7 +2,7 @@
 //! contents only once the snapshot is complete and valid.
 //!
 //! All calls block on disk I/O. Run them one at a time through
-//! [`BlockingWork`](crate::ports::blocking::BlockingWork).
+//! [`BlockingWork`](atoll_runtime::env::blocking::BlockingWork).
 //!
 //! Chunks are written without an fsync. A crash preserves a prefix of them, from which
 //! [`SnapshotReceiver::start`] resumes. After a store error, drop the receiver and create a new
@@ -10,16 +10,13 @@
 
 use std::sync::Arc;
 
-use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::partition::snapshot_install::{finish_install, install};
-use crate::storage::partition::snapshot_stream::{
-    PartitionSlot, SnapshotInconsistency, SnapshotValidator,
-};
-use crate::storage::partition::staged::{
-    ReceivedChunks, SnapshotError, StagedRecords, read_progress, remove_staged,
-};
-use crate::wire::keys::staging::{self, ChunkKey, Staged};
-use crate::wire::snapshot::{SnapshotEnd, SnapshotId, StoredProgress, decode_chunk, encode_progress};
+use atoll_core::format::keys::staging::{self, ChunkKey, Staged};
+use atoll_core::format::snapshot::{SnapshotEnd, SnapshotId, StoredProgress, decode_chunk, encode_progress};
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
+
+use crate::partition::snapshot_install::{finish_install, install};
+use crate::partition::snapshot_stream::{PartitionSlot, SnapshotInconsistency, SnapshotValidator};
+use crate::partition::staged::{ReceivedChunks, SnapshotError, StagedRecords, read_progress, remove_staged};
 
 pub struct SnapshotReceiver {
     store: Arc<dyn Store>,

@@ -1,18 +1,18 @@
 //! Tests that a forged snapshot is rejected if its records are inconsistent with the digest, the
 //! record count or each other.
 
+use atoll_core::format::snapshot::{
+    Chain, ChunkContent, Section, SnapshotChunk, SnapshotEnd, SnapshotRecord, SnapshotRecordReader,
+    decode_chunk, encode_chunk, push_record,
+};
+use atoll_core::model::partitions::digest::DigestSum;
+use atoll_runtime::env::store::Store;
 use bytes::{Bytes, BytesMut};
 
-use crate::model::digest::DigestSum;
-use crate::ports::store::Store;
-use crate::storage::partition::snapshot_test_kit::{
+use crate::partition::snapshot_test_kit::{
     NEIGHBORS, PARTITION, SNAPSHOT, all_chunks, dump_store, install_on, sample_store, snapshot_chunks,
 };
-use crate::storage::partition::{SnapshotError, SnapshotInconsistency, SnapshotSource};
-use crate::wire::snapshot::{
-    Chain, SnapshotChunk, ChunkContent, SnapshotRecord, SnapshotRecordReader, Section, SnapshotEnd, decode_chunk, encode_chunk,
-    push_record,
-};
+use crate::partition::{SnapshotError, SnapshotInconsistency, SnapshotSource};
 
 /// Applies `change` to a partition's snapshot records and re-encodes them as chunks with a valid
 /// hash chain.

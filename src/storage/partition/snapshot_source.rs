@@ -2,7 +2,7 @@
 //! chunks.
 //!
 //! All calls block on disk I/O. Run them one at a time through
-//! [`BlockingWork`](crate::ports::blocking::BlockingWork).
+//! [`BlockingWork`](atoll_runtime::env::blocking::BlockingWork).
 //!
 //! A source holds a store view. Views are limited in number and expire after a few minutes, so drop
 //! the source as soon as the last chunk is delivered. Memory use is one page of keys and one chunk,
@@ -10,36 +10,37 @@
 
 use std::collections::BTreeSet;
 
+use atoll_core::format::codec::DecodeError;
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::format::keys::digest::{DigestKey, decode_sum};
+use atoll_core::format::keys::names::NameKey;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::{raft, staging};
+use atoll_core::format::raft::{StoredApplied, decode_applied};
+use atoll_core::format::snapshot::{
+    Chain, ChunkContent, Section, SnapshotChunk, SnapshotEnd, SnapshotId, decode_progress, encode_chunk,
+    push_record,
+};
+use atoll_core::format::values::{decode_partition_state, encode_partition_state};
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::limits;
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::partitions::digest::{DigestSum, LeafId, RowHasher};
+use atoll_core::model::partitions::repair::RowSelection;
+use atoll_core::model::records::record::RecordId;
+use atoll_runtime::env::store::{Family, Store, StoreView};
 use bytes::{Bytes, BytesMut};
 
-use crate::model::digest::{DigestSum, LeafId, RowHasher};
-use crate::model::feature_level::FeatureLevel;
-use crate::model::ids::PartitionId;
-use crate::model::limits;
-use crate::model::mutation::{self, Mutation};
-use crate::model::record::RecordId;
-use crate::model::repair::RowSelection;
-use crate::model::vector::VersionVector;
-use crate::ports::store::{Family, Store, StoreView};
-use crate::storage::partition::metadata::view_state;
-use crate::storage::partition::rows::{Pages, ReadError};
-use crate::storage::partition::snapshot_stream::{family_of, range_of};
-use crate::wire::codec::DecodeError;
-use crate::wire::keys::conflict_log::ConflictLogKey;
-use crate::wire::keys::digest::{DigestKey, decode_sum};
-use crate::wire::keys::names::NameKey;
-use crate::wire::keys::row::RowKey;
-use crate::wire::keys::{raft, staging};
-use crate::wire::raft::{StoredApplied, decode_applied};
-use crate::wire::snapshot::{
-    Chain, SnapshotChunk, ChunkContent, Section, SnapshotEnd, SnapshotId, decode_progress, encode_chunk, push_record,
-};
-use crate::wire::values::{decode_partition_state, encode_partition_state};
+use crate::partition::metadata::view_state;
+use crate::partition::rows::{Pages, ReadError};
+use crate::partition::snapshot_stream::{family_of, range_of};
 
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
     /// The partition could not be read. After
-    /// [`StoreError::ViewExpired`](crate::ports::store::StoreError), a new snapshot is required.
+    /// [`StoreError::ViewExpired`](atoll_runtime::env::store::StoreError), a new snapshot is required.
     #[error(transparent)]
     Read(#[from] ReadError),
     #[error("chunk {number} was requested, but the snapshot has {chunks} chunks")]

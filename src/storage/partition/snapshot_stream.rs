@@ -6,24 +6,24 @@
 //! other partitions' entries and ensures that every listing entry is reachable from a row. The
 //! conflict log is scanned in full and filtered by partition.
 
-use crate::model::digest::{DigestTree, DigestSum, RowHasher};
-use crate::model::ids::{PartitionCount, PartitionId};
-use crate::model::partition::PartitionState;
-use crate::model::partitioning::{SYSTEM_PARTITION, partition_of};
-use crate::model::record::RecordId;
-use crate::ports::store::Family;
-use crate::wire::codec::DecodeError;
-use crate::wire::keys::conflict_log::ConflictLogKey;
-use crate::wire::keys::digest::{DigestKey, decode_sum};
-use crate::wire::keys::log::{LogKey, LogSeqKey};
-use crate::wire::keys::names::NameKey;
-use crate::wire::keys::row::{KeyRange, RowKey};
-use crate::wire::keys::staging::{ChunkKey, Staged};
-use crate::wire::keys::usage::UsageKey;
-use crate::wire::keys::{idempotency, meta, packs, raft};
-use crate::wire::raft::decode_applied;
-use crate::wire::snapshot::{SnapshotRecord, Section, SnapshotEnd};
-use crate::wire::values::{self, decode_partition_state};
+use atoll_core::format::codec::DecodeError;
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::format::keys::digest::{DigestKey, decode_sum};
+use atoll_core::format::keys::log::{LogKey, LogSeqKey};
+use atoll_core::format::keys::names::NameKey;
+use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::format::keys::staging::{ChunkKey, Staged};
+use atoll_core::format::keys::usage::UsageKey;
+use atoll_core::format::keys::{idempotency, meta, packs, raft};
+use atoll_core::format::raft::decode_applied;
+use atoll_core::format::snapshot::{Section, SnapshotEnd, SnapshotRecord};
+use atoll_core::format::values::{self, decode_partition_state};
+use atoll_core::model::ids::{PartitionCount, PartitionId};
+use atoll_core::model::partitions::digest::{DigestSum, DigestTree, RowHasher};
+use atoll_core::model::partitions::partition::PartitionState;
+use atoll_core::model::partitions::partitioning::{SYSTEM_PARTITION, partition_of};
+use atoll_core::model::records::record::RecordId;
+use atoll_runtime::env::store::Family;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionSlot {

@@ -1,21 +1,21 @@
 //! Tests for snapshot transfer between stores: completeness, isolation and a crash at every write.
 
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::partitions::digest::RowHasher;
+use atoll_core::model::time::hlc::WallTime;
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::digest::RowHasher;
-use crate::model::hlc::WallTime;
-use crate::model::object::ChunkId;
-use crate::storage::MemoryStore;
-use crate::storage::chunk_references::ReferenceStatus;
-use crate::storage::partition::snapshot_test_kit::{
+use crate::MemoryStore;
+use crate::chunk_references::ReferenceStatus;
+use crate::partition::snapshot_test_kit::{
     Keys, NEIGHBORS, PARTITION, SNAPSHOT, Step, Write, all_chunks, any_steps, clone_store, dump_store,
     install_on, object, populate_partition, put, receive_all, sample_store, snapshot_chunks,
     split_by_partition, test_partition,
 };
-use crate::storage::partition::{LoadedPartition, SnapshotSource, finish_installs, load};
-use crate::storage::rocks_test_kit::{crash_copy, open};
-use crate::storage::stopping_store::StoppingStore;
+use crate::partition::{LoadedPartition, SnapshotSource, finish_installs, load};
+use crate::rocks::test_kit::{crash_copy, open};
+use crate::stopping_store::StoppingStore;
 
 fn loaded(store: &dyn Store) -> LoadedPartition {
     load(store, PARTITION, &RowHasher::default(), WallTime::default()).unwrap()

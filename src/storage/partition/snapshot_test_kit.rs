@@ -5,38 +5,40 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::format::keys::names::NameKey;
+use atoll_core::format::keys::raft;
+use atoll_core::format::keys::references::{ReferenceKey, Referrer};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::staging::{ChunkKey, Staged};
+use atoll_core::format::raft::{StoredApplied, StoredLogId, StoredVote, encode_applied, encode_vote};
+use atoll_core::format::snapshot::SnapshotId;
+use atoll_core::format::values::decode_row;
+use atoll_core::model::consensus::GroupId;
+use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
+use atoll_core::model::ids::{
+    Incarnation, Key, LogIndex, Namespace, PartitionCount, PartitionId, ReplicaId, SubKey,
+};
+use atoll_core::model::namespaces::usage::{Growth, NamespaceUsage, UsageChanges};
+use atoll_core::model::objects::object::{
+    ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_version, upload_part,
+};
+use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
+use atoll_core::model::partitions::partition::PartitionState;
+use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::records::change::{ConflictPolicy, Content, EncodedCommit};
+use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
+use atoll_core::model::replication::retention::LogTruncation;
+use atoll_core::model::request::{Operation, Precondition, Transaction, WriteRequest};
+use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use crate::model::change::{ConflictPolicy, Content, EncodedCommit};
-use crate::model::consensus::GroupId;
-use crate::model::digest::{DigestTree, RowHasher};
-use crate::model::hlc::{Hlc, WallTime};
-use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
-use crate::model::ids::{
-    Incarnation, Key, LogIndex, Namespace, PartitionCount, PartitionId, ReplicaId, SubKey,
-};
-use crate::model::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_version, upload_part};
-use crate::model::partition::PartitionState;
-use crate::model::partitioning::partition_of;
-use crate::model::raft::{RaftIndex, RaftNodeId, Term};
-use crate::model::replication::retention::LogTruncation;
-use crate::model::request::{Operation, Precondition, Transaction, WriteRequest};
-use crate::model::usage::{Growth, NamespaceUsage, UsageChanges};
-use crate::ports::store::{Durability, Family, Store, WriteSet};
-use crate::storage::MemoryStore;
-use crate::storage::partition::{
+use crate::MemoryStore;
+use crate::partition::{
     EntryBuilder, PartitionSlot, SnapshotError, SnapshotReceiver, SnapshotSource, StoredRows, set_synced,
 };
-use crate::wire::keys::conflict_log::ConflictLogKey;
-use crate::wire::keys::names::NameKey;
-use crate::wire::keys::raft;
-use crate::wire::keys::references::{ReferenceKey, Referrer};
-use crate::wire::keys::row::RowKey;
-use crate::wire::keys::staging::{ChunkKey, Staged};
-use crate::wire::raft::{StoredApplied, StoredLogId, StoredVote, encode_applied, encode_vote};
-use crate::wire::snapshot::SnapshotId;
-use crate::wire::values::decode_row;
 
 pub(super) const PARTITION: PartitionId = PartitionId(3);
 pub(super) const NEIGHBORS: [PartitionId; 2] = [PartitionId(2), PartitionId(0)];

@@ -1,17 +1,18 @@
 //! Snapshot chunks that are staged on disk until they are installed or joined with the local rows.
 
-use crate::model::entry::ResyncStep;
-use crate::model::ids::PartitionId;
-use crate::ports::store::{Family, Store, StoreError, WriteSet};
-use crate::storage::partition::metadata::set_synced;
-use crate::storage::partition::rows::read_value;
-use crate::storage::partition::snapshot_stream::SnapshotInconsistency;
-use crate::wire::codec::DecodeError;
-use crate::wire::keys::staging::{self, ChunkKey, Staged};
-use crate::wire::snapshot::{
-    Chain, SnapshotChunk, ChunkContent, SnapshotRecord, SnapshotRecordReader, SnapshotEnd, SnapshotId, StoredProgress, decode_chunk,
-    decode_progress,
+use atoll_core::format::codec::DecodeError;
+use atoll_core::format::keys::staging::{self, ChunkKey, Staged};
+use atoll_core::format::snapshot::{
+    Chain, ChunkContent, SnapshotChunk, SnapshotEnd, SnapshotId, SnapshotRecord, SnapshotRecordReader,
+    StoredProgress, decode_chunk, decode_progress,
 };
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::partitions::entry::ResyncStep;
+use atoll_runtime::env::store::{Family, Store, StoreError, WriteSet};
+
+use crate::partition::metadata::set_synced;
+use crate::partition::rows::read_value;
+use crate::partition::snapshot_stream::SnapshotInconsistency;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {

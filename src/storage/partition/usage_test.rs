@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use atoll_runtime::env::store::WriteSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::ports::store::WriteSet;
-use crate::storage::MemoryStore;
-use crate::storage::partition::snapshot_test_kit::{
+use crate::MemoryStore;
+use crate::partition::snapshot_test_kit::{
     PARTITION, Step, any_steps, dump_store, populate_partition, scan_usage,
 };
 

@@ -8,18 +8,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use atoll_core::model::objects::chunk::{Chunk, ChunkId};
+use atoll_core::model::objects::pack::{Extent, PackDescription, ShardId, ShardState};
+use atoll_core::model::objects::storage_class::Tier;
+use atoll_core::model::objects::storage_report::{DiskReport, DiskState};
+use atoll_runtime::env::cold::{ColdError, ColdStore, parse_records};
+use atoll_runtime::env::shards::{ShardError, ShardStore};
+use atoll_runtime::env::store::StoreError;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::{Mutex, MutexGuard};
-
-use crate::model::chunk::{Chunk, ChunkId};
-use crate::model::pack::{Extent, PackDescription, ShardId, ShardState};
-use crate::model::storage_class::Tier;
-use crate::model::storage_report::{DiskReport, DiskState};
-use crate::ports::cold::{ColdError, ColdStore, parse_records};
-use crate::ports::shards::{ShardError, ShardStore};
-use crate::ports::store::StoreError;
 
 /// The shards of one node. A corrupt shard has no data, and a state that shows whether a read has
 /// detected the corruption.

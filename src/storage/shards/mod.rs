@@ -31,18 +31,19 @@ use tokio::time::timeout;
 
 #[cfg(any(test, feature = "testing"))]
 pub use self::memory::{MemoryCold, MemoryShards};
-use crate::crypto::Cipher;
-use crate::model::ids::NodeId;
-use crate::model::limits;
-use crate::model::pack::{PackDescription, ShardId, ShardState};
-use crate::model::storage_class::Tier;
-use crate::model::storage_report::DiskReport;
-use crate::ports::shards::{ShardError, ShardStore};
-use crate::ports::store::{Store, StoreError};
-use crate::storage::disks::{CHECK_TIMEOUT, DataDisk, Disks, SHARD_DIRECTORIES, store_error};
-use crate::storage::pack_catalog::PackCatalog;
-use crate::storage::partition::ReadError;
-use crate::wire::chunks::SEALED_OVERHEAD_BYTES;
+use atoll_core::format::chunks::SEALED_OVERHEAD_BYTES;
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::limits;
+use atoll_core::model::objects::pack::{PackDescription, ShardId, ShardState};
+use atoll_core::model::objects::storage_class::Tier;
+use atoll_core::model::objects::storage_report::DiskReport;
+use atoll_crypto::Cipher;
+use atoll_runtime::env::shards::{ShardError, ShardStore};
+use atoll_runtime::env::store::{Store, StoreError};
+
+use crate::disks::{CHECK_TIMEOUT, DataDisk, Disks, SHARD_DIRECTORIES, store_error};
+use crate::pack_catalog::PackCatalog;
+use crate::partition::ReadError;
 
 /// Size of every block but the last. Reading a small chunk transfers at most two blocks too many.
 const BLOCK_BYTES: usize = 32 * 1024;

@@ -1,11 +1,11 @@
 //! Tests of both shard stores.
 
+use atoll_core::model::objects::pack::{PackId, Shard, Stripe};
+use atoll_core::model::objects::striping::Scheme;
 use tempfile::TempDir;
 
 use super::*;
-use crate::model::pack::{PackId, Shard, Stripe};
-use crate::model::striping::Scheme;
-use crate::storage::disks::disks_test::{configured, disks_in};
+use crate::disks::disks_test::{configured, disks_in};
 
 const ID: ShardId = ShardId {
     pack: PackId(7 << 56),

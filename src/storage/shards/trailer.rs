@@ -13,10 +13,11 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
+use atoll_core::format::packs::{decode, encode};
+use atoll_core::model::objects::pack::{PackDescription, ShardId};
+use atoll_crypto::Cipher;
+
 use super::{block_context, crc64, open_block, seal_block};
-use crate::crypto::Cipher;
-use crate::model::pack::{PackDescription, ShardId};
-use crate::wire::packs::{decode, encode};
 
 const MAGIC: &[u8; 8] = b"atollpk1";
 const FOOTER_BYTES: usize = 20;

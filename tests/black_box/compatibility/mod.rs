@@ -10,8 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use atoll::ports::store::{Durability, Family, Store as _, WriteSet};
-use atoll::storage::{IDENTITY_KEY, RocksConfig, RocksStore};
+use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
+use atoll_storage::{IDENTITY_KEY, RocksConfig, RocksStore};
 use futures_util::future::join_all;
 
 use crate::harness::{

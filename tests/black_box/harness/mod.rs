@@ -10,7 +10,7 @@ mod faults;
 pub(crate) mod forensics;
 mod load;
 mod node;
-#[path = "../../../src/node/test_cluster/poll.rs"]
+#[path = "../../in_process/harness/poll.rs"]
 mod poll;
 mod ports;
 pub(crate) mod tenants;

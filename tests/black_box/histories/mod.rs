@@ -21,10 +21,10 @@ pub(crate) mod world;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use atoll::model::ids::{Key, RegionId, SubKey};
-use atoll::model::record::{RecordId, RecordType};
-use atoll::model::rows::LossReason;
-use atoll::wire::values::ConflictLogEntry;
+use atoll_core::format::values::ConflictLogEntry;
+use atoll_core::model::ids::{Key, RegionId, SubKey};
+use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::rows::LossReason;
 use atoll_simulation::checkers;
 use atoll_simulation::evidence::{self, ClientId, Evidence, FinalRegion, Outcome, Settled};
 use atoll_simulation::rng::Rng;

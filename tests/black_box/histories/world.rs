@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::ids::RegionId;
+use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::{Request, Response};
 use bytes::Bytes;
@@ -34,9 +34,8 @@ pub mod recorder {
     use std::fmt;
     use std::sync::Arc;
 
-    use parking_lot::Mutex;
-
     use atoll_simulation::evidence::Violation;
+    use parking_lot::Mutex;
 
     /// A list of violations, shared between clones.
     #[derive(Clone, Default)]

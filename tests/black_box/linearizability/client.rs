@@ -3,13 +3,13 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use atoll_simulation::rng::Rng;
 use tokio::time::{sleep, timeout};
 
 use super::Run;
 use super::history::{Condition, Operation, Outcome, TimedOperation, Value};
 use super::workload::{Key, Kind, Workload};
 use crate::harness::{HttpResponse, Region, check, wait_until};
-use atoll_simulation::rng::Rng;
 
 /// The interval between bursts grows with the cluster, which keeps the request rate constant.
 const BURST_INTERVAL_PER_NODE_MICROS: usize = 250_000;

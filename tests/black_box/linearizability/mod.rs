@@ -16,12 +16,12 @@ use std::panic::AssertUnwindSafe;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use atoll_simulation::rng::Rng;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use strum::VariantArray as _;
 
 use crate::harness::{Cluster, check, command_output, wait_until};
-use atoll_simulation::rng::Rng;
 use client::Client;
 use history::{Outcome, Verdict};
 use nemesis::{Fault, Nemesis, shuffled};

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use atoll_simulation::rng::Rng;
 use futures_util::future::join_all;
 use rustix::process::Signal;
 use serde_json::json;
@@ -12,7 +13,6 @@ use tokio::time::{sleep, timeout};
 use super::Run;
 use super::workload::Workload;
 use crate::harness::{DEADLINE, FaultCounter, Region};
-use atoll_simulation::rng::Rng;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub(super) enum Fault {

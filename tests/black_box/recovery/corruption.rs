@@ -7,11 +7,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use atoll::model::rows::Row;
-use atoll::ports::store::{Durability, Family, Store as _, WriteSet};
-use atoll::storage::{RocksConfig, RocksStore};
-use atoll::wire::keys::row::RowKey;
-use atoll::wire::values::{decode_row, encode_row};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::values::{decode_row, encode_row};
+use atoll_core::model::records::rows::Row;
+use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
+use atoll_storage::{RocksConfig, RocksStore};
 
 use crate::harness::{Cluster, Load, Region, atoll, check, command_output, wait_until};
 use crate::membership::nodes::run_until_success;

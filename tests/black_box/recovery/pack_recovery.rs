@@ -6,11 +6,11 @@ use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use atoll::config::ClusterConfig;
-use atoll::node::load_cipher;
-use atoll::ports::store::{Durability, Family, Store as _, WriteSet};
-use atoll::storage::{RocksConfig, RocksStore, partition};
-use atoll::wire::keys::packs::full_range;
+use atoll_core::config::ClusterConfig;
+use atoll_core::format::keys::packs::full_range;
+use atoll_node::load_cipher;
+use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
+use atoll_storage::{RocksConfig, RocksStore, partition};
 use futures_util::future::join_all;
 
 use crate::harness::{Cluster, CommandOutput, atoll, check, free_port, wait_until};

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use atoll::transport::https::{ClientTls, http_client};
+use atoll_net::https::{ClientTls, http_client};
 use http_body_util::Full;
 use hyper::Request;
 use hyper::body::Bytes;

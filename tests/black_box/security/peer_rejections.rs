@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use atoll::transport::certificates::{CertificateDir, Overwrite, Validity};
+use atoll_net::certificates::{CertificateDir, Overwrite, Validity};
 
 use crate::harness::{Cluster, DEADLINE, Region, atoll};
 

@@ -1,12 +1,12 @@
 //! Cursors can be neither read nor forged, and open feeds are charged to their tenant.
 
-use atoll::model::feed::Cursor;
-use atoll::model::hlc::Hlc;
-use atoll::model::ids::{Incarnation, PartitionId, ReplicaId};
-use atoll::model::session::SessionToken;
-use atoll::model::vector::{Dot, VersionVector};
-use atoll::wire::consumer::{decode_cursor, encode_cursor};
-use atoll::wire::session::TokenCodec;
+use atoll_core::format::consumer::{decode_cursor, encode_cursor};
+use atoll_core::format::session::TokenCodec;
+use atoll_core::model::causality::session::SessionToken;
+use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::ids::{Incarnation, PartitionId, ReplicaId};
+use atoll_core::model::services::feed::Cursor;
+use atoll_core::model::time::hlc::Hlc;
 use data_encoding::BASE64URL_NOPAD;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -3,50 +3,52 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use atoll::fuzzing;
-use atoll::model::access::{AccessKeyRecord, Grant, KeySecret, Role, SealedSecret};
-use atoll::model::consensus::{BootstrapRecord, BootstrapState, MemberId};
-use atoll::model::digest::{DigestSum, LeafId};
-use atoll::model::entry::{Entry, ResyncStep};
-use atoll::model::hlc::{Hlc, WallTime};
-use atoll::model::idempotency::{Fingerprint, IdempotencyKey, IdempotencyRecord, IdempotencyScope};
-use atoll::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId};
-use atoll::model::lineage::Lineage;
-use atoll::model::object::{ChunkId, ObjectValue, null_version};
-use atoll::model::partition::PartitionState;
-use atoll::model::partition::Unlogged;
-use atoll::model::policy::Policy;
-use atoll::model::rate_limit::RateLimit;
-use atoll::model::record::RecordType;
-use atoll::model::replication::retention::LogTruncation;
-use atoll::model::request::{Applied, WriteEffect};
-use atoll::model::rows::{ListedVersion, LossReason, ObjectSummary, Summary};
-use atoll::model::storage_class::StorageClass;
-use atoll::storage::Identity;
-use atoll::transport::certificates::{CertificateAuthority, Validity, create_ca};
-use atoll::wire::access_key::{self, SignedKey};
-use atoll::wire::bootstrap::encode_bootstrap;
-use atoll::wire::group::encode_entry;
-use atoll::wire::idempotency;
-use atoll::wire::keys::conflict_log::ConflictLogKey;
-use atoll::wire::keys::digest::{DigestKey, encode_sum};
-use atoll::wire::keys::log::{LogKey, LogSeqKey, encode_log_index};
-use atoll::wire::keys::meta;
-use atoll::wire::keys::names::NameKey;
-use atoll::wire::keys::references::{ReferenceKey, Referrer};
-use atoll::wire::keys::row::RowKey;
-use atoll::wire::keys::staging::{ChunkKey, Staged};
-use atoll::wire::keys::usage::UsageKey;
-use atoll::wire::namespace::{self, StoredHome, StoredSetting};
-use atoll::wire::snapshot::{self, Chain, SnapshotChunk, ChunkContent, Section, SnapshotEnd, SnapshotId};
-use atoll::wire::values::{self, ConflictLogEntry};
+use atoll_core::format::access_key::{self, SignedKey};
+use atoll_core::format::bootstrap::encode_bootstrap;
+use atoll_core::format::group::encode_entry;
+use atoll_core::format::idempotency;
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::format::keys::digest::{DigestKey, encode_sum};
+use atoll_core::format::keys::log::{LogKey, LogSeqKey, encode_log_index};
+use atoll_core::format::keys::meta;
+use atoll_core::format::keys::names::NameKey;
+use atoll_core::format::keys::references::{ReferenceKey, Referrer};
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::staging::{ChunkKey, Staged};
+use atoll_core::format::keys::usage::UsageKey;
+use atoll_core::format::namespace::{self, StoredHome, StoredSetting};
+use atoll_core::format::snapshot::{
+    self, Chain, ChunkContent, Section, SnapshotChunk, SnapshotEnd, SnapshotId,
+};
+use atoll_core::format::values::{self, ConflictLogEntry};
+use atoll_core::model::causality::lineage::Lineage;
+use atoll_core::model::consensus::{BootstrapRecord, BootstrapState, MemberId};
+use atoll_core::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId};
+use atoll_core::model::objects::object::{ChunkId, ObjectValue, null_version};
+use atoll_core::model::objects::storage_class::StorageClass;
+use atoll_core::model::partitions::digest::{DigestSum, LeafId};
+use atoll_core::model::partitions::entry::{Entry, ResyncStep};
+use atoll_core::model::partitions::partition::{PartitionState, Unlogged};
+use atoll_core::model::records::idempotency::{
+    Fingerprint, IdempotencyKey, IdempotencyRecord, IdempotencyScope,
+};
+use atoll_core::model::records::record::RecordType;
+use atoll_core::model::records::rows::{ListedVersion, LossReason, ObjectSummary, Summary};
+use atoll_core::model::replication::retention::LogTruncation;
+use atoll_core::model::request::{Applied, WriteEffect};
+use atoll_core::model::security::access::{AccessKeyRecord, Grant, KeySecret, Role, SealedSecret};
+use atoll_core::model::security::policy::Policy;
+use atoll_core::model::security::rate_limit::RateLimit;
+use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_net::certificates::{CertificateAuthority, Validity, create_ca};
+use atoll_storage::Identity;
 use bytes::{Bytes, BytesMut};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::text::POLICIES;
-use super::values as samples;
-use super::{Seed, rejected, valid};
+use super::{Seed, rejected, valid, values as samples};
+use crate::entry_points;
 
 pub(super) fn member(node: &str) -> MemberId {
     MemberId {
@@ -165,7 +167,7 @@ pub(super) fn stored() -> Vec<Seed> {
         lost_incarnation: None,
         lineage: Lineage::default(),
         releases: std::sync::Arc::default(),
-        tombstones: atoll::model::rows::TombstoneTally { count: 1, bytes: 70 },
+        tombstones: atoll_core::model::records::rows::TombstoneTally { count: 1, bytes: 70 },
         unlogged: Unlogged::default(),
         search_indexes: Default::default(),
     };
@@ -273,7 +275,7 @@ pub(super) fn stored() -> Vec<Seed> {
         BootstrapState::Complete(bootstrap_record()),
     ];
     seeds.extend(valid("bootstrap", bootstrap.iter().map(encode_bootstrap)));
-    seeds.extend(valid("identity", [fuzzing::identity_bytes(&identity)]));
+    seeds.extend(valid("identity", [entry_points::identity_bytes(&identity)]));
     seeds.extend(rejected(
         "identity",
         [br#"{"format_version":109,"new":[]}"#.to_vec()],
@@ -371,7 +373,7 @@ fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
         covered.extend_from_slice(&7_u32.to_le_bytes());
     }
     covered.extend_from_slice(payload);
-    let mut record = fuzzing::log_checksum(&covered).to_le_bytes().to_vec();
+    let mut record = entry_points::log_checksum(&covered).to_le_bytes().to_vec();
     record.extend_from_slice(&u16::try_from(payload.len()).unwrap().to_le_bytes());
     record.extend_from_slice(&covered);
     record

@@ -2,24 +2,23 @@
 
 use std::sync::Arc;
 
-use atoll::model::consensus::{BootstrapResponse, BootstrapState, GroupId, SplitLevel};
-use atoll::model::hlc::{Hlc, WallTime};
-use atoll::model::hubs::routes::{Announcement, PeerNode};
-use atoll::model::ids::{Incarnation, PartitionCount, PartitionId};
-use atoll::model::raft::Term;
-use atoll::model::replication::leadership::LeadershipClaim;
-use atoll::wire::batch::BatchEncoder;
-use atoll::wire::heartbeat::{Acknowledgement, HeartbeatNumber, NodeHeartbeat};
-use atoll::wire::messages::{
-    AppliedReport, ReplicationBatch, CallId, CallRequest, CallResponse, Commits, Heartbeat, Introduction, Message,
-    PartitionVector, Ping, Rewind, RewindReason,
+use atoll_core::format::batch::BatchEncoder;
+use atoll_core::format::heartbeat::{Acknowledgement, HeartbeatNumber, NodeHeartbeat};
+use atoll_core::format::messages::{
+    AppliedReport, CallId, CallRequest, CallResponse, Commits, Heartbeat, Introduction, Message,
+    PartitionVector, Ping, ReplicationBatch, Rewind, RewindReason,
 };
-use atoll::wire::values;
+use atoll_core::format::values;
+use atoll_core::model::cluster::hubs::routes::{Announcement, PeerNode};
+use atoll_core::model::consensus::raft::Term;
+use atoll_core::model::consensus::{BootstrapResponse, BootstrapState, GroupId, SplitLevel};
+use atoll_core::model::ids::{Incarnation, PartitionCount, PartitionId};
+use atoll_core::model::replication::leadership::LeadershipClaim;
+use atoll_core::model::time::hlc::{Hlc, WallTime};
 use bytes::Bytes;
 
 use super::binary::{bootstrap_record, member};
-use super::values as samples;
-use super::{Seed, rejected, valid};
+use super::{Seed, rejected, valid, values as samples};
 
 fn commits() -> Commits {
     let encoded = |deltas| Bytes::from(values::encode_commit(&samples::commit(deltas)));
@@ -182,9 +181,9 @@ fn hub_messages() -> Vec<Message> {
             ping,
             echo: Some(ping),
         },
-        Message::Placement(atoll::model::placement::PlacementId {
+        Message::Placement(atoll_core::model::cluster::placement::PlacementId {
             name: "eu".parse().expect("the name is valid"),
-            created: atoll::model::region_list::Epoch(2),
+            created: atoll_core::model::cluster::region_list::Epoch(2),
         }),
         Message::PlacementReady(true),
     ]

@@ -3,48 +3,49 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll::model::access::{AccessKeyId, Principal};
-use atoll::model::bucket::{
+use atoll_core::format::log_requests::{LogFilter, LogRequest};
+use atoll_core::format::packs::PackRequest;
+use atoll_core::format::requests::{ChunkRequest, DepartureRequest, PeerRequest, encode_response};
+use atoll_core::model::causality::lineage::Lineage;
+use atoll_core::model::causality::session::{Consistency, SessionToken};
+use atoll_core::model::cluster::paxos::{Ballot, Proposal};
+use atoll_core::model::cluster::region_list::Epoch;
+use atoll_core::model::errors::{Committed, RequestError, Shedding};
+use atoll_core::model::health::RegionState;
+use atoll_core::model::ids::{Key, Namespace, PartitionId, SubKey};
+use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration};
+use atoll_core::model::namespaces::usage::Usage;
+use atoll_core::model::objects::bucket::{
     BucketChange, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
 };
-use atoll::model::change::ConflictPolicy;
-use atoll::model::chunk::ChunkScope;
-use atoll::model::digest::DigestSum;
-use atoll::model::errors::{Committed, RequestError, Shedding};
-use atoll::model::health::RegionState;
-use atoll::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope, WriteResult};
-use atoll::model::ids::{Key, Namespace, PartitionId, SubKey};
-use atoll::model::lineage::Lineage;
-use atoll::model::lock::LockChange;
-use atoll::model::namespace::{NamespaceChange, NamespaceConfiguration};
-use atoll::model::object::{ChunkId, null_version, upload_part};
-use atoll::model::pack::{PackChange, PackId};
-use atoll::model::paxos::{Ballot, Proposal};
-use atoll::model::policy::{ConditionKey, Permission, RequestContext};
-use atoll::model::record::RecordType;
-use atoll::model::region_list::Epoch;
-use atoll::model::request::{
+use atoll_core::model::objects::chunk::ChunkScope;
+use atoll_core::model::objects::lock::LockChange;
+use atoll_core::model::objects::object::{ChunkId, null_version, upload_part};
+use atoll_core::model::objects::pack::{PackChange, PackId};
+use atoll_core::model::objects::search::{Attribute, Comparison, Search, SearchCondition, SearchPage};
+use atoll_core::model::objects::storage_class::StorageClass;
+use atoll_core::model::partitions::digest::DigestSum;
+use atoll_core::model::records::change::ConflictPolicy;
+use atoll_core::model::records::idempotency::{
+    Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope, WriteResult,
+};
+use atoll_core::model::records::record::RecordType;
+use atoll_core::model::records::rows::ObjectSummary;
+use atoll_core::model::records::rows::bounded::BoundedOperation;
+use atoll_core::model::request::{
     Action, Applied, BatchRejection, Operation, Origin, PageRequest, Precondition, Query, Request,
     Transaction, WriteEffect, WriteRejection, WriteRequest,
 };
-use atoll::model::results::{
+use atoll_core::model::results::{
     FieldPage, ListedKey, ListedObject, ListingPage, MemberPage, ObjectEntry, ObjectPage, ObjectView,
     PartitionDigest, QueryResult, UploadPartView, UploadView,
 };
-use atoll::model::rows::ObjectSummary;
-use atoll::model::rows::bounded::BoundedOperation;
-use atoll::model::search::{Attribute, Comparison, SearchCondition, Search, SearchPage};
-use atoll::model::session::{Consistency, SessionToken};
-use atoll::model::storage_class::StorageClass;
-use atoll::model::trace::{SpanId, TraceContext, TraceId};
-use atoll::model::usage::Usage;
-use atoll::wire::log_requests::{LogFilter, LogRequest};
-use atoll::wire::packs::PackRequest;
-use atoll::wire::requests::{ChunkRequest, DepartureRequest, PeerRequest, encode_response};
+use atoll_core::model::security::access::{AccessKeyId, Principal};
+use atoll_core::model::security::policy::{ConditionKey, Permission, RequestContext};
+use atoll_core::model::trace::{SpanId, TraceContext, TraceId};
 use bytes::Bytes;
 
-use super::values as samples;
-use super::{Seed, rejected, valid};
+use super::{Seed, rejected, valid, values as samples};
 
 fn write(operation: Operation, precondition: Precondition) -> WriteRequest {
     WriteRequest {
@@ -55,7 +56,7 @@ fn write(operation: Operation, precondition: Precondition) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
-        lock_time: atoll::model::hlc::WallTime::default(),
+        lock_time: atoll_core::model::time::hlc::WallTime::default(),
     }
 }
 

@@ -1,14 +1,13 @@
 //! Seeds for the text targets.
 
-use atoll::fuzzing;
-use atoll::model::hlc::{Hlc, WallTime};
-use atoll::model::ids::PartitionId;
-use atoll::wire::keys::conflict_log::ConflictLogKey;
-use atoll::wire::session::TokenCodec;
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::format::session::TokenCodec;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::time::hlc::{Hlc, WallTime};
 use data_encoding::HEXLOWER;
 
-use super::values as samples;
-use super::{Seed, rejected, valid};
+use super::{Seed, rejected, valid, values as samples};
+use crate::entry_points;
 
 const NAMES: [&str; 9] = [
     "us-east",
@@ -171,7 +170,7 @@ pub(super) fn all() -> Vec<Seed> {
         valid(
             "context",
             [&[][..], &[samples::version(), samples::version()]]
-                .map(|seen| fuzzing::context_text(seen).into_bytes()),
+                .map(|seen| entry_points::context_text(seen).into_bytes()),
         ),
         valid("session-token", [token(&[]), token(&["us-east", "eu-west"])]),
         rejected("session-token", [b"".to_vec(), token(&["moon"])[1..].to_vec()]),

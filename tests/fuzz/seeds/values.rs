@@ -2,19 +2,21 @@
 
 use std::sync::Arc;
 
-use atoll::model::bucket::{Bucket, Versioning};
-use atoll::model::change::{Change, ChangeMeta, Commit, ConflictPolicy, Content, Delta, Replaces};
-use atoll::model::hlc::{Hlc, WallTime};
-use atoll::model::ids::{Incarnation, Key, Namespace, ReplicaId, SubKey};
-use atoll::model::object::{
+use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::ids::{Incarnation, Key, Namespace, ReplicaId, SubKey};
+use atoll_core::model::objects::bucket::{Bucket, Versioning};
+use atoll_core::model::objects::object::{
     ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectTags, ObjectValue, ObjectVersion, null_version,
     upload_part,
 };
-use atoll::model::record::{RecordId, RecordType, RowId, Version};
-use atoll::model::rows::bounded::BoundedDelta;
-use atoll::model::rows::counter::CounterExpiration;
-use atoll::model::rows::{self, Collection, Row};
-use atoll::model::vector::{Dot, VersionVector};
+use atoll_core::model::records::change::{
+    Change, ChangeMeta, Commit, ConflictPolicy, Content, Delta, Replaces,
+};
+use atoll_core::model::records::record::{RecordId, RecordType, RowId, Version};
+use atoll_core::model::records::rows::bounded::BoundedDelta;
+use atoll_core::model::records::rows::counter::CounterExpiration;
+use atoll_core::model::records::rows::{self, Collection, Row};
+use atoll_core::model::time::hlc::{Hlc, WallTime};
 use bytes::Bytes;
 
 pub(crate) fn replica(region: &str, incarnation: u32) -> ReplicaId {

@@ -1,37 +1,38 @@
 //! Minimal seeds for the message and value variants that the other seed modules omit, so that the
 //! corpus pins the encoding of every variant.
 
-use atoll::model::consensus::{
+use atoll_core::format::bootstrap::encode_bootstrap;
+use atoll_core::format::group::encode_entry;
+use atoll_core::format::idempotency;
+use atoll_core::format::keys::idempotency::{OutcomeKey, OutcomeTimeKey};
+use atoll_core::format::keys::raft::RaftEntryKey;
+use atoll_core::format::messages::{LevelReport, Message, Rewind, RewindReason};
+use atoll_core::format::raft::{self, StoredEntry, StoredLogId, StoredMembers, StoredPayload};
+use atoll_core::format::snapshot::SnapshotId;
+use atoll_core::format::values::{self, ConflictLogEntry};
+use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
+use atoll_core::model::cluster::region_list::{NodeAddress, RegionList};
+use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
+use atoll_core::model::consensus::{
     BootstrapRecord, BootstrapResponse, BootstrapState, GroupId, MemberId, NodeRole,
 };
-use atoll::model::digest::{DigestSum, LeafId};
-use atoll::model::entry::{Entry, ResyncStep};
-use atoll::model::feature_level::{FeatureLevel, LevelState};
-use atoll::model::hlc::WallTime;
-use atoll::model::idempotency::{Fingerprint, IdempotencyKey, IdempotencyRecord, IdempotencyScope};
-use atoll::model::ids::{Incarnation, PartitionId};
-use atoll::model::lock::LockRejection;
-use atoll::model::raft::{RaftIndex, RaftNodeId, Term};
-use atoll::model::record::RecordType;
-use atoll::model::region_list::{NodeAddress, RegionList};
-use atoll::model::repair::{RowRepair, RowSelection};
-use atoll::model::request::{Applied, BatchRejection, WriteEffect, WriteRejection};
-use atoll::model::rows::{LossReason, Summary};
-use atoll::model::trace::{SpanId, TraceContext, TraceId};
-use atoll::model::vector::{Dot, VersionVector};
-use atoll::wire::bootstrap::encode_bootstrap;
-use atoll::wire::group::encode_entry;
-use atoll::wire::idempotency;
-use atoll::wire::keys::idempotency::{OutcomeKey, OutcomeTimeKey};
-use atoll::wire::keys::raft::RaftEntryKey;
-use atoll::wire::messages::{LevelReport, Message, Rewind, RewindReason};
-use atoll::wire::raft::{self, StoredEntry, StoredLogId, StoredMembers, StoredPayload};
-use atoll::wire::snapshot::SnapshotId;
-use atoll::wire::values::{self, ConflictLogEntry};
+use atoll_core::model::ids::{Incarnation, PartitionId};
+use atoll_core::model::objects::lock::LockRejection;
+use atoll_core::model::partitions::digest::{DigestSum, LeafId};
+use atoll_core::model::partitions::entry::{Entry, ResyncStep};
+use atoll_core::model::partitions::repair::{RowRepair, RowSelection};
+use atoll_core::model::records::idempotency::{
+    Fingerprint, IdempotencyKey, IdempotencyRecord, IdempotencyScope,
+};
+use atoll_core::model::records::record::RecordType;
+use atoll_core::model::records::rows::{LossReason, Summary};
+use atoll_core::model::request::{Applied, BatchRejection, WriteEffect, WriteRejection};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::trace::{SpanId, TraceContext, TraceId};
 use bytes::Bytes;
 
-use super::values as samples;
-use super::{Seed, numbered};
+use super::{Seed, numbered, values as samples};
 
 const P: PartitionId = PartitionId(3);
 

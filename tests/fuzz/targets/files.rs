@@ -5,11 +5,11 @@ use std::cell::OnceCell;
 use std::fs;
 use std::path::Path;
 
-use atoll::fuzzing;
-use atoll::transport::certificates::{ca_cluster, identity_of};
+use atoll_net::certificates::{ca_cluster, identity_of};
 use tempfile::TempDir;
 
 use super::Verdict;
+use crate::entry_points;
 
 thread_local! {
     /// Per-thread scratch directory. Each input replaces the previous file.
@@ -30,7 +30,7 @@ fn with_file<T>(name: &str, input: &[u8], read: impl FnOnce(&Path) -> T) -> T {
 
 /// Checks that reading a write-ahead log terminates and only reports offsets within the file.
 pub(super) fn write_ahead_log(input: &[u8]) -> Verdict {
-    let scan = with_file("000007.log", input, fuzzing::read_logs).expect("the directory is readable");
+    let scan = with_file("000007.log", input, entry_points::read_logs).expect("the directory is readable");
     let size = input.len() as u64;
     if let Some(tail) = &scan.truncated {
         assert!(tail.bytes <= size, "{tail:?}");
@@ -45,7 +45,7 @@ pub(super) fn write_ahead_log(input: &[u8]) -> Verdict {
 
 /// Checks that a torn-tail marker is recognized even if the marker itself is incomplete.
 pub(super) fn torn_tail_mark(input: &[u8]) -> Verdict {
-    let mark = with_file("torn-tail", input, fuzzing::torn_tail_mark);
+    let mark = with_file("torn-tail", input, entry_points::torn_tail_mark);
     assert_eq!(mark.is_some(), std::str::from_utf8(input).is_ok());
     Verdict::accepted_if(mark.is_some_and(|mark| mark.bytes > 0))
 }

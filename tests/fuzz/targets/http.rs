@@ -3,14 +3,13 @@
 use std::cell::Cell;
 use std::mem::ManuallyDrop;
 
-use atoll::fuzzing;
-use atoll::model::change::EncodedCommit;
-use atoll::model::feature_level::FeatureLevel;
-use atoll::model::ids::PartitionId;
-use atoll::model::request::Operation;
-use atoll::node::Engine;
-use atoll::ports::store::Family;
-use atoll::wire::keys::log::LogKey;
+use atoll_core::format::keys::log::LogKey;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::records::change::EncodedCommit;
+use atoll_core::model::request::Operation;
+use atoll_node::Engine;
+use atoll_runtime::env::store::Family;
 use axum::body::Body;
 use axum::http::response::Parts;
 use axum::http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
@@ -20,6 +19,7 @@ use tokio::runtime::Runtime;
 use tower::ServiceExt as _;
 
 use super::Verdict;
+use crate::entry_points;
 use crate::judge::input_expands_to;
 
 /// Checks routing, segment parsing and percent-decoding of a raw path.
@@ -27,18 +27,18 @@ pub(super) fn path(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
         return Verdict::Rejected;
     };
-    if let Some(decoded) = fuzzing::percent_decoded(text) {
+    if let Some(decoded) = entry_points::percent_decoded(text) {
         // Any decoder must be able to reverse the encoding that escapes every byte.
         let encoded: String = decoded.bytes().map(|byte| format!("%{byte:02X}")).collect();
-        assert_eq!(fuzzing::percent_decoded(&encoded), Some(decoded));
+        assert_eq!(entry_points::percent_decoded(&encoded), Some(decoded));
     }
-    let Some((template, names)) = fuzzing::route(text) else {
+    let Some((template, names)) = entry_points::route(text) else {
         return Verdict::Rejected;
     };
     assert!(template.starts_with('/'));
     for raw in names {
-        let segment = fuzzing::segment(raw);
-        let decoded = fuzzing::percent_decoded(raw);
+        let segment = entry_points::segment(raw);
+        let decoded = entry_points::percent_decoded(raw);
         for parsed in [
             segment.namespace.map(|name| name.to_string()),
             segment.key.map(|key| key.to_string()),
@@ -59,25 +59,25 @@ pub(super) fn query(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
         return Verdict::Rejected;
     };
-    let Some((prefix, after, limit)) = fuzzing::listing_query(text) else {
+    let Some((prefix, after, limit)) = entry_points::listing_query(text) else {
         return Verdict::Rejected;
     };
-    assert!((1..=atoll::model::limits::LISTING_MAX).contains(&limit));
+    assert!((1..=atoll_core::model::limits::LISTING_MAX).contains(&limit));
     for text in [Some(prefix), after].into_iter().flatten() {
-        assert!(text.len() <= atoll::model::limits::KEY_BYTES_MAX);
+        assert!(text.len() <= atoll_core::model::limits::KEY_BYTES_MAX);
     }
     Verdict::Accepted
 }
 
 /// Checks that the values in a map update remain valid JSON and are preserved byte for byte.
 pub(super) fn map_update(input: &[u8]) -> Verdict {
-    let Some(operation) = fuzzing::map_update(&Bytes::copy_from_slice(input)) else {
+    let Some(operation) = entry_points::map_update(&Bytes::copy_from_slice(input)) else {
         return Verdict::Rejected;
     };
     let Operation::UpdateMap { set, remove } = operation else {
         panic!("a map update was parsed as {operation:?}");
     };
-    assert!(set.len() + remove.len() <= atoll::model::limits::OPERATIONS_PER_REQUEST_MAX);
+    assert!(set.len() + remove.len() <= atoll_core::model::limits::OPERATIONS_PER_REQUEST_MAX);
     for (_, value) in &set {
         let parsed: Result<&serde_json::value::RawValue, _> = serde_json::from_slice(value);
         assert_eq!(
@@ -178,7 +178,7 @@ impl Server {
             .build();
         let runtime = runtime.expect("building a runtime without I/O cannot fail");
         let node = runtime.block_on(async {
-            let node = fuzzing::node().await;
+            let node = entry_points::node().await;
             for record in RECORDS {
                 let request = parse_request(record.as_bytes()).unwrap();
                 let (parts, body) = send(&node, request).await;

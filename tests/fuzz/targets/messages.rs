@@ -1,14 +1,14 @@
 //! Targets for peer frames and the batches and requests that they contain.
 
-use atoll::model::errors::RequestError;
-use atoll::model::ids::PartitionCount;
-use atoll::model::limits;
-use atoll::model::request::{Action, Precondition};
-use atoll::model::results::QueryResult;
-use atoll::model::vector::VersionVector;
-use atoll::wire::batch::{self, BatchEncoder};
-use atoll::wire::messages::{AppliedReport, ReplicationBatch, Heartbeat, Message, PartitionVector};
-use atoll::wire::requests::{PeerRequest, decode_response, encode_response};
+use atoll_core::format::batch::{self, BatchEncoder};
+use atoll_core::format::messages::{AppliedReport, Heartbeat, Message, PartitionVector, ReplicationBatch};
+use atoll_core::format::requests::{PeerRequest, decode_response, encode_response};
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::PartitionCount;
+use atoll_core::model::limits;
+use atoll_core::model::request::{Action, Precondition};
+use atoll_core::model::results::QueryResult;
 
 use super::Verdict;
 use crate::judge::input_expands_to;
@@ -116,6 +116,9 @@ fn unpack(batch: ReplicationBatch) -> bool {
         .map(bytes::Bytes::len)
         .sum();
     assert!(!is_compressed || bytes <= declared_bytes);
-    assert_eq!(batch::unpack(BatchEncoder::new(1).pack(commits.clone())), Ok(commits));
+    assert_eq!(
+        batch::unpack(BatchEncoder::new(1).pack(commits.clone())),
+        Ok(commits)
+    );
     true
 }

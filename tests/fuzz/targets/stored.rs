@@ -3,27 +3,26 @@
 use std::convert::Infallible;
 use std::fmt::Debug;
 
-use atoll::fuzzing;
-use atoll::model::access::AccessKeyRecord;
-use atoll::model::change::Commit;
-use atoll::model::hlc::WallTime;
-use atoll::model::ids::SubKey;
-use atoll::model::lineage::Lineage;
-use atoll::model::partition::delivery;
-use atoll::model::record::{RecordId, RecordType, RowId};
-use atoll::model::replication::inbox::Inbox;
-use atoll::model::rows::{Row, Summary, chunks_of};
-use atoll::model::tick::Tick;
-use atoll::model::vector::VersionVector;
-use atoll::model::workspace::{RowSource, Workspace};
-use atoll::wire::access_key::{self, SignedKey};
-use atoll::wire::codec::DecodeError;
-use atoll::wire::snapshot::{self, SnapshotRecord, SnapshotRecordReader};
-use atoll::wire::{bootstrap, group, idempotency, namespace, raft, values};
-
+use atoll_core::format::access_key::{self, SignedKey};
+use atoll_core::format::codec::DecodeError;
+use atoll_core::format::snapshot::{self, SnapshotRecord, SnapshotRecordReader};
+use atoll_core::format::{bootstrap, group, idempotency, namespace, raft, values};
+use atoll_core::model::causality::lineage::Lineage;
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::partitions::partition::delivery;
+use atoll_core::model::records::change::Commit;
+use atoll_core::model::records::overlay::{RowSource, Workspace};
+use atoll_core::model::records::record::{RecordId, RecordType, RowId};
+use atoll_core::model::records::rows::{Row, Summary, chunks_of};
+use atoll_core::model::replication::inbox::Inbox;
+use atoll_core::model::security::access::AccessKeyRecord;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::tick::Tick;
 use bytes::BytesMut;
 
 use super::Verdict;
+use crate::entry_points;
 
 /// Decodes `input` and checks that the value survives an encode and decode round trip.
 fn round_trip<T: PartialEq + Debug>(
@@ -314,11 +313,11 @@ pub(super) fn bootstrap(input: &[u8]) -> Verdict {
 
 /// Round-trips the identity of a data directory.
 pub(super) fn identity(input: &[u8]) -> Verdict {
-    let Some(identity) = fuzzing::identity(input) else {
+    let Some(identity) = entry_points::identity(input) else {
         return Verdict::Rejected;
     };
     assert_eq!(
-        fuzzing::identity(&fuzzing::identity_bytes(&identity)),
+        entry_points::identity(&entry_points::identity_bytes(&identity)),
         Some(identity)
     );
     Verdict::Accepted

@@ -5,19 +5,21 @@ use std::cell::Cell;
 use std::fmt::Display;
 use std::str::FromStr;
 
-use atoll::config::{ClusterConfig, HostPort};
-use atoll::fuzzing;
-use atoll::model::access::{Grant, Principal, Role};
-use atoll::model::hlc::WallTime;
-use atoll::model::ids::{ClusterName, Key, Namespace, NodeId, RegionId, SubKey};
-use atoll::model::limits;
-use atoll::model::policy::{AccessRequest, ConditionKey, Permission, Policy, RequestContext, Requester};
-use atoll::model::record::Version;
-use atoll::wire::keys::conflict_log::ConflictLogKey;
-use atoll::wire::session::TokenCodec;
+use atoll_core::config::{ClusterConfig, HostPort};
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::format::session::TokenCodec;
+use atoll_core::model::ids::{ClusterName, Key, Namespace, NodeId, RegionId, SubKey};
+use atoll_core::model::limits;
+use atoll_core::model::records::record::Version;
+use atoll_core::model::security::access::{Grant, Principal, Role};
+use atoll_core::model::security::policy::{
+    AccessRequest, ConditionKey, Permission, Policy, RequestContext, Requester,
+};
+use atoll_core::model::time::hlc::WallTime;
 use data_encoding::HEXLOWER;
 
 use super::Verdict;
+use crate::entry_points;
 
 /// Parses the input as every kind of name and checks that accepted names display unchanged.
 pub(super) fn name(input: &[u8]) -> Verdict {
@@ -63,11 +65,11 @@ pub(super) fn context(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
         return Verdict::Rejected;
     };
-    let Some(versions) = fuzzing::context_versions(text) else {
+    let Some(versions) = entry_points::context_versions(text) else {
         return Verdict::Rejected;
     };
     assert_eq!(
-        fuzzing::context_versions(&fuzzing::context_text(&versions)),
+        entry_points::context_versions(&entry_points::context_text(&versions)),
         Some(versions)
     );
     Verdict::Accepted
@@ -79,7 +81,7 @@ pub(super) fn cursor(input: &[u8]) -> Verdict {
     let Ok(text) = std::str::from_utf8(input) else {
         return Verdict::Rejected;
     };
-    let Some(start) = fuzzing::conflict_log_start(text) else {
+    let Some(start) = entry_points::conflict_log_start(text) else {
         return Verdict::Rejected;
     };
     let (zero, key) = start.split_last().expect("the start key ends with a zero byte");
@@ -91,17 +93,17 @@ pub(super) fn cursor(input: &[u8]) -> Verdict {
 
 /// Checks that text from a peer is truncated and free of control characters when displayed.
 pub(super) fn peer_text(input: &[u8]) -> Verdict {
-    let displayed = fuzzing::sanitize_peer_text(input);
-    assert!(displayed.len() <= atoll::model::limits::CLOSE_REASON_BYTES_MAX);
+    let displayed = entry_points::sanitize_peer_text(input);
+    assert!(displayed.len() <= atoll_core::model::limits::CLOSE_REASON_BYTES_MAX);
     assert!(!displayed.contains(char::is_control));
-    let moment = fuzzing::describe_validity_error(&String::from_utf8_lossy(input));
+    let moment = entry_points::describe_validity_error(&String::from_utf8_lossy(input));
     Verdict::accepted_if(moment.is_some() || !displayed.is_empty())
 }
 
 /// Parses TSV or NDJSON input for `atoll load`. Every record must have a key, and each line yields
 /// at most one record.
 pub(super) fn load_lines(input: &[u8]) -> Verdict {
-    let records = fuzzing::load_lines(input);
+    let records = entry_points::load_lines(input);
     assert!(records.len() <= 1 + input.iter().filter(|byte| **byte == b'\n').count());
     for (key, value, content_type) in records.iter().flatten() {
         assert!(!key.as_str().is_empty() && value.len() <= input.len() && !content_type.is_empty());

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use atoll_core::config::ObjectsOptions;
+use atoll_core::model::ids::Tenant;
+use atoll_runtime::telemetry::counts::{AccessLogCounts, NodeCounters};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::api::s3::access_log::configuration::{Source, AccessLogTarget};
-use crate::config::ObjectsOptions;
-use crate::model::ids::Tenant;
-use crate::telemetry::counts::{AccessLogCounts, NodeCounters};
+use crate::s3::access_log::configuration::{AccessLogTarget, Source};
 
 /// Maximum size of one tenant's undelivered records: about 40,000 typical records.
 const TENANT_BYTES_MAX: usize = 16 << 20;
@@ -60,7 +60,7 @@ struct State {
 }
 
 /// The undelivered access log records of one engine on this node.
-pub(crate) struct AccessLogBuffer {
+pub struct AccessLogBuffer {
     interval: Duration,
     object_bytes: usize,
     counters: Arc<NodeCounters>,
@@ -72,7 +72,7 @@ pub(crate) struct AccessLogBuffer {
 }
 
 impl AccessLogBuffer {
-    pub(crate) fn new(options: &ObjectsOptions, counters: Arc<NodeCounters>) -> Self {
+    pub fn new(options: &ObjectsOptions, counters: Arc<NodeCounters>) -> Self {
         Self {
             interval: options.access_log_interval,
             object_bytes: options.access_log_bytes,
@@ -174,8 +174,9 @@ impl AccessLogBuffer {
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::ids::Namespace;
+
     use super::*;
-    use crate::model::ids::Namespace;
 
     fn push(buffer: &AccessLogBuffer, tenant: &str, line: &str) {
         let bucket = Namespace::bucket(Some(tenant.parse().unwrap()), "logs").unwrap();

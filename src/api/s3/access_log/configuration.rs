@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::objects::bucket::Bucket;
+use atoll_core::model::security::policy::{LOG_SERVICE, RequestContext};
+use atoll_runtime::env::clock::Clock as _;
 use axum::http::StatusCode;
 use s3s::dto::{
     BucketLoggingStatus, GetBucketLoggingOutput, LoggingEnabled, PartitionedPrefix, SimplePrefix,
@@ -10,15 +14,11 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Response};
 use serde::{Deserialize, Serialize};
 
-use crate::api::s3::call::{Call, OpenBucket};
-use crate::api::s3::errors::{
+use crate::s3::call::{Call, OpenBucket};
+use crate::s3::errors::{
     S3Error, S3Result, custom_error, error, invalid_argument, malformed_xml, not_implemented,
 };
-use crate::api::s3::state::S3Api;
-use crate::model::bucket::Bucket;
-use crate::model::ids::{Key, Namespace};
-use crate::model::policy::{LOG_SERVICE, RequestContext};
-use crate::ports::clock::Clock as _;
+use crate::s3::state::S3Api;
 
 /// Name of the bucket document that holds the [`AccessLogConfig`] configuration as JSON.
 const DOCUMENT: &str = "logging";
@@ -37,7 +37,7 @@ pub(super) enum KeyFormat {
 
 /// The logging configuration of a source bucket.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct AccessLogConfig {
+pub struct AccessLogConfig {
     pub(super) target: AccessLogTarget,
     /// `None` acts as [`KeyFormat::Simple`]. The two are distinct because Terraform compares the
     /// configuration that it reads back.
@@ -82,7 +82,7 @@ impl AccessLogTarget {
     }
 }
 
-pub(in crate::api::s3) async fn get(call: &Call) -> S3Result<S3Response<GetBucketLoggingOutput>> {
+pub(in crate::s3) async fn get(call: &Call) -> S3Result<S3Response<GetBucketLoggingOutput>> {
     let partitioned = |date: &str| TargetObjectKeyFormat {
         partitioned_prefix: Some(PartitionedPrefix {
             partition_date_source: Some(date.to_owned().into()),
@@ -106,7 +106,7 @@ pub(in crate::api::s3) async fn get(call: &Call) -> S3Result<S3Response<GetBucke
     Ok(S3Response::new(GetBucketLoggingOutput { logging_enabled }))
 }
 
-pub(in crate::api::s3) async fn set<T: Default>(
+pub(in crate::s3) async fn set<T: Default>(
     call: &Call,
     status: BucketLoggingStatus,
 ) -> S3Result<S3Response<T>> {

@@ -6,27 +6,27 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::objects::bucket::{Bucket, Versioning};
+use atoll_core::model::objects::notification::{Cause, EventType, Notification};
+use atoll_core::model::objects::object::ObjectVersion;
+use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
+use atoll_core::model::results::QueryResult;
+use atoll_core::model::security::access::Principal;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_objects::{StoreFailure, UploadDestination, UploadKind};
+use atoll_runtime::env::clock::{Clock as _, format_wall_time};
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::api::s3::access_log::buffer::{AccessLogBatch, AccessLogStream};
-use crate::api::s3::checksums::{Algorithm, BodyHasher};
-use crate::api::s3::encryption::Protection;
-use crate::api::s3::state::S3Api;
-use crate::model::access::Principal;
-use crate::model::bucket::{Bucket, Versioning};
-use crate::model::errors::RequestError;
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Key, Namespace};
-use crate::model::notification::{Cause, EventType, Notification};
-use crate::model::object::ObjectVersion;
-use crate::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
-use crate::model::results::QueryResult;
-use crate::objects::{UploadDestination, StoreFailure, UploadKind};
-use crate::ports::clock::{Clock as _, format_wall_time};
-use crate::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use crate::s3::access_log::buffer::{AccessLogBatch, AccessLogStream};
+use crate::s3::checksums::{Algorithm, BodyHasher};
+use crate::s3::encryption::Protection;
+use crate::s3::state::S3Api;
 
 /// Interval between runs while no records are buffered.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
@@ -39,7 +39,7 @@ const BATCH_AGE_MAX: Duration = Duration::from_secs(2 * 3600);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts the worker that delivers the batches as they become due.
-pub(crate) fn start(api: Arc<S3Api>, supervisor: &Supervisor) {
+pub fn start(api: Arc<S3Api>, supervisor: &Supervisor) {
     let schedule = Schedule::every(IDLE_INTERVAL);
     supervisor.spawn_worker(Spec::new("access-logs"), schedule, move || {
         Deliverer(Arc::clone(&api))
@@ -47,7 +47,7 @@ pub(crate) fn start(api: Arc<S3Api>, supervisor: &Supervisor) {
 }
 
 /// Delivers all buffered records before the engine stops. Gives up at the first failure.
-pub(crate) async fn flush(api: &S3Api, deadline: Instant) {
+pub async fn flush(api: &S3Api, deadline: Instant) {
     let has_records = || api.access_logs.next_due().is_some();
     let flushing = async { while has_records() && deliver_round(api, true).await.is_ok() {} };
     let _ = timeout_at(deadline.min(Instant::now() + FLUSH_TIMEOUT), flushing).await;
@@ -88,7 +88,8 @@ async fn deliver_round(api: &S3Api, is_flush: bool) -> Result<(), RequestError> 
 async fn attempt(api: &S3Api, batch: &Arc<AccessLogBatch>) -> Result<(), RequestError> {
     let (buffer, counts) = (&api.access_logs, api.access_logs.counts());
     let result = timeout(ATTEMPT_TIMEOUT, Box::pin(deliver(api, batch))).await;
-    let result = result.unwrap_or_else(|_| Err(RequestError::unavailable("an access log delivery timed out")));
+    let result =
+        result.unwrap_or_else(|_| Err(RequestError::unavailable("an access log delivery timed out")));
     match result {
         Ok(delivered) => {
             counts.delivered.add(delivered);
@@ -207,7 +208,7 @@ async fn put(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::s3::access_log::configuration::AccessLogTarget;
+    use crate::s3::access_log::configuration::AccessLogTarget;
 
     #[test]
     fn keys_have_the_formats_of_s3() {

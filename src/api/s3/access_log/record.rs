@@ -7,26 +7,26 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::metadata::authorizer::PolicyBudget;
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::objects::bucket::{Bucket, LOCATION};
+use atoll_core::model::security::access::{AccessKeyId, Principal};
+use atoll_core::model::security::policy::{AccessRequest, ConditionKey};
+use atoll_runtime::env::clock::format_wall_time;
 use axum::body::{Body, HttpBody as _};
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use tokio::time::Instant;
 
-use crate::api::s3::access_log::buffer::AccessLogStream;
-use crate::api::s3::access_log::configuration::{KeyFormat, AccessLogConfig, Source};
-use crate::api::s3::buckets::owner_of;
-use crate::api::s3::call::Call;
-use crate::api::s3::errors::S3Error;
-use crate::api::s3::guard;
-use crate::api::s3::headers::{NAME_ENCODE_SET, header_text};
-use crate::api::s3::locations::LOCATION_DEFAULT;
-use crate::api::s3::state::S3Api;
-use crate::catalog::authorizer::PolicyBudget;
-use crate::model::access::{AccessKeyId, Principal};
-use crate::model::bucket::{Bucket, LOCATION};
-use crate::model::ids::Namespace;
-use crate::model::policy::{AccessRequest, ConditionKey};
-use crate::ports::clock::format_wall_time;
+use crate::s3::access_log::buffer::AccessLogStream;
+use crate::s3::access_log::configuration::{AccessLogConfig, KeyFormat, Source};
+use crate::s3::buckets::owner_of;
+use crate::s3::call::Call;
+use crate::s3::errors::S3Error;
+use crate::s3::guard;
+use crate::s3::headers::{NAME_ENCODE_SET, header_text};
+use crate::s3::locations::LOCATION_DEFAULT;
+use crate::s3::state::S3Api;
 
 /// Characters to encode within quotes, in addition to all non-ASCII bytes.
 const QUOTED: &AsciiSet = &CONTROLS.add(b'"').add(b'\\');
@@ -230,13 +230,13 @@ fn number(headers: &HeaderMap, name: &str) -> Option<u64> {
 }
 
 /// Logs a request exactly once: with its response, or without a status if the client disconnects.
-pub(in crate::api::s3) struct PendingRecord<'a> {
+pub(in crate::s3) struct PendingRecord<'a> {
     call: Option<&'a Call>,
     started: Instant,
 }
 
 impl<'a> PendingRecord<'a> {
-    pub(in crate::api::s3) fn new(call: &'a Call) -> Self {
+    pub(in crate::s3) fn new(call: &'a Call) -> Self {
         Self {
             call: Some(call),
             started: Instant::now(),
@@ -244,13 +244,13 @@ impl<'a> PendingRecord<'a> {
     }
 
     /// Skips a request that another engine or region has executed and logged.
-    pub(in crate::api::s3) fn discard(&mut self) {
+    pub(in crate::s3) fn discard(&mut self) {
         self.call = None;
     }
 
     /// Logs the request. `code` is the S3 error code. Must precede [`Call::end_audit`], which clears
     /// the caller's identity.
-    pub(in crate::api::s3) fn finish(&mut self, response: Option<&Response<Body>>, code: Option<&str>) {
+    pub(in crate::s3) fn finish(&mut self, response: Option<&Response<Body>>, code: Option<&str>) {
         let Some(call) = self.call.take() else { return };
         let Some(bucket) = call.logged_bucket() else {
             return;
@@ -343,7 +343,7 @@ impl Call {
 
     /// Logs the read of a copy source, which the engine `api` stores. The record omits the request's
     /// URI, because the destination can be in another placement.
-    pub(in crate::api::s3) fn log_copy_source(
+    pub(in crate::s3) fn log_copy_source(
         &self,
         api: &S3Api,
         (bucket, key, version): (&Namespace, &str, Option<&str>),
@@ -366,12 +366,7 @@ impl Call {
     }
 
     /// Logs one key of a `DeleteObjects` request.
-    pub(in crate::api::s3) fn log_batch_delete(
-        &self,
-        key: &str,
-        version: Option<&str>,
-        error: Option<&S3Error>,
-    ) {
+    pub(in crate::s3) fn log_batch_delete(&self, key: &str, version: Option<&str>, error: Option<&S3Error>) {
         let Some(bucket) = self.logged_bucket() else {
             return;
         };

@@ -5,6 +5,11 @@
 
 use std::time::Duration;
 
+use atoll_auth::oidc::{CodeFlow, OidcError, Refresh, SignedIn, code_challenge};
+use atoll_auth::session::{SessionOrigin, Ticket};
+use atoll_core::model::ids::ProviderName;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::format_wall_time;
 use axum::body::Body;
 use axum::http::{Response, header};
 use axum::response::{IntoResponse as _, Redirect};
@@ -12,15 +17,10 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::credentials::{SESSION_PREFIX, issuable, session_expired};
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::v1::auth::request::AuthRequest;
-use crate::api::{body, cookies, responses};
-use crate::auth::oidc::{CodeFlow, OidcError, Refresh, SignedIn, code_challenge};
-use crate::auth::session::{SessionOrigin, Ticket};
-use crate::model::hlc::WallTime;
-use crate::model::ids::ProviderName;
-use crate::ports::clock::format_wall_time;
+use crate::credentials::{SESSION_PREFIX, issuable, session_expired};
+use crate::problem::{HttpResult, Problem};
+use crate::v1::auth::request::AuthRequest;
+use crate::{body, cookies, responses};
 
 pub(super) const CALLBACK_PATH: &str = "/v1/auth/callback";
 const CONSOLE_PATH: &str = "/console/";
@@ -91,7 +91,7 @@ impl Ticket for Login {
 
 /// A sign-in for which the provider has issued an authorization code.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Approved {
+pub struct Approved {
     login: Login,
     code: String,
 }
@@ -102,14 +102,14 @@ impl Ticket for Approved {
 
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(tag = "grant_type", rename_all = "snake_case", try_from = "TokenFields")]
-pub(crate) enum TokenRequest {
+pub enum TokenRequest {
     AuthorizationCode { code: String, code_verifier: String },
     RefreshToken { refresh_token: String },
 }
 
 /// The fields of a [`TokenRequest`]. Serde would buffer a tagged enum's unknown fields as a tree.
 #[derive(Deserialize)]
-pub(crate) struct TokenFields {
+pub struct TokenFields {
     grant_type: String,
     code: Option<String>,
     code_verifier: Option<String>,
@@ -134,15 +134,15 @@ impl TryFrom<TokenFields> for TokenRequest {
 }
 
 #[derive(Serialize, Deserialize, ToSchema)]
-pub(crate) struct Tokens {
+pub struct Tokens {
     /// A bearer token for `/v1`, valid on all nodes.
-    pub(crate) access_token: String,
+    pub access_token: String,
     /// Expiry time of the access token (RFC 3339).
-    pub(crate) expires_at: String,
+    pub expires_at: String,
     /// Null if the provider issued no refresh token.
-    pub(crate) refresh_token: Option<String>,
+    pub refresh_token: Option<String>,
     /// Number of seconds after which the client should use the refresh token.
-    pub(crate) refresh_in: u64,
+    pub refresh_in: u64,
 }
 
 pub(super) async fn login(request: &AuthRequest<'_>) -> HttpResult {

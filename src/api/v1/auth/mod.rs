@@ -1,41 +1,37 @@
 //! `/v1/auth`: sign-in, sessions and presigned links. Nodes store only revocations (decision 0121).
 
-pub(crate) mod code_flow;
+pub mod code_flow;
 mod presign;
 mod request;
 mod revoke;
 mod sessions;
-#[cfg(test)]
-mod sessions_test;
-#[cfg(test)]
-mod sso_test;
-pub(crate) mod throttle;
+pub mod throttle;
 
+use atoll_core::model::limits::TOKEN_BODY_BYTES_MAX;
+use atoll_core::model::security::access::Role;
+use atoll_runtime::admission::Admissions;
+use atoll_runtime::admission::scratch::Scratch;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-use crate::admission::Admissions;
-use crate::admission::scratch::Scratch;
-use crate::api::body::RequestBody;
-use crate::api::endpoints::Handler::Auth;
-use crate::api::endpoints::Parameter::{Number, Text};
-use crate::api::endpoints::Verb::{Delete, Get, Post};
-use crate::api::endpoints::{BodyContentType, Endpoint, json};
-use crate::api::parsing::{self, ParsedSize};
-use crate::api::problem::HttpResult;
-use crate::api::reveals::Reveals;
-use crate::api::{NativeApi, responses};
-use crate::model::access::Role;
-use crate::model::limits::TOKEN_BODY_BYTES_MAX;
+use crate::body::RequestBody;
+use crate::endpoints::Handler::Auth;
+use crate::endpoints::Parameter::{Number, Text};
+use crate::endpoints::Verb::{Delete, Get, Post};
+use crate::endpoints::{BodyContentType, Endpoint, json};
+use crate::parsing::{self, ParsedSize};
+use crate::problem::HttpResult;
+use crate::reveals::Reveals;
+use crate::{NativeApi, responses};
 use request::AuthRequest;
 
-pub(crate) use code_flow::{TokenRequest, Tokens};
-pub(crate) use sessions::SignInOptions;
+pub use code_flow::{TokenRequest, Tokens};
+pub use sessions::SignInOptions;
 
-pub(crate) type AuthFn = for<'a> fn(&'a AuthRequest<'a>) -> BoxFuture<'a, HttpResult>;
+pub type AuthFn = for<'a> fn(&'a AuthRequest<'a>) -> BoxFuture<'a, HttpResult>;
 
-pub(crate) const ENDPOINTS: &[Endpoint] = &[
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/auth/providers",
@@ -147,7 +143,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
 ];
 
 /// Reads the body and runs the handler.
-pub(crate) async fn handle(
+pub async fn handle(
     api: &NativeApi,
     (endpoint, handler): (&Endpoint, AuthFn),
     parts: &Parts,

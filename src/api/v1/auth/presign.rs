@@ -2,24 +2,24 @@
 
 use std::time::{Duration, SystemTime};
 
+use atoll_auth::session::{Parent, SessionOrigin};
+use atoll_auth::temporary::{Credentials, LINK_SESSION, TemporaryKey};
+use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET, sigv4};
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::limits;
+use atoll_core::model::security::access::{AccessKeyId, Principal};
+use atoll_runtime::env::clock::format_wall_time;
 use axum::http::header;
 use serde::{Deserialize, Serialize};
 use url::{Position, Url};
 use utoipa::ToSchema;
 
-use crate::api::access::{self, Caller};
-use crate::api::credentials::{issuable, session_expired};
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::s3::PRESIGNED_SECONDS_MAX;
-use crate::api::v1::auth::request::AuthRequest;
-use crate::api::{body, responses};
-use crate::auth::session::{SessionOrigin, Parent};
-use crate::auth::temporary::{Credentials, LINK_SESSION, TemporaryKey};
-use crate::auth::{ANONYMOUS_ID, ANONYMOUS_SECRET, sigv4};
-use crate::model::access::{AccessKeyId, Principal};
-use crate::model::ids::Namespace;
-use crate::model::limits;
-use crate::ports::clock::format_wall_time;
+use crate::access::{self, Caller};
+use crate::credentials::{issuable, session_expired};
+use crate::problem::{HttpResult, Problem};
+use crate::s3::PRESIGNED_SECONDS_MAX;
+use crate::v1::auth::request::AuthRequest;
+use crate::{body, responses};
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

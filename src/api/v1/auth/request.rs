@@ -2,29 +2,29 @@
 
 use std::net::IpAddr;
 
+use atoll_auth::AuthKey;
+use atoll_auth::audit::AuditCall;
+use atoll_auth::oidc::{Provider, Refresh, SignedIn};
+use atoll_auth::session::{SessionOrigin, Ticket as _};
+use atoll_core::model::limits;
+use atoll_core::model::security::access::{Role, SessionOwner};
+use atoll_core::model::security::network::network_of;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_services::access::access_keys::AccessKeyAdmin;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use bytes::Bytes;
 
-use crate::api::access::{self, Caller};
-use crate::api::audit::AuditedRequest;
-use crate::api::cookies;
-use crate::api::credentials::{self, CallerIdentity, Verified};
-use crate::api::problem::{Code, Problem};
-use crate::api::state::{ApiSettings, Security};
-use crate::auth::AuthKey;
-use crate::auth::audit::AuditCall;
-use crate::auth::oidc::{Provider, Refresh, SignedIn};
-use crate::auth::session::{SessionOrigin, Ticket as _};
-use crate::coordinator::access_keys::AccessKeyAdmin;
-use crate::model::access::{Role, SessionOwner};
-use crate::model::hlc::WallTime;
-use crate::model::limits;
-use crate::model::network::network_of;
-use crate::ports::clock::Clock as _;
+use crate::access::{self, Caller};
+use crate::audit::AuditedRequest;
+use crate::cookies;
+use crate::credentials::{self, CallerIdentity, Verified};
+use crate::problem::{Code, Problem};
+use crate::state::{ApiSettings, Security};
 
 /// A routed request that has not been authenticated.
-pub(crate) struct AuthRequest<'a> {
+pub struct AuthRequest<'a> {
     pub(super) security: &'a Security,
     pub(super) access_keys: &'a AccessKeyAdmin,
     pub(super) settings: &'a ApiSettings,

@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
+use atoll_auth::AuthKey;
+use atoll_auth::oidc::Refresh;
+use atoll_auth::session::{Parent, Session, SessionOrigin, Ticket as _};
+use atoll_auth::temporary::{self, TemporaryKey};
+use atoll_core::model::limits;
+use atoll_core::model::security::access::{
+    AccessKeyId, Principal, Revocation, RevocationScope, Role, SessionOwner, SessionSelector, UserId,
+};
 use axum::http::{HeaderValue, header};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::api::access::{self, Caller};
-use crate::api::problem::{Code, HttpResult, Problem};
-use crate::api::v1::auth::request::AuthRequest;
-use crate::api::{body, cookies, credentials, responses};
-use crate::auth::AuthKey;
-use crate::auth::oidc::Refresh;
-use crate::auth::session::{SessionOrigin, Parent, Session, Ticket as _};
-use crate::auth::temporary::{self, TemporaryKey};
-use crate::model::access::{
-    AccessKeyId, Principal, Revocation, RevocationScope, Role, SessionOwner, SessionSelector, UserId,
-};
-use crate::model::limits;
+use crate::access::{self, Caller};
+use crate::problem::{Code, HttpResult, Problem};
+use crate::v1::auth::request::AuthRequest;
+use crate::{body, cookies, credentials, responses};
 
 const LINK_LIFETIME: Duration = Duration::from_secs(limits::LINK_SECONDS_MAX);
 const RENEWAL_PERIOD: Duration = Duration::from_secs(limits::RENEWAL_SECONDS_MAX);

@@ -2,25 +2,25 @@
 
 use std::time::Duration;
 
+use atoll_auth::oidc::{Refresh, SignedIn};
+use atoll_auth::session::{Parent, Session, SessionOrigin};
+use atoll_core::model::limits;
+use atoll_core::model::security::access::{Principal, Resource, Role};
+use atoll_runtime::env::clock::format_wall_time;
 use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse as _;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::access::Caller;
-use crate::api::credentials::{self, Verified};
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::v1::auth::request::AuthRequest;
-use crate::api::{body, cookies, responses};
-use crate::auth::oidc::{Refresh, SignedIn};
-use crate::auth::session::{SessionOrigin, Parent, Session};
-use crate::model::access::{Principal, Resource, Role};
-use crate::model::limits;
-use crate::ports::clock::format_wall_time;
+use crate::access::Caller;
+use crate::credentials::{self, Verified};
+use crate::problem::{HttpResult, Problem};
+use crate::v1::auth::request::AuthRequest;
+use crate::{body, cookies, responses};
 
 #[derive(Serialize, Deserialize, ToSchema)]
-pub(crate) struct SignInOptions {
-    pub(crate) providers: Vec<SignInProvider>,
+pub struct SignInOptions {
+    pub providers: Vec<SignInProvider>,
     /// Whether the node can verify access keys.
     access_keys: bool,
     /// Whether `GET /v1/auth/session` would succeed.
@@ -28,8 +28,8 @@ pub(crate) struct SignInOptions {
 }
 
 #[derive(Serialize, Deserialize, ToSchema)]
-pub(crate) struct SignInProvider {
-    pub(crate) name: String,
+pub struct SignInProvider {
+    pub name: String,
     display_name: String,
 }
 

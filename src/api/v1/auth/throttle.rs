@@ -6,13 +6,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use atoll_core::model::security::rate_limit::take_token;
+use atoll_core::model::time::tick::Tick;
 use parking_lot::Mutex;
 
-use crate::model::rate_limit::take_token;
-use crate::model::tick::Tick;
-
 /// Number of failures allowed in a burst. Leaves room for typing errors behind a shared address.
-pub(super) const FAILURES_MAX: u64 = 10;
+pub const FAILURES_MAX: u64 = 10;
 /// Time in which an address regains one attempt.
 const INTERVAL_NANOS: u64 = 6_000_000_000;
 /// Maximum number of tracked addresses, which take about 50 KB.
@@ -20,7 +19,7 @@ const ADDRESSES_MAX: usize = 1024;
 
 /// One token bucket per address, stored as the time at which the bucket is full again.
 #[derive(Debug, Default)]
-pub(crate) struct SignInThrottle(Mutex<BTreeMap<Option<IpAddr>, u64>>);
+pub struct SignInThrottle(Mutex<BTreeMap<Option<IpAddr>, u64>>);
 
 impl SignInThrottle {
     /// Charges an attempt in advance, so that concurrent and abandoned attempts count. Returns the

@@ -3,28 +3,27 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use atoll_auth::audit::{AuditCursor, AuditLine};
+use atoll_auth::token;
+use atoll_cluster::metadata::access::AccessCatalog;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::security::access::{AccessKeyId, Grant};
+use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::env::blocking::BlockingWork;
+use atoll_runtime::env::clock::format_wall_time;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use utoipa::ToSchema;
 
-use crate::admission::pools::Queue;
-use crate::api::audit::withhold_keys;
-use crate::api::endpoints::Endpoint;
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::Viewer;
-use crate::api::state::ClusterApi;
-use crate::api::{responses, routes};
-use crate::auth::audit::{AuditCursor, AuditLine};
-use crate::auth::token;
-use crate::catalog::access::AccessCatalog;
-use crate::model::access::AccessKeyId;
-use crate::model::access::Grant;
-use crate::model::errors::RequestError;
-use crate::model::ids::Namespace;
-use crate::ports::blocking::BlockingWork;
-use crate::ports::clock::format_wall_time;
+use crate::audit::withhold_keys;
+use crate::endpoints::Endpoint;
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Viewer;
+use crate::state::ClusterApi;
+use crate::{responses, routes};
 
 /// Default number of entries in a page, which fills a few screens.
 const ENTRIES_DEFAULT: usize = 100;
@@ -33,10 +32,10 @@ const ENTRIES_MAX: usize = 1000;
 
 /// The heads of all nodes' audit logs.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct AuditHeads {
+pub struct AuditHeads {
     /// The head of each node's audit log, up to one minute stale. Each head is JSON with the
     /// `node`, the `sequence` number of its last line, and that line's hash in `previous`.
-    pub(crate) heads: Vec<String>,
+    pub heads: Vec<String>,
 }
 
 pub(super) async fn heads(api: &ClusterApi) -> HttpResult {
@@ -46,7 +45,7 @@ pub(super) async fn heads(api: &ClusterApi) -> HttpResult {
 
 /// A page of one node's audit log.
 #[derive(Debug, Default, Serialize, ToSchema)]
-pub(crate) struct AuditEntries {
+pub struct AuditEntries {
     /// Whether this node has an audit log.
     enabled: bool,
     /// Entries, newest first, without the fields `previous` and `proof`.
@@ -136,7 +135,11 @@ fn is_of_predecessor(access: &AccessCatalog, line: &AuditLine, dropped_at: &str)
 }
 
 /// Removes the keys from an entry about a bucket that the caller may not list.
-fn apply_bucket_policy(api: &ClusterApi, http: &HttpRequest<'_>, line: &mut AuditLine) -> Result<(), Problem> {
+fn apply_bucket_policy(
+    api: &ClusterApi,
+    http: &HttpRequest<'_>,
+    line: &mut AuditLine,
+) -> Result<(), Problem> {
     let call = &mut line.call;
     let first = call.resource.split('/').next().unwrap_or_default();
     // S3 entries include unknown parameters, so a parameter never overrides the resource.

@@ -2,34 +2,35 @@
 
 use std::collections::BTreeMap;
 
+use atoll_core::config::BackupConfig;
+use atoll_core::model::cluster::placement::Transit;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::Namespace;
+use atoll_runtime::env::clock::{Clock as _, format_wall_time};
+use atoll_services::backup::{
+    BackupError, BackupJobRecord, JobKind, Manifest, Report, RestorePoint, RestoreRequest, RestoreScope,
+    Target,
+};
 use axum::http::StatusCode;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::endpoints::Parameter::{Choice, Text};
-use crate::api::endpoints::Verb::{Delete, Get, Post};
-use crate::api::endpoints::{Endpoint, Handler, Parameter, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{Code, HttpResult, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::state::ClusterApi;
-use crate::api::v1::data::changes::parse_past_time;
-use crate::api::{path, responses};
-use crate::backup::{
-    BackupError, BackupJobRecord, JobKind, Manifest, Report, RestorePoint, RestoreRequest, RestoreScope, Target,
-};
-use crate::config::BackupConfig;
-use crate::model::errors::RequestError;
-use crate::model::ids::Namespace;
-use crate::model::placement::Transit;
-use crate::ports::clock::{Clock as _, format_wall_time};
+use crate::endpoints::Parameter::{Choice, Text};
+use crate::endpoints::Verb::{Delete, Get, Post};
+use crate::endpoints::{Endpoint, Handler, Parameter, json};
+use crate::http_request::HttpRequest;
+use crate::problem::{Code, HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::state::ClusterApi;
+use crate::v1::data::changes::parse_past_time;
+use crate::{path, responses};
 
 const fn flag(name: &'static str, description: &'static str) -> Parameter {
     Choice(name, description, &["true", "false"])
 }
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/backups",
@@ -167,68 +168,68 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
 
 /// The backups in the responding node's `regions.toml`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Backups {
+pub struct Backups {
     /// The backups, in the order of the file.
-    pub(crate) backups: Vec<Backup>,
+    pub backups: Vec<Backup>,
     /// Placements without a backup, and backups whose state this region does not read.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
     /// The cluster's current time.
-    pub(crate) time: Option<String>,
+    pub time: Option<String>,
 }
 
 /// The state of a backup at its target.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Backup {
+pub struct Backup {
     /// Name of the backup.
-    pub(crate) name: String,
+    pub name: String,
     /// A directory or an `s3://` URL.
-    pub(crate) target: String,
+    pub target: String,
     /// The region that writes the backup. Null if the backup is read-only.
-    pub(crate) region: Option<String>,
+    pub region: Option<String>,
     /// The placement whose data is backed up. Null for the data that all regions store.
-    pub(crate) placement: Option<String>,
+    pub placement: Option<String>,
     /// Whether a key is configured.
-    pub(crate) encrypted: bool,
+    pub encrypted: bool,
     /// The reason why the target could not be read, or why the backup of a placement cannot run.
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
     /// Name of the cluster that wrote the backup.
-    pub(crate) cluster: Option<String>,
+    pub cluster: Option<String>,
     /// Time of the last change to the backup.
-    pub(crate) updated_at: Option<String>,
+    pub updated_at: Option<String>,
     /// Total size of the backup's files.
-    pub(crate) size_bytes: u64,
+    pub size_bytes: u64,
     /// The times to which the backup can be restored, oldest first.
-    pub(crate) restorable: Vec<RestorableRange>,
+    pub restorable: Vec<RestorableRange>,
     /// Number of partitions that must be copied before there are new restore points.
-    pub(crate) pending_partitions: usize,
+    pub pending_partitions: usize,
     /// Number of chunks of object data that no reachable node had.
-    pub(crate) missing_chunks: usize,
+    pub missing_chunks: usize,
     /// Time at which the last automatic verification finished.
-    pub(crate) verified_at: Option<String>,
+    pub verified_at: Option<String>,
     /// Directories in `batches` that have a missing or corrupt file.
     #[serde(default)]
-    pub(crate) damaged: Vec<String>,
+    pub damaged: Vec<String>,
     /// Directories in `batches` that the manifest does not list. Each is deleted after a week.
     #[serde(default)]
-    pub(crate) quarantined: Vec<String>,
+    pub quarantined: Vec<String>,
     /// Open problems, with advice.
     #[serde(default)]
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// An inclusive range of restore points.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct RestorableRange {
+pub struct RestorableRange {
     /// The oldest restore point.
     #[schema(format = DateTime)]
-    pub(crate) from: String,
+    pub from: String,
     /// The newest restore point.
     #[schema(format = DateTime)]
-    pub(crate) through: String,
+    pub through: String,
 }
 
 impl Backups {
-    pub(crate) async fn read(configs: &[BackupConfig], is_name_only: impl Fn(&BackupConfig) -> bool) -> Self {
+    pub async fn read(configs: &[BackupConfig], is_name_only: impl Fn(&BackupConfig) -> bool) -> Self {
         Self {
             backups: join_all(
                 configs
@@ -279,71 +280,71 @@ impl Backup {
 
 /// A list of backup jobs.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct BackupJobs {
+pub struct BackupJobs {
     /// The jobs, oldest first.
-    pub(crate) jobs: Vec<BackupJob>,
+    pub jobs: Vec<BackupJob>,
 }
 
 /// An operation on a backup.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct BackupJob {
+pub struct BackupJob {
     /// ID of the job. In a placement, it starts with the placement's name and a dot.
-    pub(crate) id: String,
+    pub id: String,
     /// Name of the backup.
-    pub(crate) backup: String,
+    pub backup: String,
     /// `create`, `prune`, `verify` or `restore`.
-    pub(crate) kind: String,
+    pub kind: String,
     /// The region that runs the job.
-    pub(crate) region: String,
+    pub region: String,
     /// Time of the request.
     #[schema(format = DateTime)]
-    pub(crate) requested_at: String,
+    pub requested_at: String,
     /// `running`, `succeeded`, `failed` or `canceled`.
-    pub(crate) state: String,
+    pub state: String,
     /// The result, or the error after which a running job is being retried.
-    pub(crate) message: String,
+    pub message: String,
     /// Progress of the current phase.
-    pub(crate) progress: JobProgress,
+    pub progress: JobProgress,
     /// For a restore, the numbers of rows that were or would be `written`, `deleted`, `undeleted`,
     /// `repaired`, `unchanged`, `skipped_erased` and `missing`.
-    pub(crate) rows: BTreeMap<String, u64>,
+    pub rows: BTreeMap<String, u64>,
     /// For a restore, the first changes of each kind, and any warnings.
-    pub(crate) examples: Vec<String>,
+    pub examples: Vec<String>,
     /// One page of the data that a failed restore is missing, with the reasons. Empty after the last
     /// page, and in lists of jobs.
     #[serde(default)]
-    pub(crate) missing: Vec<String>,
+    pub missing: Vec<String>,
 }
 
 /// The state of the restore of a whole cluster or placement.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct RestoreStatus {
+pub struct RestoreStatus {
     /// Whether data requests fail until a restore completes.
-    pub(crate) pending: bool,
+    pub pending: bool,
     /// Whether a restore of a whole backup has completed.
-    pub(crate) restored: bool,
+    pub restored: bool,
     /// The backup of the lost cluster or placement that has the newest restore point.
-    pub(crate) source: Option<String>,
+    pub source: Option<String>,
     /// The reasons why other backups cannot be used.
-    pub(crate) warnings: Vec<String>,
+    pub warnings: Vec<String>,
     /// The placements, each with the endpoints that accept its backup jobs. A list is empty if the
     /// responding node accepts them.
-    pub(crate) placements: BTreeMap<String, Vec<String>>,
+    pub placements: BTreeMap<String, Vec<String>>,
 }
 
 /// The progress of one phase of a job.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct JobProgress {
+pub struct JobProgress {
     /// Description of the phase.
-    pub(crate) phase: String,
+    pub phase: String,
     /// Null if the amount of work is unknown.
-    pub(crate) percent: Option<u64>,
+    pub percent: Option<u64>,
     /// Bytes processed so far.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// Average rate.
-    pub(crate) bytes_per_second: u64,
+    pub bytes_per_second: u64,
     /// Estimated time until the phase ends.
-    pub(crate) remaining_seconds: Option<u64>,
+    pub remaining_seconds: Option<u64>,
 }
 
 impl From<&Report> for JobProgress {
@@ -459,9 +460,9 @@ async fn claim(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 
 /// The owner of a cold store.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct ColdStoreOwner {
+pub struct ColdStoreOwner {
     /// The region of this cluster that writes to the store.
-    pub(crate) region: String,
+    pub region: String,
 }
 
 async fn claim_cold_store(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {

@@ -1,28 +1,28 @@
 //! Endpoints that inspect this node's configuration and reload it without a restart.
 
+use atoll_runtime::env::clock::format_time;
+use atoll_services::admin::configuration::ConfigurationView;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::coordinator::configuration::ConfigurationView;
-use crate::ports::clock::format_time;
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::state::ClusterApi;
 
 /// The configuration of a node.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Configuration {
+pub struct Configuration {
     /// Identifies the content of the active configuration file. Equal on nodes with the same
     /// configuration.
-    pub(crate) version: String,
+    pub version: String,
     /// Time at which this configuration took effect (RFC 3339).
-    pub(crate) since: String,
+    pub since: String,
     /// The version that is being applied, or null if no reload is in progress.
-    pub(crate) next: Option<String>,
+    pub next: Option<String>,
     /// The reason why the last reload was not applied, or null if it succeeded.
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
 }
 
 impl From<ConfigurationView> for Configuration {

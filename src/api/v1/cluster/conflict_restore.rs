@@ -5,26 +5,28 @@
 
 use std::sync::Arc;
 
+use atoll_cluster::metadata::authorizer::PolicyBudget;
+use atoll_core::format::values::decode_lost_object;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Namespace, SubKey};
+use atoll_core::model::objects::bucket::{Bucket, Versioning};
+use atoll_core::model::objects::notification::{Cause, EventType, Notification};
+use atoll_core::model::objects::object::{
+    ObjectTags, ObjectValue, ObjectVersion, owning_version, tags_sub_key,
+};
+use atoll_core::model::records::change::Content;
+use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
+use atoll_core::model::results::{ConflictView, QueryResult};
+use atoll_objects::{Stored, UploadDestination, UploadKind};
+use atoll_runtime::admission::Admission;
 use bytes::Bytes;
 
-use crate::admission::Admission;
-use crate::api::errors::{rejected, unexpected_result};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{Code, HttpResult, Problem};
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::catalog::authorizer::PolicyBudget;
-use crate::model::bucket::{Bucket, Versioning};
-use crate::model::change::Content;
-use crate::model::errors::RequestError;
-use crate::model::ids::{Namespace, SubKey};
-use crate::model::notification::{Cause, EventType, Notification};
-use crate::model::object::{ObjectTags, ObjectValue, ObjectVersion, owning_version, tags_sub_key};
-use crate::model::record::{RecordId, RecordType};
-use crate::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
-use crate::model::results::{ConflictView, QueryResult};
-use crate::objects::{UploadDestination, Stored, UploadKind};
-use crate::wire::values::decode_lost_object;
+use crate::errors::{rejected, unexpected_result};
+use crate::http_request::HttpRequest;
+use crate::problem::{Code, HttpResult, Problem};
+use crate::responses;
+use crate::state::ClusterApi;
 
 pub(super) async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let id = http.query.text("id").unwrap_or_default();

@@ -1,28 +1,28 @@
 //! The conflict log endpoint. Lists the versions that lost conflict resolution, with their values.
 
+use atoll_cluster::metadata::scope::EngineScope;
+use atoll_core::format::values::decode_lost_object;
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ObjectValue;
+use atoll_core::model::records::record::RecordType;
+use atoll_core::model::results::ConflictView;
+use atoll_core::model::security::access::Grant;
+use atoll_runtime::env::clock::format_wall_time;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::responses;
-use crate::api::reveals::Viewer;
-use crate::api::state::ClusterApi;
-use crate::catalog::scope::EngineScope;
-use crate::model::access::Grant;
-use crate::model::ids::Namespace;
-use crate::model::limits;
-use crate::model::object::ObjectValue;
-use crate::model::record::RecordType;
-use crate::model::results::ConflictView;
-use crate::ports::clock::format_wall_time;
-use crate::wire::values::decode_lost_object;
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::responses;
+use crate::reveals::Viewer;
+use crate::state::ClusterApi;
 
 /// A page of the conflict log.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Conflicts {
+pub struct Conflicts {
     /// Conflicts in the requested order.
     conflicts: Vec<Conflict>,
     /// Opaque cursor to pass as `after` for the next page. Null on the last page.

@@ -1,19 +1,19 @@
 //! Endpoints that list and delete the durable log consumers of the whole cluster.
 
+use atoll_cluster::metadata::consumers::ConsumerStatus;
+use atoll_runtime::env::clock::format_wall_time;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::endpoints::Verb::{Delete, Get};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::reveals::Reveals;
-use crate::api::state::ClusterApi;
-use crate::api::{path, responses};
-use crate::catalog::consumers::ConsumerStatus;
-use crate::ports::clock::format_wall_time;
+use crate::endpoints::Verb::{Delete, Get};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, json};
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::reveals::Reveals;
+use crate::state::ClusterApi;
+use crate::{path, responses};
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/consumers",
@@ -34,27 +34,27 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
 
 /// A list of durable consumers.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Consumers {
+pub struct Consumers {
     /// The consumers, sorted by name.
-    pub(crate) consumers: Vec<Consumer>,
+    pub consumers: Vec<Consumer>,
 }
 
 /// A durable consumer, as observed in the partitions on the responding node.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Consumer {
+pub struct Consumer {
     /// Name of the consumer.
-    pub(crate) name: String,
+    pub name: String,
     /// `active`, or `invalidated` if unread changes are no longer in the log.
-    pub(crate) state: String,
+    pub state: String,
     /// Time at which the consumer last stored its position.
     #[schema(format = DateTime)]
-    pub(crate) updated_at: String,
+    pub updated_at: String,
     /// Estimated size of the log entries that are retained for the consumer. Null for tenants.
-    pub(crate) retained_bytes: Option<u64>,
+    pub retained_bytes: Option<u64>,
 }
 
 impl Consumers {
-    pub(crate) fn new(statuses: Vec<ConsumerStatus>) -> Self {
+    pub fn new(statuses: Vec<ConsumerStatus>) -> Self {
         let consumers = statuses.into_iter().map(|status| Consumer {
             name: status.id.to_string(),
             state: if status.is_invalidated {

@@ -1,22 +1,22 @@
 //! Endpoints that decommission, evict and readmit regions.
 
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::limits;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{regions, unshipped};
-use crate::api::endpoints::Parameter::Text;
-use crate::api::endpoints::Verb::{Delete, Get, Post};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::state::ClusterApi;
-use crate::api::{path, responses};
-use crate::model::ids::RegionId;
-use crate::model::limits;
+use crate::endpoints::Parameter::Text;
+use crate::endpoints::Verb::{Delete, Get, Post};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::state::ClusterApi;
+use crate::{path, responses};
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/regions/{region}",
@@ -120,27 +120,27 @@ const SUCCESSOR: Parameter = Text(
 
 /// A region, as seen from the responding node.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct RegionDetail {
+pub struct RegionDetail {
     /// Region name.
-    pub(crate) region: String,
+    pub region: String,
     /// `joining`, `active`, `leaving`, `evicting` or `removed`.
-    pub(crate) state: String,
+    pub state: String,
     /// The region that takes over if this region departs.
-    pub(crate) successor: String,
+    pub successor: String,
     /// Number of namespaces whose home is still this region.
-    pub(crate) home_count: u64,
+    pub home_count: u64,
     /// The first 1000 of those namespaces.
-    pub(crate) homes: Vec<String>,
+    pub homes: Vec<String>,
     /// Time since the last message from the region. Null if none has arrived since the responding
     /// node started, or if the node has no link to the region.
-    pub(crate) last_contact_ms: Option<u64>,
+    pub last_contact_ms: Option<u64>,
     /// Number of changes that the region has reported and the responding node has not applied.
-    pub(crate) behind_changes: u64,
+    pub behind_changes: u64,
     /// The step that a departure is waiting for, if known.
-    pub(crate) waiting_for: Option<String>,
+    pub waiting_for: Option<String>,
     /// URLs of the nodes of the other active regions, according to the responding node's
     /// regions.toml.
-    pub(crate) other_endpoints: Vec<String>,
+    pub other_endpoints: Vec<String>,
 }
 
 async fn detail(api: &ClusterApi, region: RegionId) -> Result<RegionDetail, Problem> {

@@ -2,35 +2,35 @@
 
 use std::collections::BTreeMap;
 
+use atoll_core::format::requests::PeerRequest;
+use atoll_core::model::ids::{RegionId, ReplicaId};
+use atoll_core::model::results::{DigestView, PartitionDigest};
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::api::v1::cluster::remote_region;
-use crate::model::ids::{RegionId, ReplicaId};
-use crate::model::results::{DigestView, PartitionDigest};
-use crate::wire::requests::PeerRequest;
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::state::ClusterApi;
+use crate::v1::cluster::remote_region;
 
 /// The digest of a region.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Digest {
+pub struct Digest {
     /// Hex-encoded root hash over all partitions. Regions with the same root hold the same data.
-    pub(crate) root: String,
+    pub root: String,
     /// Hex-encoded digest of each partition.
-    pub(crate) partitions: Vec<String>,
+    pub partitions: Vec<String>,
     /// Version vector of each partition: the number of changes applied from each replica. A
     /// region that has written under several incarnations is keyed by its name followed by `@` and
     /// the incarnation number. An incarnation is omitted if a later one started with all of its
     /// changes.
     #[schema(example = json!([{"us-east": 12}]))]
-    pub(crate) vector: Vec<BTreeMap<String, u64>>,
+    pub vector: Vec<BTreeMap<String, u64>>,
     /// All regions in the cluster. The cluster has converged when their digests match.
     #[schema(example = json!(["ap-south", "eu-west", "us-east"]))]
-    pub(crate) regions: Vec<String>,
+    pub regions: Vec<String>,
 }
 
 impl Digest {

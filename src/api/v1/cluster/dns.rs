@@ -3,25 +3,25 @@
 use std::time::Duration;
 
 use atoll_client::node::{NodeClient, Request, RequestPath};
+use atoll_core::config::dns::NameServerConfig;
+use atoll_core::model::ids::RegionId;
+use atoll_runtime::env::clock::Clock as _;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::endpoints::Verb::{Get, Post};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{Code, HttpResult, PROBLEM_MEDIA_TYPE, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::state::ClusterApi;
-use crate::api::{path, responses};
-use crate::config::dns::NameServerConfig;
-use crate::model::ids::RegionId;
-use crate::ports::clock::Clock as _;
+use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, json};
+use crate::http_request::HttpRequest;
+use crate::problem::{Code, HttpResult, PROBLEM_MEDIA_TYPE, Problem};
+use crate::reveals::Reveals;
+use crate::state::ClusterApi;
+use crate::{path, responses};
 
 /// Shorter than the console's refresh interval, so that requests to a lost server do not overlap.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/dns",
@@ -55,50 +55,50 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
 
 /// The state of DNS routing.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct DnsStatus {
+pub struct DnsStatus {
     /// The global name. Null if `regions.toml` has no `dns` table.
-    pub(crate) zone: Option<String>,
+    pub zone: Option<String>,
     /// The regions behind the global name.
-    pub(crate) regions: Vec<DnsRegion>,
+    pub regions: Vec<DnsRegion>,
     /// The configured name servers.
-    pub(crate) servers: Vec<NameServer>,
+    pub servers: Vec<NameServer>,
 }
 
 /// A region behind the global name.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct DnsRegion {
+pub struct DnsRegion {
     /// Name of the region.
-    pub(crate) region: String,
+    pub region: String,
     /// Whether an operator has drained the region.
-    pub(crate) drained: bool,
+    pub drained: bool,
 }
 
 /// The report of one name server.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct NameServer {
+pub struct NameServer {
     /// Host name of the server.
-    pub(crate) name: String,
+    pub name: String,
     /// Reason why the report is unavailable.
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
     /// The regions as the server observes them. Empty after an error.
-    pub(crate) regions: Vec<ProbedRegion>,
+    pub regions: Vec<ProbedRegion>,
 }
 
 /// A region as one name server observes it.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct ProbedRegion {
+pub struct ProbedRegion {
     /// Name of the region.
-    pub(crate) region: String,
+    pub region: String,
     /// Whether the server treats the region as drained.
-    pub(crate) drained: bool,
+    pub drained: bool,
     /// Share among equally near regions.
-    pub(crate) weight: u32,
+    pub weight: u32,
     /// The addresses that pass their probes. The region is down if there are none.
-    pub(crate) healthy_addresses: Vec<String>,
+    pub healthy_addresses: Vec<String>,
     /// Errors of the most recent probes and host name lookups.
-    pub(crate) errors: Vec<String>,
+    pub errors: Vec<String>,
     /// Number of responses with this region's addresses since the server started.
-    pub(crate) responses: u64,
+    pub responses: u64,
 }
 
 /// Returns the regions in the `[dns]` table, or all regions if another DNS service routes clients.

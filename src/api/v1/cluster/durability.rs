@@ -2,41 +2,41 @@
 
 use std::collections::BTreeSet;
 
+use atoll_cluster::health::durability::DurabilityReport;
+use atoll_core::model::durability::{DurabilityState, Intent};
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::records::record::{RecordType, RowId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::health::durability::DurabilityReport;
-use crate::model::durability::{DurabilityState, Intent};
-use crate::model::ids::NodeId;
-use crate::model::record::{RecordType, RowId};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::responses;
+use crate::state::ClusterApi;
 
 /// The redundancy of a region's data, and the objects that cannot be read.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct RegionDurability {
+pub struct RegionDurability {
     /// Region name.
-    pub(crate) region: String,
-    pub(crate) durability: DurabilityReport,
+    pub region: String,
+    pub durability: DurabilityReport,
     /// Up to 100 lost and 100 unavailable object versions. The objects of a placement are listed
     /// only if `Atoll-Placement` names it.
-    pub(crate) objects: Vec<UnreadableObject>,
+    pub objects: Vec<UnreadableObject>,
 }
 
 /// An object version whose data no reachable node can supply.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct UnreadableObject {
+pub struct UnreadableObject {
     /// The bucket, prefixed with its tenant if it has one.
-    pub(crate) bucket: String,
+    pub bucket: String,
     /// The object's key.
-    pub(crate) key: String,
+    pub key: String,
     /// The S3 version ID; null for a part of an incomplete multipart upload.
-    pub(crate) version: Option<String>,
+    pub version: Option<String>,
     /// `lost` if every node has responded, and otherwise `unavailable`.
     #[schema(value_type = String)]
-    pub(crate) state: DurabilityState,
+    pub state: DurabilityState,
 }
 
 impl UnreadableObject {
@@ -56,12 +56,12 @@ impl UnreadableObject {
 
 /// The result of checking whether nodes or disks can be stopped or destroyed.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct SafetyVerdict {
+pub struct SafetyVerdict {
     /// Whether the operation is safe.
-    pub(crate) safe: bool,
+    pub safe: bool,
     /// The data that the operation would endanger.
-    pub(crate) reasons: Vec<String>,
-    pub(crate) durability: DurabilityReport,
+    pub reasons: Vec<String>,
+    pub durability: DurabilityReport,
 }
 
 pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {

@@ -3,26 +3,26 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::state::ClusterApi;
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::state::ClusterApi;
 
 /// The state of a node's encryption at rest.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct NodeEncryption {
+pub struct NodeEncryption {
     /// Region name.
-    pub(crate) region: String,
+    pub region: String,
     /// Node name.
-    pub(crate) node: String,
+    pub node: String,
     /// Name and version of the root key that wraps the node's data key, or null if the node does
     /// not encrypt its data.
-    pub(crate) root_key: Option<String>,
+    pub root_key: Option<String>,
     /// The reason why the last check of the root key failed, or null if it succeeded. The node
     /// keeps running, but might not be able to restart.
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
     /// Size of the object data from before encryption was enabled that is not encrypted yet.
-    pub(crate) unencrypted_bytes: u64,
+    pub unencrypted_bytes: u64,
 }
 
 pub(super) async fn get(api: &ClusterApi) -> HttpResult {

@@ -1,71 +1,71 @@
 //! Endpoints that start an erasure and report its progress.
 
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::Key;
+use atoll_core::model::limits;
+use atoll_core::model::services::redaction::{ErasureId, ErasureIdError, ErasureKeys, ErasureScope};
+use atoll_runtime::env::clock::format_wall_time;
+use atoll_services::redaction::ErasureView;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::responses;
-use crate::api::reveals::Viewer;
-use crate::api::state::ClusterApi;
-use crate::erasure::ErasureView;
-use crate::model::erasure::{ErasureId, ErasureIdError, ErasureKeys, ErasureScope};
-use crate::model::errors::RequestError;
-use crate::model::ids::Key;
-use crate::model::limits;
-use crate::ports::clock::format_wall_time;
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::responses;
+use crate::reveals::Viewer;
+use crate::state::ClusterApi;
 
 /// Replaces a key or prefix in a bucket that the caller may not list.
 const WITHHELD: &str = "(withheld)";
 
 /// A page of erasures.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Erasures {
+pub struct Erasures {
     /// Pending and completed erasures, oldest first.
-    pub(crate) erasures: Vec<Erasure>,
+    pub erasures: Vec<Erasure>,
     /// Cursor to pass as `after` for the next page. Null on the last page.
-    pub(crate) next: Option<String>,
+    pub next: Option<String>,
 }
 
 /// A request to remove records from every file of every node.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Erasure {
+pub struct Erasure {
     /// Erasure ID. In a placement, it starts with the placement's name and a dot.
-    pub(crate) id: String,
+    pub id: String,
     /// The namespace or bucket. A name that ends in `/` denotes a whole tenant.
-    pub(crate) namespace: String,
+    pub namespace: String,
     /// The erased key; null unless a single key is erased.
-    pub(crate) key: Option<String>,
+    pub key: Option<String>,
     /// The prefix of the erased keys; null unless a prefix is erased.
-    pub(crate) prefix: Option<String>,
+    pub prefix: Option<String>,
     /// `pending`, or `complete` once the values are gone from the files of all regions.
-    pub(crate) state: String,
+    pub state: String,
     /// Time of the request (RFC 3339).
     #[schema(format = DateTime)]
-    pub(crate) requested_at: String,
+    pub requested_at: String,
     /// Number of deleted registers, counters, flags, members, fields, object versions and parts.
     /// Can be too low if a node failed during the erasure.
-    pub(crate) deleted_rows: u64,
+    pub deleted_rows: u64,
     /// Whether Atoll started this erasure to purge a restored disk snapshot. A repeat deletes no rows.
     #[serde(default)]
-    pub(crate) repeat: bool,
+    pub repeat: bool,
     /// The progress in each region.
-    pub(crate) regions: Vec<ErasureRegion>,
+    pub regions: Vec<ErasureRegion>,
 }
 
 /// The progress of an erasure in one region.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct ErasureRegion {
+pub struct ErasureRegion {
     /// Region name.
-    pub(crate) region: String,
+    pub region: String,
     /// `unconfirmed` (new writes in this region may still be erased), `deleting`, `purging` or
     /// `complete`.
-    pub(crate) state: String,
+    pub state: String,
     /// Time at which the values were gone from the files of all nodes in the region (RFC 3339).
-    pub(crate) completed_at: Option<String>,
+    pub completed_at: Option<String>,
     /// The regions and nodes that have not finished their current step. Empty for tenant admins.
-    pub(crate) waiting_for: Vec<String>,
+    pub waiting_for: Vec<String>,
 }
 
 impl Erasure {

@@ -2,43 +2,43 @@
 
 use std::collections::BTreeSet;
 
+use atoll_core::format::requests::PeerRequest;
+use atoll_core::model::cluster::exposure::{ExposureReport, TransferBacklog};
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::RegionId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::state::ClusterApi;
-use crate::api::v1::cluster::remote_region;
-use crate::model::errors::RequestError;
-use crate::model::exposure::{ExposureReport, TransferBacklog};
-use crate::model::feature_level::FeatureLevel;
-use crate::model::ids::RegionId;
-use crate::wire::requests::PeerRequest;
+use crate::http_request::HttpRequest;
+use crate::state::ClusterApi;
+use crate::v1::cluster::remote_region;
 
 /// The data that has yet to leave or reach a region, including the data of its placements.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Exposure {
+pub struct Exposure {
     /// Records and object data that exist only in this region.
-    pub(crate) outgoing: PendingData,
+    pub outgoing: PendingData,
     /// Object data that this region has yet to fetch for the objects that it lists.
-    pub(crate) incoming: PendingData,
+    pub incoming: PendingData,
     /// Number of partitions that are not fully included, because they have no leader or are being
     /// resynced or verified.
-    pub(crate) unmeasured_partitions: usize,
+    pub unmeasured_partitions: usize,
     /// Whether the figures include every change that the region has applied.
-    pub(crate) is_current: bool,
+    pub is_current: bool,
 }
 
 /// Data that is waiting to cross between regions.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub(crate) struct PendingData {
+pub struct PendingData {
     /// Size before compression and deduplication.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// Time for which the oldest data has been waiting, in milliseconds.
-    pub(crate) oldest_ms: u64,
+    pub oldest_ms: u64,
     /// Transfer rate over the last 15 seconds.
-    pub(crate) bytes_per_second: u64,
+    pub bytes_per_second: u64,
     /// Milliseconds to transfer this data at the current rate; null if the transfer is stalled.
-    pub(crate) catch_up_ms: Option<u64>,
+    pub catch_up_ms: Option<u64>,
 }
 
 impl From<TransferBacklog> for PendingData {

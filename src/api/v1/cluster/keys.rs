@@ -3,6 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_core::model::ids::{Namespace, Tenant};
+use atoll_core::model::limits;
+use atoll_core::model::security::access::{AccessKeyId, Grant, Principal, Role};
+use atoll_core::model::security::policy::Policy;
+use atoll_core::model::security::rate_limit::RateLimit;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::{Clock as _, format_wall_time};
+use atoll_services::access::access_keys::{AccessKeyView, ChangedAccessKey};
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -10,73 +18,65 @@ use serde_json::value::RawValue;
 use tokio::sync::MutexGuard;
 use utoipa::ToSchema;
 
-use crate::api::body::{self, double_option};
-use crate::api::headers::{self, ATOLL_SESSION};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::query::QueryParams;
-use crate::api::state::ClusterApi;
-use crate::api::v1::cluster::tenants;
-use crate::api::v1::data;
-use crate::api::{path, responses};
-use crate::coordinator::access_keys::{AccessKeyView, ChangedAccessKey};
-use crate::model::access::{AccessKeyId, Grant, Principal, Role};
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Namespace, Tenant};
-use crate::model::limits;
-use crate::model::policy::Policy;
-use crate::model::rate_limit::RateLimit;
-use crate::ports::clock::{Clock as _, format_wall_time};
+use crate::body::{self, double_option};
+use crate::headers::{self, ATOLL_SESSION};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::query::QueryParams;
+use crate::state::ClusterApi;
+use crate::v1::cluster::tenants;
+use crate::v1::data;
+use crate::{path, responses};
 
 /// The access keys of a cluster.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct AccessKeys {
+pub struct AccessKeys {
     /// The keys, sorted by ID.
-    pub(crate) keys: Vec<AccessKey>,
+    pub keys: Vec<AccessKey>,
 }
 
 /// An access key, without its secrets.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct AccessKey {
+pub struct AccessKey {
     /// Access key ID, which is not secret.
-    pub(crate) id: String,
+    pub id: String,
     /// Human-readable name.
-    pub(crate) name: String,
+    pub name: String,
     /// `reader`, `writer` or `admin`.
-    pub(crate) role: String,
+    pub role: String,
     /// The tenant that owns the key. Null for cluster-level keys, or if the caller belongs to the
     /// same tenant.
-    pub(crate) tenant: Option<String>,
+    pub tenant: Option<String>,
     /// Namespaces the key is restricted to; null if unrestricted.
-    pub(crate) namespaces: Option<Vec<String>>,
+    pub namespaces: Option<Vec<String>>,
     /// Maximum number of requests per second; null if unlimited.
-    pub(crate) rate: Option<u32>,
+    pub rate: Option<u32>,
     /// Maximum number of requests in a burst; null if unlimited.
-    pub(crate) burst: Option<u32>,
+    pub burst: Option<u32>,
     /// Policies attached to the key; omitted if there are none. If regions set different policies
     /// concurrently, a request must be allowed by every policy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<serde_json::Value>)]
-    pub(crate) policies: Vec<Box<RawValue>>,
+    pub policies: Vec<Box<RawValue>>,
     /// Whether the key has been permanently revoked.
-    pub(crate) revoked: bool,
+    pub revoked: bool,
     /// Revision number, incremented on each change to the key.
-    pub(crate) revision: u64,
+    pub revision: u64,
     /// Expiry time of the previous secret (RFC 3339); null if no previous secret is still valid.
-    pub(crate) rotated_until: Option<String>,
+    pub rotated_until: Option<String>,
     /// Regions that have not confirmed this revision.
-    pub(crate) unconfirmed: Vec<UnconfirmedRegion>,
+    pub unconfirmed: Vec<UnconfirmedRegion>,
 }
 
 /// A region that may still be using an earlier revision of an access key.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct UnconfirmedRegion {
+pub struct UnconfirmedRegion {
     /// Region name.
-    pub(crate) region: String,
+    pub region: String,
     /// Whether the region is reachable, in which case it should confirm shortly.
-    pub(crate) reached: bool,
+    pub reached: bool,
     /// Whether the region has a different `auth.key` and therefore may never accept the access key.
-    pub(crate) other_auth_key: bool,
+    pub other_auth_key: bool,
 }
 
 /// Converts an access key to its API representation, with names relative to `admin`'s tenant.
@@ -118,7 +118,7 @@ fn describe_key(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey 
 /// Request body for creating an access key or setting its policy.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct KeyPolicy<'a> {
+pub struct KeyPolicy<'a> {
     /// An AWS-style policy without `Principal` that further restricts the key's role. Null grants
     /// the role's full permissions.
     #[serde(borrow, deserialize_with = "double_option")]
@@ -140,7 +140,7 @@ fn parse_policy(body: &[u8]) -> Result<Option<Option<Policy>>, Problem> {
 
 /// The result of creating or updating an access key.
 #[derive(Serialize, ToSchema)]
-pub(crate) struct ChangedKey {
+pub struct ChangedKey {
     /// Access key ID.
     id: String,
     /// Revision number, incremented on each change to the key.

@@ -1,26 +1,26 @@
 //! Endpoints that manage the KMS keys for S3 server-side encryption.
 
+use atoll_cluster::metadata::kms_keys::StoredKey;
+use atoll_core::model::ids::Tenant;
+use atoll_runtime::env::clock::format_wall_time;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::reveals::Reveals;
-use crate::api::state::ClusterApi;
-use crate::api::v1::cluster::keys::tenant;
-use crate::api::{path, responses};
-use crate::catalog::kms_keys::StoredKey;
-use crate::model::ids::Tenant;
-use crate::ports::clock::format_wall_time;
+use crate::endpoints::Verb::{Delete, Get, Post, Put};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::reveals::Reveals;
+use crate::state::ClusterApi;
+use crate::v1::cluster::keys::tenant;
+use crate::{path, responses};
 
 const TENANT: &[Parameter] = &[Parameter::Text(
     "tenant",
     "The tenant that owns the KMS keys. Only for cluster admins. Defaults to the caller's tenant, if any",
 )];
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/kms/keys",
@@ -79,30 +79,30 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
 
 /// The KMS keys of a tenant.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct KmsKeyList {
+pub struct KmsKeyList {
     /// The keys, sorted by name and then by age.
-    pub(crate) keys: Vec<KmsKey>,
+    pub keys: Vec<KmsKey>,
 }
 
 /// A KMS key. The secret never leaves the cluster.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct KmsKey {
+pub struct KmsKey {
     /// The name that S3 requests use as the key ID.
-    pub(crate) name: String,
+    pub name: String,
     /// Distinguishes the keys with one name that were created concurrently or after a destruction.
-    pub(crate) id: String,
+    pub id: String,
     /// `enabled`, `disabled`, `destroyed`, or `unreadable` if this node's `auth.key` cannot decrypt
     /// the key.
-    pub(crate) state: String,
+    pub state: String,
     /// Creation time in RFC 3339 format.
-    pub(crate) created_at: String,
+    pub created_at: String,
 }
 
 /// The result of encrypting the KMS keys again.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct KmsResealed {
+pub struct KmsResealed {
     /// Number of keys that were encrypted.
-    pub(crate) resealed: usize,
+    pub resealed: usize,
 }
 
 fn describe(api: &ClusterApi, tenant: Option<Tenant>, key: &StoredKey) -> KmsKey {

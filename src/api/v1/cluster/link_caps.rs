@@ -1,16 +1,17 @@
 //! Endpoints that cap the bandwidth of the link to another region.
 
-use crate::api::endpoints::Parameter::Number;
-use crate::api::endpoints::Verb::{Delete, Post};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, PROBLEM_MEDIA_TYPE, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::state::ClusterApi;
-use crate::api::{path, responses};
-use crate::model::bandwidth::CAP_MBIT_MAX;
+use atoll_core::model::cluster::bandwidth::CAP_MBIT_MAX;
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+use crate::endpoints::Parameter::Number;
+use crate::endpoints::Verb::{Delete, Post};
+use crate::endpoints::{BodyContentType, Endpoint, Handler};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, PROBLEM_MEDIA_TYPE, Problem};
+use crate::reveals::Reveals;
+use crate::state::ClusterApi;
+use crate::{path, responses};
+
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/links/{region}/cap",

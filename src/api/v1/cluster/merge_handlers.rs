@@ -1,5 +1,9 @@
 //! Endpoints that upload, list, test and remove merge handlers.
 
+use atoll_core::model::ids::{HandlerName, Tenant};
+use atoll_core::model::limits;
+use atoll_core::model::records::merge::{BuiltIn, MergeHandler};
+use atoll_services::merge_handlers::{self, Program};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -7,26 +11,22 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::state::ClusterApi;
-use crate::api::v1::cluster::keys::tenant;
-use crate::api::v1::data::merging::HandlerFailure;
-use crate::api::{body, path, responses};
-use crate::merge::{self, Program};
-use crate::model::ids::{HandlerName, Tenant};
-use crate::model::limits;
-use crate::model::merge::{BuiltIn, MergeHandler};
+use crate::endpoints::Verb::{Delete, Get, Post, Put};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::state::ClusterApi;
+use crate::v1::cluster::keys::tenant;
+use crate::v1::data::merging::HandlerFailure;
+use crate::{body, path, responses};
 
 const TENANT: &[Parameter] = &[Parameter::Text(
     "tenant",
     "The tenant that owns the handlers. Only for cluster admins. Defaults to the caller's tenant, if any",
 )];
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/handlers",
@@ -82,52 +82,52 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
 
 /// The merge handlers that are available to a tenant.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct HandlerList {
+pub struct HandlerList {
     /// Names of the built-in handlers.
-    pub(crate) built_in: Vec<String>,
+    pub built_in: Vec<String>,
     /// Uploaded modules, sorted by name.
-    pub(crate) modules: Vec<HandlerModule>,
+    pub modules: Vec<HandlerModule>,
 }
 
 /// An uploaded WebAssembly module.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct HandlerModule {
+pub struct HandlerModule {
     /// The name that follows `custom:` in a conflict policy.
-    pub(crate) name: String,
+    pub name: String,
     /// SHA-256 digest of the module, in hexadecimal.
-    pub(crate) sha256: String,
+    pub sha256: String,
     /// Size of the module.
-    pub(crate) size_bytes: u64,
+    pub size_bytes: u64,
     /// The tenant's namespaces that use the handler.
-    pub(crate) namespaces: Vec<String>,
+    pub namespaces: Vec<String>,
 }
 
 /// Sample input for a handler.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct HandlerSamples {
+pub struct HandlerSamples {
     /// Between 2 and 64 sibling values in base64, oldest first.
-    pub(crate) values_base64: Vec<String>,
+    pub values_base64: Vec<String>,
 }
 
 /// The behavior of a handler on sample values.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct HandlerReport {
+pub struct HandlerReport {
     /// The merged value, or null if the handler failed.
-    pub(crate) value_base64: Option<String>,
+    pub value_base64: Option<String>,
     /// The failure, or null if the handler succeeded.
-    pub(crate) error: Option<HandlerFailure>,
+    pub error: Option<HandlerFailure>,
     /// Whether a second run returned the same value.
-    pub(crate) deterministic: bool,
+    pub deterministic: bool,
     /// Whether the samples in reverse order produced the same value.
-    pub(crate) order_independent: bool,
+    pub order_independent: bool,
     /// Whether merging the result with the samples produced the same value.
-    pub(crate) idempotent: bool,
+    pub idempotent: bool,
 }
 
 impl HandlerReport {
     /// Runs `program` on `values` and on variations of them.
-    pub(crate) fn new(program: &Program, values: &[Bytes]) -> Self {
+    pub fn new(program: &Program, values: &[Bytes]) -> Self {
         let result = program.merge(values);
         let reproduces = |values: Vec<Bytes>| result.is_ok() && program.merge(&values) == result;
         Self {
@@ -186,7 +186,13 @@ async fn add(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     api.merge_handlers
         .add(tenant, name, module.clone(), &admission)
         .await?;
-    let stored = describe(api, tenant, name, merge::digest(module), module.len() as u64);
+    let stored = describe(
+        api,
+        tenant,
+        name,
+        merge_handlers::digest(module),
+        module.len() as u64,
+    );
     Ok(responses::json(&stored))
 }
 

@@ -1,46 +1,46 @@
 //! The endpoint that lists object versions whose data is missing on every node.
 
+use atoll_core::model::limits;
+use atoll_objects::{MissingObject, ScanDepth, ScanPosition};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::model::limits;
-use crate::objects::{MissingObject, ScanDepth, ScanPosition};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::responses;
+use crate::state::ClusterApi;
 
 /// The result of checking a page of object versions.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct MissingObjectPage {
+pub struct MissingObjectPage {
     /// The affected versions, sorted by bucket and key.
-    pub(crate) objects: Vec<MissingVersion>,
+    pub objects: Vec<MissingVersion>,
     /// Number of versions that were checked for this page.
-    pub(crate) checked: u64,
+    pub checked: u64,
     /// Opaque cursor to pass as `after` for the next page. Null on the last page.
-    pub(crate) next: Option<String>,
+    pub next: Option<String>,
 }
 
 /// An object version whose data is incomplete on all reachable nodes combined.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct MissingVersion {
+pub struct MissingVersion {
     /// The bucket, prefixed with its tenant if it has one.
-    pub(crate) bucket: String,
+    pub bucket: String,
     /// The object's key.
-    pub(crate) key: String,
+    pub key: String,
     /// The S3 version ID, which is `null` in an unversioned bucket.
-    pub(crate) version: String,
+    pub version: String,
     /// Size of the version in bytes.
-    pub(crate) size: u64,
+    pub size: u64,
     /// Whether this is the object's current version.
-    pub(crate) is_current: bool,
+    pub is_current: bool,
     /// `lost` if every node has responded, and otherwise `unknown`. With `read`, a version whose
     /// data exists but could not be read is `unreadable`.
-    pub(crate) state: String,
+    pub state: String,
     /// The nodes that did not respond and may have the data.
-    pub(crate) unreachable: Vec<String>,
+    pub unreachable: Vec<String>,
 }
 
 impl From<MissingObject> for MissingVersion {

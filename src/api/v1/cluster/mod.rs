@@ -3,60 +3,56 @@
 //! Operators can inspect node status and data digests, and pause or resume replication links.
 //! Tenant admins can manage their tenant's access keys and read the tenant's conflict log.
 
-pub(crate) mod audit;
-pub(crate) mod backups;
-pub(crate) mod configuration;
+pub mod audit;
+pub mod backups;
+pub mod configuration;
 mod conflict_restore;
 mod conflicts;
-pub(crate) mod consumers;
-pub(crate) mod departures;
-pub(crate) mod digest;
-pub(crate) mod dns;
-pub(crate) mod durability;
-pub(crate) mod encryption;
-pub(crate) mod erasures;
-pub(crate) mod exposure;
-pub(crate) mod keys;
-pub(crate) mod kms;
-pub(crate) mod link_caps;
-pub(crate) mod merge_handlers;
-pub(crate) mod missing_objects;
-pub(crate) mod nodes;
-pub(crate) mod placed;
-pub(crate) mod placements;
-pub(crate) mod quarantine;
-pub(crate) mod recovery;
-pub(crate) mod regions;
+pub mod consumers;
+pub mod departures;
+pub mod digest;
+pub mod dns;
+pub mod durability;
+pub mod encryption;
+pub mod erasures;
+pub mod exposure;
+pub mod keys;
+pub mod kms;
+pub mod link_caps;
+pub mod merge_handlers;
+pub mod missing_objects;
+pub mod nodes;
+pub mod placed;
+pub mod placements;
+pub mod quarantine;
+pub mod recovery;
+pub mod regions;
 mod remote_region;
-pub(crate) mod roles;
-pub(crate) mod scrub;
-pub(crate) mod sinks;
-mod status;
-pub(crate) mod storage;
+pub mod roles;
+pub mod scrub;
+pub mod sinks;
+pub mod status;
+pub mod storage;
 mod tenants;
-pub(crate) mod unshipped;
-pub(crate) mod upgrade;
-pub(crate) mod workers;
+pub mod unshipped;
+pub mod upgrade;
+pub mod workers;
 
-#[cfg(test)]
-mod cluster_test;
-#[cfg(test)]
-mod conflict_restore_test;
+use atoll_core::model::consensus::NodeChange;
+use atoll_core::model::limits;
 
-use crate::api::endpoints::Parameter::{Choice, Number, Text};
-use crate::api::endpoints::Verb::{Get, Post};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, PROBLEM_MEDIA_TYPE};
-use crate::api::reveals::Reveals;
-use crate::api::state::ClusterApi;
-use crate::api::{path, responses};
-use crate::model::consensus::NodeChange;
-use crate::model::limits;
+use crate::endpoints::Parameter::{Choice, Number, Text};
+use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, PROBLEM_MEDIA_TYPE};
+use crate::reveals::Reveals;
+use crate::state::ClusterApi;
+use crate::{path, responses};
 
 const FORCE: Parameter = Text("force", "If `true`, proceeds even if that endangers data");
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/status",

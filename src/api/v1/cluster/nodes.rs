@@ -1,76 +1,76 @@
 //! Endpoints for listing, adding, draining and removing nodes while the region stays online.
 
+use atoll_core::model::consensus::NodeChange;
+use atoll_replication::multiraft::nodes_view::{NodesView, RegionGroupView, RegionNodeView};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::state::ClusterApi;
-use crate::api::{path, responses};
-use crate::model::consensus::NodeChange;
-use crate::region::nodes_view::{NodesView, RegionGroupView, RegionNodeView};
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::state::ClusterApi;
+use crate::{path, responses};
 
 /// The nodes of a region.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Nodes {
+pub struct Nodes {
     /// Region name.
-    pub(crate) region: String,
+    pub region: String,
     /// Target number of voters per partition.
-    pub(crate) replication_factor: usize,
+    pub replication_factor: usize,
     /// Number of partitions, including those of the region's placements.
-    pub(crate) partitions: u16,
+    pub partitions: u16,
     /// Number of partitions that have reached their target membership, as seen by this node.
-    pub(crate) settled: u16,
+    pub settled: u16,
     /// Whether a membership change or a repair is unfinished. Stays true until all partitions are
     /// settled, and a survey of the current members has found no object data left to rebuild.
     /// `/v1/cluster/durability` reports the data that cannot be rebuilt.
     #[serde(default)]
-    pub(crate) rebuilding: bool,
+    pub rebuilding: bool,
     /// The nodes, sorted by name.
-    pub(crate) nodes: Vec<RegionNode>,
+    pub nodes: Vec<RegionNode>,
     /// The Raft groups, sorted by partition. Empty in a single-node region.
-    pub(crate) groups: Vec<RegionGroup>,
+    pub groups: Vec<RegionGroup>,
     /// Placements that have unsettled partitions or are not running on this node; absent if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) unsettled_placements: Vec<String>,
+    pub unsettled_placements: Vec<String>,
 }
 
 /// A Raft group, which replicates a range of partitions within a region.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct RegionGroup {
+pub struct RegionGroup {
     /// First partition of the range.
-    pub(crate) first_partition: u16,
+    pub first_partition: u16,
     /// Last partition of the range, inclusive.
-    pub(crate) last_partition: u16,
+    pub last_partition: u16,
     /// The group's leader; null if unknown to the responding node.
-    pub(crate) leader: Option<String>,
+    pub leader: Option<String>,
     /// Nodes that count toward the group's quorum.
-    pub(crate) voters: Vec<String>,
+    pub voters: Vec<String>,
     /// Nodes that hold or are receiving a replica but do not vote.
-    pub(crate) learners: Vec<String>,
+    pub learners: Vec<String>,
 }
 
 /// A node of a region.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct RegionNode {
+pub struct RegionNode {
     /// Node name.
-    pub(crate) node: String,
+    pub node: String,
     /// The failure domain from regions.toml, if any.
-    pub(crate) zone: Option<String>,
+    pub zone: Option<String>,
     /// `active`, `drained` (leads no partitions), `leaving` (being removed) or `not_added` (listed
     /// in regions.toml but not a member of the region).
-    pub(crate) state: String,
+    pub state: String,
     /// The incarnation of the node's data directory that holds the membership; null for
     /// non-members.
-    pub(crate) incarnation: Option<u32>,
+    pub incarnation: Option<u32>,
     /// Whether the node is reachable from the responding node.
-    pub(crate) reached: bool,
+    pub reached: bool,
     /// Number of partition replicas the node holds or is receiving.
-    pub(crate) copies: u16,
+    pub copies: u16,
     /// Number of partitions in which the node is a voter.
-    pub(crate) votes: u16,
+    pub votes: u16,
     /// Number of partitions the node leads.
-    pub(crate) leads: u16,
+    pub leads: u16,
 }
 
 impl From<NodesView> for Nodes {

@@ -1,17 +1,14 @@
 //! Finds the placement of a cluster request that names a backup, a job or a conflict.
 
-use crate::api::endpoints::RouteMatch;
-use crate::api::path;
-use crate::api::query::QueryParams;
-use crate::api::state::ClusterApi;
-use crate::model::placement::PlacementName;
+use atoll_core::model::cluster::placement::PlacementName;
+
+use crate::endpoints::RouteMatch;
+use crate::path;
+use crate::query::QueryParams;
+use crate::state::ClusterApi;
 
 /// Returns the placement that must execute a request, or `None` if the request implies none.
-pub(crate) fn placement_of(
-    api: &ClusterApi,
-    route: &RouteMatch<'_>,
-    query: Option<&str>,
-) -> Option<PlacementName> {
+pub fn placement_of(api: &ClusterApi, route: &RouteMatch<'_>, query: Option<&str>) -> Option<PlacementName> {
     match route.endpoint.path {
         "/v1/cluster/erasures/{erasure}" | "/v1/cluster/backup-jobs/{job}" => qualifier(route.params[0]),
         "/v1/cluster/conflicts/restore" => {

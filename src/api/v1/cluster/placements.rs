@@ -2,32 +2,32 @@
 
 use std::time::Duration;
 
+use atoll_cluster::metadata::restore::RestoreState;
+use atoll_core::model::cluster::placement::{self, Transit};
+use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::ids::{PartitionCount, RegionId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::regions::deadline;
-use crate::api::body::parse_object;
-use crate::api::endpoints::Parameter::Text;
-use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::state::ClusterApi;
-use crate::api::v1::data::data_headers::DataHeaders;
-use crate::api::{path, responses};
-use crate::catalog::restore::RestoreState;
-use crate::model::errors::{Committed, RequestError};
-use crate::model::ids::{PartitionCount, RegionId};
-use crate::model::placement::{self, Transit};
+use crate::body::parse_object;
+use crate::endpoints::Parameter::Text;
+use crate::endpoints::Verb::{Delete, Get, Post, Put};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, json};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::state::ClusterApi;
+use crate::v1::data::data_headers::DataHeaders;
+use crate::{path, responses};
 
 /// Maximum size of a definition. Allows for the names of all regions of the largest cluster.
 const BODY_BYTES_MAX: usize = 8 * 1024;
 /// Default time for a new placement to open its stores and elect its leaders.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(25);
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/placements",
@@ -100,33 +100,33 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
 
 /// The placements of the cluster.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Placements {
+pub struct Placements {
     /// The placements in order of creation.
-    pub(crate) placements: Vec<Placement>,
+    pub placements: Vec<Placement>,
 }
 
 /// A named subset of the regions.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Placement {
+pub struct Placement {
     /// Placement name.
     #[schema(value_type = String)]
-    pub(crate) name: placement::PlacementName,
+    pub name: placement::PlacementName,
     /// `proxy` or `redirect`: the handling of requests in other regions.
-    pub(crate) transit: String,
+    pub transit: String,
     /// Number of partitions in the placement.
-    pub(crate) partitions: u16,
+    pub partitions: u16,
     /// The regions that store the data. Empty if the last copy was evicted from the cluster.
-    pub(crate) regions: Vec<PlacementRegion>,
+    pub regions: Vec<PlacementRegion>,
     /// Number of namespaces, buckets and tenants that use the placement.
-    pub(crate) namespaces: usize,
+    pub namespaces: usize,
     /// Whether a deletion is unfinished. Repeat the DELETE to finish it, or the PUT to abort it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) deleting: bool,
+    pub deleting: bool,
 }
 
 impl Placement {
     /// Returns the state of a region, or `None` if it is not a member.
-    pub(crate) fn state(&self, region: &str) -> Option<&str> {
+    pub fn state(&self, region: &str) -> Option<&str> {
         let member = self.regions.iter().find(|member| member.name == region)?;
         Some(&member.state)
     }
@@ -134,11 +134,11 @@ impl Placement {
 
 /// A region of a placement.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct PlacementRegion {
+pub struct PlacementRegion {
     /// Region name.
-    pub(crate) name: String,
+    pub name: String,
     /// `joining`, `active`, `leaving` or `evicting`.
-    pub(crate) state: String,
+    pub state: String,
 }
 
 /// The settings of a placement.

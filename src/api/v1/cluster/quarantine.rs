@@ -1,38 +1,38 @@
 //! The endpoints that rebuild the pack catalog and purge quarantined data.
 
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::objects::quarantine::{QuarantineAction, QuarantineReport};
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::model::errors::RequestError;
-use crate::model::quarantine::{QuarantineAction, QuarantineReport};
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::state::ClusterApi;
 
 /// A region's unknown object data, which is kept for at least a week.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Quarantine {
+pub struct Quarantine {
     /// One entry for each kind of data that is in quarantine.
-    pub(crate) held: Vec<QuarantinedData>,
+    pub held: Vec<QuarantinedData>,
     /// Number of adoptions since the nodes started. Several nodes can count the same pack.
-    pub(crate) adopted: u64,
+    pub adopted: u64,
     /// Whether a requested scan is still running.
-    pub(crate) is_scanning: bool,
+    pub is_scanning: bool,
     /// The reason why the latest scan was incomplete, or null.
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
 }
 
 /// The quarantined data of one kind.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct QuarantinedData {
+pub struct QuarantinedData {
     /// `shards`, `cold_objects`, `foreign_objects`, `packs` or `chunks`.
-    pub(crate) kind: String,
+    pub kind: String,
     /// Number of items.
-    pub(crate) count: u64,
+    pub count: u64,
     /// Size of the items. Always 0 for `foreign_objects`.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
 }
 
 impl From<QuarantineReport> for Quarantine {

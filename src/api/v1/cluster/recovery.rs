@@ -2,61 +2,61 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_core::model::consensus::lost_quorum::{GroupRecovery, RecoveryPlan};
+use atoll_core::model::ids::NodeId;
+use atoll_services::admin::node_admin::OtherRegions;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::coordinator::node_admin::OtherRegions;
-use crate::model::consensus::lost_quorum::{GroupRecovery, RecoveryPlan};
-use crate::model::ids::NodeId;
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::responses;
+use crate::state::ClusterApi;
 
 /// The plan for recovering a region from the loss of nodes.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Recovery {
+pub struct Recovery {
     /// Region name.
-    pub(crate) region: String,
+    pub region: String,
     /// Whether the plan was executed. Elections, resyncs and the removal of the lost nodes then
     /// continue in the background.
-    pub(crate) executed: bool,
+    pub executed: bool,
     /// The nodes that are fenced and removed.
-    pub(crate) lost: Vec<String>,
+    pub lost: Vec<String>,
     /// The remaining members.
-    pub(crate) survivors: Vec<String>,
+    pub survivors: Vec<String>,
     /// The Raft groups that are rebuilt. All other groups have a quorum and lose no writes.
-    pub(crate) groups: Vec<RecoveredGroup>,
+    pub groups: Vec<RecoveredGroup>,
     /// Connected regions, which supply the changes that the survivors are missing.
-    pub(crate) reachable_regions: Vec<String>,
+    pub reachable_regions: Vec<String>,
     /// Regions that supply missing changes only once they are reachable.
-    pub(crate) unreachable_regions: Vec<String>,
+    pub unreachable_regions: Vec<String>,
     /// The plans of the placements that need a recovery, by name, in the format of this plan.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = Object)]
-    pub(crate) placements: BTreeMap<String, Recovery>,
+    pub placements: BTreeMap<String, Recovery>,
     /// The reasons why other placements cannot be recovered yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) placement_errors: Vec<String>,
+    pub placement_errors: Vec<String>,
 }
 
 /// The recovery of one Raft group.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct RecoveredGroup {
+pub struct RecoveredGroup {
     /// First partition of the range.
-    pub(crate) first_partition: u16,
+    pub first_partition: u16,
     /// Last partition of the range, inclusive.
-    pub(crate) last_partition: u16,
+    pub last_partition: u16,
     /// The voters before the recovery. Empty if no replica survives.
-    pub(crate) voters: Vec<String>,
+    pub voters: Vec<String>,
     /// The survivor on which the group is rebuilt.
-    pub(crate) source: String,
+    pub source: String,
     /// `only_replica`, `longest_log`, `partial_replica` (from an interrupted snapshot) or
     /// `no_replica` (the group restarts empty and resyncs from other regions).
-    pub(crate) reason: String,
+    pub reason: String,
     /// Number of Raft entries on the source that are discarded because they are not known to be
     /// committed.
-    pub(crate) discarded_entries: u64,
+    pub discarded_entries: u64,
 }
 
 impl From<GroupRecovery> for RecoveredGroup {

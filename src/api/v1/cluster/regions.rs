@@ -2,63 +2,63 @@
 
 use std::time::Duration;
 
+use atoll_core::config::HostPort;
+use atoll_core::model::cluster::region_list::NodeAddress;
+use atoll_services::admin::region_admin::RegionView;
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::roles;
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::api::v1::data::data_headers::DataHeaders;
-use crate::config::HostPort;
-use crate::coordinator::region_admin::RegionView;
-use crate::model::region_list::NodeAddress;
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::responses;
+use crate::state::ClusterApi;
+use crate::v1::data::data_headers::DataHeaders;
 
 /// Default time for a membership change, which takes several round trips between regions.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The regions of the cluster.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Regions {
+pub struct Regions {
     /// Version of the region list, which every membership change increments. 0 while a new node
     /// has only the list from its regions.toml.
-    pub(crate) epoch: u32,
+    pub epoch: u32,
     /// Number of partitions in the cluster.
-    pub(crate) partitions: u16,
+    pub partitions: u16,
     /// The current and former regions, in the order in which they were added.
-    pub(crate) regions: Vec<Region>,
+    pub regions: Vec<Region>,
     /// Whether the responding node belongs to a secondary that has taken over writes.
-    pub(crate) taken_over: bool,
+    pub taken_over: bool,
 }
 
 /// A current or former region, as observed by the responding node.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Region {
+pub struct Region {
     /// Region name.
-    pub(crate) region: String,
+    pub region: String,
     /// `joining`, `active`, `leaving`, `evicting` or `removed`.
-    pub(crate) state: String,
+    pub state: String,
     /// Whether the region counts in global quorums.
-    pub(crate) voter: bool,
+    pub voter: bool,
     /// `primary`, or `secondary` if the region forwards writes.
-    pub(crate) role: String,
+    pub role: String,
     /// The primary that a secondary prefers; null if there is no preference.
-    pub(crate) primary: Option<String>,
+    pub primary: Option<String>,
     /// Time without a primary after which a secondary executes writes; null if it never does.
-    pub(crate) takeover_after_ms: Option<u64>,
+    pub takeover_after_ms: Option<u64>,
     /// Names of the region's nodes.
-    pub(crate) nodes: Vec<String>,
+    pub nodes: Vec<String>,
     /// The epoch that the region follows; null if the region is unreachable.
-    pub(crate) epoch: Option<u32>,
+    pub epoch: Option<u32>,
     /// The incarnation under which the region writes; null if unknown.
-    pub(crate) incarnation: Option<u32>,
+    pub incarnation: Option<u32>,
     /// Number of partitions that the region has completely resynced and can serve.
-    pub(crate) ready_partitions: usize,
+    pub ready_partitions: usize,
     /// Number of changes that the responding node has applied and the region has not.
-    pub(crate) behind_changes: u64,
+    pub behind_changes: u64,
 }
 
 impl From<RegionView> for Region {

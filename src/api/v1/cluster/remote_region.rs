@@ -3,15 +3,15 @@
 //! This lets an operator inspect the whole cluster through one node, even if the other regions are
 //! not directly reachable, for example through a tunnel or from outside a container network.
 
+use atoll_coordinator::routing::regions::RegionRoute;
+use atoll_core::format::requests::PeerRequest;
+use atoll_core::model::ids::RegionId;
 use serde::de::DeserializeOwned;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
-use crate::api::state::ClusterApi;
-use crate::api::v1::data::data_headers::DataHeaders;
-use crate::coordinator::regions::RegionRoute;
-use crate::model::ids::RegionId;
-use crate::wire::requests::PeerRequest;
+use crate::http_request::HttpRequest;
+use crate::problem::Problem;
+use crate::state::ClusterApi;
+use crate::v1::data::data_headers::DataHeaders;
 
 /// Sends `request` to the region selected by `?region=` and returns the region and its response.
 /// Returns `None` if the parameter is absent or selects the local region.

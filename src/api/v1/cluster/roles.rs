@@ -1,18 +1,19 @@
 //! Endpoints that make a region a primary or a secondary.
 
-use super::regions::{self, Regions};
-use crate::api::endpoints::Parameter::{Choice, Number, Text};
-use crate::api::endpoints::Verb::Post;
-use crate::api::endpoints::{Endpoint, Handler, Parameter, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::path;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::state::ClusterApi;
-use crate::model::ids::RegionId;
-use crate::model::region_list::{Secondary, TAKEOVER_AFTER_MS};
+use atoll_core::model::cluster::region_list::{Secondary, TAKEOVER_AFTER_MS};
+use atoll_core::model::ids::RegionId;
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+use super::regions::{self, Regions};
+use crate::endpoints::Parameter::{Choice, Number, Text};
+use crate::endpoints::Verb::Post;
+use crate::endpoints::{Endpoint, Handler, Parameter, json};
+use crate::http_request::HttpRequest;
+use crate::path;
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::state::ClusterApi;
+
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/regions/{region}/promote",

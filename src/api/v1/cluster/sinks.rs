@@ -1,20 +1,20 @@
 //! Endpoints for sinks and their dead-letter queues.
 
+use atoll_core::model::ids::SinkName;
+use atoll_runtime::env::clock::format_wall_time;
+use atoll_services::cdc::sink;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::api::endpoints::Parameter::Text;
-use crate::api::endpoints::Verb::{Delete, Get, Post};
-use crate::api::endpoints::{Endpoint, Handler, Parameter, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::state::ClusterApi;
-use crate::api::{path, responses};
-use crate::model::ids::SinkName;
-use crate::ports::clock::format_wall_time;
-use crate::sinks;
+use crate::endpoints::Parameter::Text;
+use crate::endpoints::Verb::{Delete, Get, Post};
+use crate::endpoints::{Endpoint, Handler, Parameter, json};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::state::ClusterApi;
+use crate::{path, responses};
 
 /// Number of dead letters that one request handles.
 const PAGE_SIZE: usize = 200;
@@ -26,7 +26,7 @@ const SELECTION: &[Parameter] = &[
     ),
 ];
 
-pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
+pub const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/sinks",
@@ -70,57 +70,57 @@ pub(in crate::api) const ENDPOINTS: &[Endpoint] = &[
 
 /// The sinks in the responding node's `regions.toml`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Sinks {
+pub struct Sinks {
     /// The sinks, in the order of the file.
-    pub(crate) sinks: Vec<Sink>,
+    pub sinks: Vec<Sink>,
 }
 
 /// A destination for events.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Sink {
+pub struct Sink {
     /// Name of the sink.
-    pub(crate) name: String,
+    pub name: String,
     /// `webhook`, `nats` or `kafka`.
-    pub(crate) protocol: String,
+    pub protocol: String,
     /// The ARN for bucket notification configurations.
-    pub(crate) arn: String,
+    pub arn: String,
     /// Number of entries in the dead-letter queue.
-    pub(crate) dead_letters: usize,
+    pub dead_letters: usize,
 }
 
 /// A page of a dead-letter queue.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct DeadLetters {
+pub struct DeadLetters {
     /// The dead letters of the page that remain in the queue.
-    pub(crate) dead_letters: Vec<DeadLetter>,
+    pub dead_letters: Vec<DeadLetter>,
     /// Number of dead letters that the request delivered or discarded.
-    pub(crate) removed: usize,
+    pub removed: usize,
     /// The cursor of the next page, or null on the last page.
-    pub(crate) next: Option<String>,
+    pub next: Option<String>,
 }
 
 /// An event that a sink kept rejecting, or a notice that events were lost.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct DeadLetter {
+pub struct DeadLetter {
     /// ID of the dead letter.
-    pub(crate) id: String,
+    pub id: String,
     /// The region that tried to deliver the event.
-    pub(crate) region: String,
+    pub region: String,
     /// Time at which the event entered the queue.
     #[schema(format = DateTime)]
-    pub(crate) failed_at: String,
+    pub failed_at: String,
     /// The last error.
-    pub(crate) reason: String,
+    pub reason: String,
     /// Namespace or bucket of the event. Null for a notice.
-    pub(crate) namespace: Option<String>,
+    pub namespace: Option<String>,
     /// Key of the event. Null for a notice.
-    pub(crate) key: Option<String>,
+    pub key: Option<String>,
     /// The message, if the event is an S3 notification.
-    pub(crate) notification: Option<Value>,
+    pub notification: Option<Value>,
 }
 
-impl From<sinks::DeadLetterRecord> for DeadLetter {
-    fn from(letter: sinks::DeadLetterRecord) -> Self {
+impl From<sink::DeadLetterRecord> for DeadLetter {
+    fn from(letter: sink::DeadLetterRecord) -> Self {
         let record = letter.event.map(|event| event.row.record);
         Self {
             id: letter.id,
@@ -155,7 +155,7 @@ async fn list(api: &ClusterApi, _: &HttpRequest<'_>) -> HttpResult {
 async fn select(
     api: &ClusterApi,
     http: &HttpRequest<'_>,
-) -> Result<(SinkName, Vec<sinks::DeadLetterRecord>, Option<String>), Problem> {
+) -> Result<(SinkName, Vec<sink::DeadLetterRecord>, Option<String>), Problem> {
     let sink = path::name(http.params[0])?;
     let letters = api
         .sinks

@@ -1,28 +1,28 @@
 //! Endpoint that reports the status of a node and its replication links.
 
+use atoll_cluster::health::durability::DurabilityReport;
+use atoll_cluster::health::overview::{self, RegionNodeStatus};
+use atoll_cluster::health::problems::{HealthProblem, problems};
+use atoll_cluster::health::status::{PlacementStatus, RequestTotals, ResyncStatus, StatusView};
+use atoll_cluster::state::peer_view::PeerView;
+use atoll_core::format::requests::PeerRequest;
+use atoll_core::model::cluster::exposure::ExposureReport;
+use atoll_runtime::env::clock::format_time;
+use atoll_runtime::env::link::TrustedCa;
+use atoll_runtime::env::store::DiskSpace;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::api::v1::cluster::exposure::{self, Exposure};
-use crate::api::v1::cluster::remote_region;
-use crate::health::durability::DurabilityReport;
-use crate::health::overview::{self, RegionNodeStatus};
-use crate::health::problems::{HealthProblem, problems};
-use crate::health::status::{PlacementStatus, RequestTotals, ResyncStatus, StatusView};
-use crate::model::exposure::ExposureReport;
-use crate::ports::clock::format_time;
-use crate::ports::link::TrustedCa;
-use crate::ports::store::DiskSpace;
-use crate::topology::peer_view::PeerView;
-use crate::wire::requests::PeerRequest;
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::state::ClusterApi;
+use crate::v1::cluster::exposure::{self, Exposure};
+use crate::v1::cluster::remote_region;
 
 /// The status of a node and its links.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Status {
+pub struct Status {
     /// Cluster name.
     cluster: String,
     /// Region name.

@@ -1,108 +1,108 @@
 //! The endpoint for the region's object storage: tiers, stripes and disks.
 
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::objects::quarantine::QuarantineAction;
+use atoll_core::model::objects::storage_class::Tier;
+use atoll_core::model::objects::storage_report::{StorageReport, StorageTally};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::api::v1::cluster::quarantine::Quarantine;
-use crate::model::ids::NodeId;
-use crate::model::quarantine::QuarantineAction;
-use crate::model::storage_class::Tier;
-use crate::model::storage_report::{StorageReport, StorageTally};
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::state::ClusterApi;
+use crate::v1::cluster::quarantine::Quarantine;
 
 /// The object storage of one region, including its placements. The numbers come from the nodes'
 /// latest background scans, and omit the share of unreachable nodes.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct RegionStorage {
+pub struct RegionStorage {
     /// Region name.
-    pub(crate) region: String,
+    pub region: String,
     /// The scheme for new stripes, as `DATA+PARITY` shards, or null if too few nodes are available.
     /// With one data shard, data is replicated.
-    pub(crate) scheme: Option<String>,
+    pub scheme: Option<String>,
     /// Location of the cold store, or null if the region has none.
-    pub(crate) cold_target: Option<String>,
+    pub cold_target: Option<String>,
     /// The reason why the cold store is unavailable, or null.
-    pub(crate) cold_error: Option<String>,
+    pub cold_error: Option<String>,
     /// Usage of `replicated` data, and of the packs in the tiers `hot`, `warm` and `cold`.
-    pub(crate) tiers: Vec<TierBytes>,
+    pub tiers: Vec<TierBytes>,
     /// Bytes that are waiting to be packed, or to be moved to another tier or pack.
-    pub(crate) pending_bytes: u64,
+    pub pending_bytes: u64,
     /// Space of deleted data that is waiting for the end of its grace period, including redundancy.
     #[serde(default)]
-    pub(crate) reclaimable_bytes: u64,
+    pub reclaimable_bytes: u64,
     /// Estimated time until all of that data is removed.
     #[serde(default)]
-    pub(crate) reclaimable_in_seconds: u64,
+    pub reclaimable_in_seconds: u64,
     /// Space of deleted data in files that are mostly live. It returns when a node is low on space.
     #[serde(default)]
-    pub(crate) fragmented_bytes: u64,
+    pub fragmented_bytes: u64,
     /// Numbers of stripes by remaining redundancy, in ascending order.
-    pub(crate) stripes: Vec<StripeCount>,
+    pub stripes: Vec<StripeCount>,
     /// Number of stripes with a missing, corrupt or unreachable shard.
-    pub(crate) degraded_stripes: u64,
+    pub degraded_stripes: u64,
     /// Number of stripes that are queued for repair or rebalancing.
-    pub(crate) queued_stripes: u64,
+    pub queued_stripes: u64,
     /// Number of unreadable packs with data that has not been recovered from another region.
-    pub(crate) lost_packs: u64,
+    pub lost_packs: u64,
     /// Bytes of shards that the nodes have rebuilt or moved since they started.
-    pub(crate) repaired_bytes: u64,
+    pub repaired_bytes: u64,
     /// Data that is kept because it is unknown.
     #[serde(default)]
-    pub(crate) quarantine: Quarantine,
+    pub quarantine: Quarantine,
     /// The region's members.
-    pub(crate) nodes: Vec<NodeDisks>,
+    pub nodes: Vec<NodeDisks>,
 }
 
 /// The size of the data in one tier.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct TierBytes {
+pub struct TierBytes {
     /// `replicated`, `hot`, `warm` or `cold`.
-    pub(crate) tier: String,
+    pub tier: String,
     /// Size of the object data as clients wrote it.
-    pub(crate) logical_bytes: u64,
+    pub logical_bytes: u64,
     /// Size after deduplication.
-    pub(crate) unique_bytes: u64,
+    pub unique_bytes: u64,
     /// Size after deduplication and compression.
-    pub(crate) compressed_bytes: u64,
+    pub compressed_bytes: u64,
     /// Space in use, including redundancy and garbage.
-    pub(crate) physical_bytes: u64,
+    pub physical_bytes: u64,
 }
 
 /// The stripes that have the same remaining redundancy.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct StripeCount {
+pub struct StripeCount {
     /// Number of further shards that each stripe can lose.
-    pub(crate) redundancy: u8,
+    pub redundancy: u8,
     /// Number of stripes.
-    pub(crate) count: u64,
+    pub count: u64,
 }
 
 /// A node's disks for object data.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct NodeDisks {
+pub struct NodeDisks {
     /// Node name.
-    pub(crate) node: String,
+    pub node: String,
     /// The disks, or null if the node is unreachable.
-    pub(crate) disks: Option<Vec<Disk>>,
+    pub disks: Option<Vec<Disk>>,
 }
 
 /// A disk for object data.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Disk {
+pub struct Disk {
     /// The directory on the node.
-    pub(crate) path: String,
+    pub path: String,
     /// `hot` or `warm`.
-    pub(crate) class: String,
+    pub class: String,
     /// `healthy`, `full`, `draining`, `drained`, `read_only` or `failed`.
-    pub(crate) state: String,
+    pub state: String,
     /// Size of the file system.
-    pub(crate) total_bytes: u64,
+    pub total_bytes: u64,
     /// Free space on the file system.
-    pub(crate) available_bytes: u64,
+    pub available_bytes: u64,
     /// The cause of a failure with its remedy, or null.
-    pub(crate) error: Option<String>,
+    pub error: Option<String>,
 }
 
 impl NodeDisks {

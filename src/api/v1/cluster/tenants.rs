@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::Tenant;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::model::errors::RequestError;
-use crate::model::ids::Tenant;
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::state::ClusterApi;
 
 /// The tenants that the caller may manage.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Tenants {
+pub struct Tenants {
     /// Tenant names, sorted.
     tenants: Vec<String>,
 }

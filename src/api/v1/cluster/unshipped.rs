@@ -2,6 +2,18 @@
 
 use std::collections::BTreeSet;
 
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_coordinator::consistency::proxied;
+use atoll_core::format::{agreement, audit_head};
+use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Incarnation, Namespace, PartitionId, RegionId, ReplicaId};
+use atoll_core::model::objects::object::{ChunkId, ObjectBytes, ObjectValue, ObjectVersion};
+use atoll_core::model::records::change::{Change, Commit, Content, Delta};
+use atoll_core::model::records::record::Version;
+use atoll_core::model::records::rows::bounded::BoundedDelta;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::format_wall_time;
 use axum::http::{HeaderValue, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,36 +22,24 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::state::ClusterApi;
-use crate::api::{path, responses};
-use crate::catalog::namespaces::NamespaceCatalog;
-use crate::coordinator::proxied;
-use crate::model::change::{Change, Commit, Content, Delta};
-use crate::model::errors::RequestError;
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Incarnation, Namespace, PartitionId, RegionId, ReplicaId};
-use crate::model::object::{ChunkId, ObjectBytes, ObjectValue, ObjectVersion};
-use crate::model::record::Version;
-use crate::model::rows::bounded::BoundedDelta;
-use crate::model::vector::Dot;
-use crate::ports::clock::format_wall_time;
-use crate::wire::{agreement, audit_head};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::state::ClusterApi;
+use crate::{path, responses};
 
 /// A page of unshipped writes.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
-pub(crate) struct UnshippedPage {
+pub struct UnshippedPage {
     /// The writes, in the order in which each key received them. Every write has `namespace`,
     /// `type`, `key`, `version` and `change`, and the fields of `atoll load` for its type.
     #[schema(value_type = Vec<Object>)]
-    pub(crate) writes: Vec<Map<String, Value>>,
+    pub writes: Vec<Map<String, Value>>,
     /// Number of writes that cannot be listed, because the log was truncated at its size limit.
-    pub(crate) truncated: u64,
+    pub truncated: u64,
     /// Nodes of the region that did not respond. They may have further writes.
-    pub(crate) unreachable: BTreeSet<String>,
+    pub unreachable: BTreeSet<String>,
     /// Opaque cursor to pass as `after` for the next page. Null on the last page.
-    pub(crate) next: Option<String>,
+    pub next: Option<String>,
 }
 
 pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {

@@ -1,19 +1,19 @@
 //! Endpoints for monitoring and finalizing a rolling upgrade.
 
+use atoll_services::admin::upgrades::{NodeLevel, UpgradeSurvey};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::regions;
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::coordinator::upgrades::{NodeLevel, UpgradeSurvey};
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::state::ClusterApi;
 
 /// The stage of an upgrade. Nodes can be downgraded only while it is `blocked` or `ready`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum UpgradeState {
+pub enum UpgradeState {
     /// Some nodes are outdated or unreachable.
     Blocked,
     /// All nodes support the target level.
@@ -26,32 +26,32 @@ pub(crate) enum UpgradeState {
 
 /// The cluster's feature level and the versions of its nodes.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Upgrade {
+pub struct Upgrade {
     /// The stage of the upgrade.
-    pub(crate) state: UpgradeState,
+    pub state: UpgradeState,
     /// The level whose formats the cluster uses.
-    pub(crate) feature_level: u16,
+    pub feature_level: u16,
     /// The highest level that any reachable node supports.
-    pub(crate) target_level: u16,
+    pub target_level: u16,
     /// The reason that the target level cannot become active yet; null if there is none.
-    pub(crate) obstacle: Option<String>,
+    pub obstacle: Option<String>,
     /// The nodes of all regions.
-    pub(crate) nodes: Vec<NodeVersion>,
+    pub nodes: Vec<NodeVersion>,
 }
 
 /// The version and feature level of a node.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct NodeVersion {
+pub struct NodeVersion {
     /// Region name.
-    pub(crate) region: String,
+    pub region: String,
     /// Node name.
-    pub(crate) node: String,
+    pub node: String,
     /// The software version when the node last connected; null if unknown.
-    pub(crate) version: Option<String>,
+    pub version: Option<String>,
     /// The highest level that this version supports; null if unknown.
-    pub(crate) supported_level: Option<u16>,
+    pub supported_level: Option<u16>,
     /// The level whose formats the node writes; null if the node is unreachable.
-    pub(crate) feature_level: Option<u16>,
+    pub feature_level: Option<u16>,
 }
 
 impl From<NodeLevel> for NodeVersion {

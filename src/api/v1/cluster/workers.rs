@@ -1,24 +1,24 @@
 //! The endpoint that lists a node's supervised activities. Their errors can contain file paths and
 //! tenant data, so the endpoint is restricted to operators.
 
+use atoll_runtime::supervision::ActivityStatus;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::HttpResult;
-use crate::api::responses;
-use crate::api::state::ClusterApi;
-use crate::supervision::ActivityStatus;
+use crate::http_request::HttpRequest;
+use crate::problem::HttpResult;
+use crate::responses;
+use crate::state::ClusterApi;
 
 /// The background workers of a node.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Workers {
+pub struct Workers {
     /// Region name.
-    pub(crate) region: String,
+    pub region: String,
     /// Node name.
-    pub(crate) node: String,
+    pub node: String,
     /// All supervised activities, in the order in which they were started.
-    pub(crate) workers: Vec<ActivityStatus>,
+    pub workers: Vec<ActivityStatus>,
 }
 
 pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {

@@ -5,25 +5,25 @@
 //! operation. This module parses the fields common to all operations. The module for each record
 //! type parses the type-specific fields.
 
+use atoll_core::model::ids::{Key, Namespace};
+use atoll_core::model::limits;
+use atoll_core::model::partitions::partitioning::{are_colocated, hashed_part};
+use atoll_core::model::records::record::RecordType;
+use atoll_core::model::request::{Applied, Operation, Precondition, Transaction, WriteEffect, WriteRequest};
+use atoll_core::model::time::hlc::WallTime;
 use axum::body::Body;
 use axum::http::Response;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use crate::api::endpoints::{Endpoint, Handler, RECLAIM, Verb, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
-use crate::api::reveals::Reveals;
-use crate::api::v1::data::operation_input::{BuildOperation, OperationInput, check_parsed, expiration};
-use crate::api::v1::data::{self, preconditions, siblings};
-use crate::api::{body, headers, responses};
-use crate::model::hlc::WallTime;
-use crate::model::ids::{Key, Namespace};
-use crate::model::limits;
-use crate::model::partitioning::{are_colocated, hashed_part};
-use crate::model::record::RecordType;
-use crate::model::request::{Applied, Operation, Precondition, Transaction, WriteEffect, WriteRequest};
+use crate::endpoints::{Endpoint, Handler, RECLAIM, Verb, json};
+use crate::http_request::HttpRequest;
+use crate::problem::Problem;
+use crate::reveals::Reveals;
+use crate::v1::data::operation_input::{BuildOperation, OperationInput, check_parsed, expiration};
+use crate::v1::data::{self, preconditions, siblings};
+use crate::{body, headers, responses};
 
 pub(super) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Verb::Post,

@@ -2,25 +2,25 @@
 
 use std::collections::BTreeMap;
 
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::limits::REQUEST_BODY_BYTES_MAX;
+use atoll_core::model::records::record::RecordType::BoundedCounter;
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::records::rows::bounded::BoundedOperation;
+use atoll_core::model::request::Operation;
+use atoll_core::model::results::QueryResult;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, RECLAIM, json};
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::v1::data::batch::{OperationEffect, text_if_large};
-use crate::api::v1::data::counters::Addition;
-use crate::api::v1::data::operation_input::OperationInput;
-use crate::api::v1::data::response::{ReadContext, keys_endpoint};
-use crate::api::{errors, responses};
-use crate::model::ids::RegionId;
-use crate::model::limits::REQUEST_BODY_BYTES_MAX;
-use crate::model::record::RecordType::BoundedCounter;
-use crate::model::request::Operation;
-use crate::model::results::QueryResult;
-use crate::model::rows::Row;
-use crate::model::rows::bounded::BoundedOperation;
+use crate::endpoints::Verb::{Delete, Get, Post, Put};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, RECLAIM, json};
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::v1::data::batch::{OperationEffect, text_if_large};
+use crate::v1::data::counters::Addition;
+use crate::v1::data::operation_input::OperationInput;
+use crate::v1::data::response::{ReadContext, keys_endpoint};
+use crate::{errors, responses};
 
 const KEY: &str = "/v1/data/{namespace}/bounded_counters/{key}";
 

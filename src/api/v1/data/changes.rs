@@ -3,31 +3,31 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use atoll_core::format::consumer::{ConsumerId, PARSED_BYTES_PER_CHARACTER};
+use atoll_core::model::ids::{ConsumerName, Namespace};
+use atoll_core::model::records::record::RecordType;
+use atoll_core::model::security::policy::Permission;
+use atoll_core::model::services::feed::Selector;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::pools::Budget;
+use atoll_runtime::admission::reservation::Reservation;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_services::cdc::feed::{Feed, FeedStart};
 use axum::http::HeaderName;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::admission::Admission;
-use crate::admission::pools::Budget;
-use crate::admission::reservation::Reservation;
-use crate::api::endpoints::Parameter::{Choice, Number, Text};
-use crate::api::endpoints::Verb::{Delete, Get, Put};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, json};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::{Reveals, Viewer};
-use crate::api::state::DataApi;
-use crate::api::v1::cluster::consumers::Consumers;
-use crate::api::v1::data::event_stream::{EventStream, Format, StreamOptions, Subscriber};
-use crate::api::{body, headers, path, responses};
-use crate::feeds::{Feed, FeedStart};
-use crate::model::feed::Selector;
-use crate::model::hlc::WallTime;
-use crate::model::ids::{ConsumerName, Namespace};
-use crate::model::policy::Permission;
-use crate::model::record::RecordType;
-use crate::ports::clock::Clock as _;
-use crate::wire::consumer::{ConsumerId, PARSED_BYTES_PER_CHARACTER};
+use crate::endpoints::Parameter::{Choice, Number, Text};
+use crate::endpoints::Verb::{Delete, Get, Put};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, json};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::{Reveals, Viewer};
+use crate::state::DataApi;
+use crate::v1::cluster::consumers::Consumers;
+use crate::v1::data::event_stream::{EventStream, Format, StreamOptions, Subscriber};
+use crate::{body, headers, path, responses};
 
 const TYPES: &[&str] = &[
     "register",
@@ -126,7 +126,7 @@ struct StoredCursor {
 }
 
 /// Parses an RFC 3339 time in UTC that is not later than `now`.
-pub(crate) fn parse_past_time(text: &str, now: WallTime) -> Result<WallTime, String> {
+pub fn parse_past_time(text: &str, now: WallTime) -> Result<WallTime, String> {
     let time = humantime::parse_rfc3339(text)
         .ok()
         .and_then(|time| time.duration_since(UNIX_EPOCH).ok());

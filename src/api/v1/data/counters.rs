@@ -1,22 +1,22 @@
 //! Counter endpoints. Every region can add to a counter, and concurrent additions are never lost.
 
+use atoll_core::model::limits;
+use atoll_core::model::records::record::RecordType::Counter;
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::request::Operation;
+use atoll_core::model::results::QueryResult;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
-use crate::api::endpoints::Verb::{Delete, Get, Post};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::v1::data::batch::{OperationEffect, text_if_large};
-use crate::api::v1::data::operation_input::OperationInput;
-use crate::api::v1::data::response::{ReadContext, keys_endpoint};
-use crate::api::{errors, responses};
-use crate::model::limits;
-use crate::model::record::RecordType::Counter;
-use crate::model::request::Operation;
-use crate::model::results::QueryResult;
-use crate::model::rows::Row;
+use crate::endpoints::Verb::{Delete, Get, Post};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::v1::data::batch::{OperationEffect, text_if_large};
+use crate::v1::data::operation_input::OperationInput;
+use crate::v1::data::response::{ReadContext, keys_endpoint};
+use crate::{errors, responses};
 
 const KEY: &str = "/v1/data/{namespace}/counters/{key}";
 

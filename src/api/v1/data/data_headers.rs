@@ -5,39 +5,39 @@
 
 use std::time::Duration;
 
+use atoll_coordinator::consistency::sessions::Sessions;
+use atoll_core::model::causality::session::{Consistency, SessionToken};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::limits;
+use atoll_core::model::records::idempotency::IdempotencyKey;
+use atoll_core::model::records::record::Version;
 use axum::http::HeaderName;
 
-use crate::api::headers::{conflicting_values, display_name, elements, merge_session, text};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::Problem;
-use crate::api::state::DataApi;
-use crate::api::v1::data::preconditions::ReadConditions;
-use crate::api::v1::data::{preconditions, siblings};
-use crate::coordinator::sessions::Sessions;
-use crate::model::errors::RequestError;
-use crate::model::idempotency::IdempotencyKey;
-use crate::model::limits;
-use crate::model::record::Version;
-use crate::model::session::{Consistency, SessionToken};
+use crate::headers::{conflicting_values, display_name, elements, merge_session, text};
+use crate::http_request::HttpRequest;
+use crate::problem::Problem;
+use crate::state::DataApi;
+use crate::v1::data::preconditions::{self, ReadConditions};
+use crate::v1::data::siblings;
 
 /// Parsed headers of a data request. Most requests have few headers, so they are parsed in one
 /// pass.
 #[derive(Debug, Default)]
-pub(crate) struct DataHeaders {
+pub struct DataHeaders {
     /// Requested consistency level. `None` uses the namespace default.
-    pub(crate) level: Option<Consistency>,
+    pub level: Option<Consistency>,
     /// Requested timeout. `None` uses the configured default.
-    pub(crate) timeout: Option<Duration>,
-    pub(crate) staleness_max: Option<Duration>,
-    pub(crate) idempotency_key: Option<IdempotencyKey>,
-    pub(crate) session: SessionToken,
+    pub timeout: Option<Duration>,
+    pub staleness_max: Option<Duration>,
+    pub idempotency_key: Option<IdempotencyKey>,
+    pub session: SessionToken,
     /// Whether the request may be forwarded to a region that has caught up with the session.
-    pub(crate) may_forward: bool,
-    pub(crate) conditions: ReadConditions,
+    pub may_forward: bool,
+    pub conditions: ReadConditions,
     /// The versions of a register that the client has read.
-    pub(crate) context: Option<Vec<Version>>,
+    pub context: Option<Vec<Version>>,
     /// Low-priority requests are shed first when the region is degraded.
-    pub(crate) is_low_priority: Option<bool>,
+    pub is_low_priority: Option<bool>,
 }
 
 impl DataHeaders {
@@ -45,7 +45,7 @@ impl DataHeaders {
     ///
     /// # Errors
     /// 400 for an invalid header. The message describes the valid values.
-    pub(crate) fn parse(sessions: &Sessions, http: &HttpRequest<'_>) -> Result<Self, Problem> {
+    pub fn parse(sessions: &Sessions, http: &HttpRequest<'_>) -> Result<Self, Problem> {
         let mut parsed = Self::default();
         for (name, value) in http.headers {
             match name.as_str() {
@@ -123,7 +123,7 @@ impl DataHeaders {
     ///
     /// # Errors
     /// 503 `overloaded` with `Retry-After`. The request has no effect.
-    pub(crate) fn check_priority(&self, api: &DataApi) -> Result<(), Problem> {
+    pub fn check_priority(&self, api: &DataApi) -> Result<(), Problem> {
         if self.is_low_priority != Some(true) {
             return Ok(());
         }

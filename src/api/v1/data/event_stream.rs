@@ -7,6 +7,14 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_coordinator::request::admitter::Admitter;
+use atoll_core::model::records::record::RecordId;
+use atoll_core::model::security::access::Grant;
+use atoll_core::model::security::policy::RequestContext;
+use atoll_core::model::services::feed::{Event, Selector, Value};
+use atoll_runtime::admission::pools::Queue;
+use atoll_services::cdc::feed::Feed;
+use atoll_services::cdc::feed::json::ChangeJson;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use bytes::Bytes;
@@ -15,21 +23,13 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
-use crate::admission::pools::Queue;
-use crate::api::access::{self, Caller};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::responses;
-use crate::api::reveals::{Reveals, Viewer};
-use crate::api::server::OpenEndedResponse;
-use crate::api::state::{DataApi, Security};
-use crate::coordinator::admitter::Admitter;
-use crate::feeds::Feed;
-use crate::feeds::json::ChangeJson;
-use crate::model::access::Grant;
-use crate::model::feed::{Event, Selector, Value};
-use crate::model::policy::RequestContext;
-use crate::model::record::RecordId;
+use crate::access::{self, Caller};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::responses;
+use crate::reveals::{Reveals, Viewer};
+use crate::server::OpenEndedResponse;
+use crate::state::{DataApi, Security};
 
 /// Maximum time between an event and the next checkpoint. A cursor is much larger than most events,
 /// so a busy feed does not send a cursor with each event.

@@ -3,25 +3,25 @@
 
 use std::borrow::Cow;
 
+use atoll_coordinator::consistency::retries::Retry;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::limits;
+use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
+use atoll_core::model::request::Request;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::scratch::Scratch;
 use axum::http::HeaderValue;
 use tokio::time::Instant;
 
-use crate::admission::Admission;
-use crate::admission::scratch::Scratch;
-use crate::api::headers::ATOLL_CONTEXT;
-use crate::api::http_request::HttpRequest;
-use crate::api::parsing::ParsedSize;
-use crate::api::path;
-use crate::api::problem::Problem;
-use crate::api::state::DataApi;
-use crate::api::v1::data::preconditions::ReadConditions;
-use crate::api::v1::data::registers;
-use crate::coordinator::retries::Retry;
-use crate::model::feature_level::FeatureLevel;
-use crate::model::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
-use crate::model::ids::RegionId;
-use crate::model::limits;
-use crate::model::request::Request;
+use crate::headers::ATOLL_CONTEXT;
+use crate::http_request::HttpRequest;
+use crate::parsing::ParsedSize;
+use crate::path;
+use crate::problem::Problem;
+use crate::state::DataApi;
+use crate::v1::data::preconditions::ReadConditions;
+use crate::v1::data::registers;
 
 /// Returns the data needed to recognize a retry of this request: the idempotency key, scoped to the
 /// namespace, and a fingerprint of the request.

@@ -8,19 +8,19 @@
 use std::collections::HashSet;
 use std::fmt;
 
+use atoll_core::model::limits;
 use bytes::Bytes;
 use serde::de::{Deserialize, DeserializeSeed, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use crate::api::problem::Problem;
-use crate::model::limits;
+use crate::problem::Problem;
 
 /// The fields of a JSON object in input order. Duplicate names are rejected.
 #[derive(Debug, Default)]
-pub(crate) struct JsonFields<'a>(Vec<(String, &'a RawValue)>);
+pub struct JsonFields<'a>(Vec<(String, &'a RawValue)>);
 
 impl<'a> JsonFields<'a> {
-    pub(crate) fn fields(&self) -> &[(String, &'a RawValue)] {
+    pub fn fields(&self) -> &[(String, &'a RawValue)] {
         &self.0
     }
 }
@@ -62,7 +62,7 @@ impl<'de> Visitor<'de> for FieldsVisitor {
 /// # Errors
 /// Returns 413 if the value is too large, or 400 with a line and column if it is not interoperable
 /// JSON (RFC 7493) or is nested too deeply.
-pub(crate) fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<Bytes, Problem> {
+pub fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<Bytes, Problem> {
     let text = body.slice_ref(value.get().as_bytes());
     // The limit is inclusive.
     if text.len() > limits::VALUE_BYTES_MAX {

@@ -1,28 +1,28 @@
 //! Map endpoints. Fields are set and removed independently, and their JSON values are stored
 //! verbatim.
 
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::limits;
+use atoll_core::model::records::record::RecordType::Map;
+use atoll_core::model::records::rows::{Collection, Row};
+use atoll_core::model::request::Operation;
+use atoll_core::model::results::{FieldPage, QueryResult};
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, PAGE, Parameter, json};
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::v1::data::batch::OperationEffect;
-use crate::api::v1::data::json_fields::{self, JsonFields};
-use crate::api::v1::data::operation_input::OperationInput;
-use crate::api::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
-use crate::api::v1::data::sets;
-use crate::api::{body, errors, responses};
-use crate::model::ids::SubKey;
-use crate::model::limits;
-use crate::model::record::RecordType::Map;
-use crate::model::request::Operation;
-use crate::model::results::{FieldPage, QueryResult};
-use crate::model::rows::{Collection, Row};
+use crate::endpoints::Verb::{Delete, Get, Post, Put};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, PAGE, Parameter, json};
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::v1::data::batch::OperationEffect;
+use crate::v1::data::json_fields::{self, JsonFields};
+use crate::v1::data::operation_input::OperationInput;
+use crate::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
+use crate::v1::data::sets;
+use crate::{body, errors, responses};
 
 const KEY: &str = "/v1/data/{namespace}/maps/{key}";
 const FIELD: &str = "/v1/data/{namespace}/maps/{key}/{field}";
@@ -145,7 +145,7 @@ fn update(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 /// # Errors
 /// Returns 400 if the body is invalid, or 413 if a value is too large.
 #[cfg(feature = "testing")]
-pub(crate) fn parse_update(body: &Bytes) -> Result<Operation, Problem> {
+pub fn parse_update(body: &Bytes) -> Result<Operation, Problem> {
     operation(&body::parse_object(body)?, body)
 }
 

@@ -1,22 +1,22 @@
 //! Applies a namespace's merge handler to the result of a register read.
 
+use atoll_coordinator::request::response::Response;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::records::change::{ConflictPolicy, Content};
+use atoll_core::model::records::merge::MergeError;
+use atoll_core::model::records::rows::{RegisterRow, Row};
+use atoll_core::model::request::Request;
+use atoll_core::model::results::QueryResult;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::env::clock::Clock as _;
 use axum::http::HeaderValue;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use crate::admission::Admission;
-use crate::api::state::DataApi;
-use crate::coordinator::response::Response;
-use crate::model::change::{ConflictPolicy, Content};
-use crate::model::errors::RequestError;
-use crate::model::hlc::WallTime;
-use crate::model::merge::MergeError;
-use crate::model::request::Request;
-use crate::model::results::QueryResult;
-use crate::model::rows::{RegisterRow, Row};
-use crate::ports::clock::Clock as _;
+use crate::state::DataApi;
 
 /// The outcome of running a handler on the siblings that were visible at `now`.
 pub(super) struct Merged {
@@ -27,12 +27,12 @@ pub(super) struct Merged {
 
 /// The failure of a merge handler.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub(crate) struct HandlerFailure {
+pub struct HandlerFailure {
     /// `missing_handler`, `invalid_module`, `invalid_input`, `invalid_output`, `out_of_fuel`,
     /// `out_of_memory` or `trap`.
     reason: String,
     /// A human-readable explanation.
-    pub(crate) detail: String,
+    pub detail: String,
 }
 
 impl From<MergeError> for HandlerFailure {

@@ -1,22 +1,20 @@
 //! Data endpoints for records, batches and namespaces (`/v1/data`).
 //!
-//! The `request` module parses a record request into a [`Request`](crate::model::request::Request),
+//! The `request` module parses a record request into a [`Request`](atoll_core::model::request::Request),
 //! the coordinator executes it, and the `response` module renders the result. Each record type has
 //! a module with its endpoints and type-specific logic.
 
 mod batch;
 mod bounded_counters;
-pub(crate) mod changes;
+pub mod changes;
 mod counters;
-pub(in crate::api) mod data_headers;
+pub mod data_headers;
 mod event_stream;
 mod flags;
-#[cfg(test)]
-mod flags_test;
 mod idempotency;
 mod json_fields;
-pub(in crate::api) mod maps;
-pub(crate) mod merging;
+pub mod maps;
+pub mod merging;
 mod namespaces;
 mod operation_input;
 mod placed;
@@ -27,52 +25,28 @@ mod response;
 mod search;
 mod search_syntax;
 mod sets;
-pub(in crate::api) mod siblings;
+pub mod siblings;
 mod write_only;
 
-#[cfg(test)]
-mod batch_test;
-#[cfg(test)]
-mod counters_test;
-#[cfg(test)]
-mod expiration_test;
-#[cfg(test)]
-mod guarantees_test;
-#[cfg(test)]
-mod idempotency_test;
-#[cfg(test)]
-mod maps_test;
-#[cfg(test)]
-mod namespaces_test;
-#[cfg(test)]
-mod records_test;
-#[cfg(test)]
-mod registers_test;
-#[cfg(test)]
-mod sets_test;
-#[cfg(test)]
-mod siblings_test;
-
+use atoll_core::model::request::Precondition;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::scratch::Scratch;
 use axum::http::{HeaderValue, header};
 use bytes::Bytes;
 
-use crate::admission::Admission;
-use crate::admission::scratch::Scratch;
-use crate::api::body::RequestBody;
-use crate::api::endpoints::{Endpoint, Handler};
-use crate::api::http_request::HttpRequest;
-use crate::api::parsing;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::responses;
-use crate::api::state::DataApi;
-use crate::model::request::Precondition;
+use crate::body::RequestBody;
+use crate::endpoints::{Endpoint, Handler};
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::state::DataApi;
+use crate::{parsing, responses};
 use write_only::WriteOnly;
 
-pub(in crate::api) use operation_input::BuildOperation;
-pub(in crate::api) use response::{RenderRead, token_header};
+pub use operation_input::BuildOperation;
+pub use response::{RenderRead, token_header};
 
 /// All data endpoints, with the most frequently used first.
-pub(in crate::api) static ENDPOINTS: [&[Endpoint]; 10] = [
+pub static ENDPOINTS: [&[Endpoint]; 10] = [
     registers::ENDPOINTS,
     counters::ENDPOINTS,
     sets::ENDPOINTS,
@@ -94,7 +68,7 @@ const CACHE_REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache, no-tra
 
 /// Handles a data request. The request holds its admission control permit while it is received and
 /// executed, and while the response is sent.
-pub(crate) async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut RequestBody) -> HttpResult {
+pub async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut RequestBody) -> HttpResult {
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let mut response = match http.endpoint.handler {
         Handler::Namespaces(_, handle) | Handler::Feeds(_, handle) => {

@@ -2,31 +2,30 @@
 
 use std::time::Duration;
 
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::limits;
+use atoll_core::model::records::record::Version;
+use atoll_core::model::request::Operation;
+use atoll_core::model::time::hlc::WallTime;
 use serde::Deserialize;
 use serde::de::value::MapDeserializer;
 use serde_json::value::RawValue;
 
-use crate::api::body;
-use crate::api::http_request::HttpRequest;
-use crate::api::parsing;
-use crate::api::problem::Problem;
-use crate::api::v1::data::json_fields::JsonFields;
-use crate::model::hlc::WallTime;
-use crate::model::ids::SubKey;
-use crate::model::limits;
-use crate::model::record::Version;
-use crate::model::request::Operation;
+use crate::http_request::HttpRequest;
+use crate::problem::Problem;
+use crate::v1::data::json_fields::JsonFields;
+use crate::{body, parsing};
 
 /// A function that builds a write operation from an HTTP request or a batch entry.
-pub(crate) type BuildOperation = fn(&OperationInput<'_>) -> Result<Operation, Problem>;
+pub type BuildOperation = fn(&OperationInput<'_>) -> Result<Operation, Problem>;
 
 /// The input for building an operation: a standalone request or a batch entry.
-pub(crate) struct OperationInput<'a> {
-    pub(crate) http: &'a HttpRequest<'a>,
+pub struct OperationInput<'a> {
+    pub http: &'a HttpRequest<'a>,
     /// The batch entry, or `None` for a standalone request.
-    pub(crate) entry: Option<&'a RawValue>,
+    pub entry: Option<&'a RawValue>,
     /// The versions of a register that the client has read.
-    pub(crate) context: Option<Vec<Version>>,
+    pub context: Option<Vec<Version>>,
     /// The set member or map field named in the URL path, if any.
     pub(super) part: Option<SubKey>,
 }
@@ -36,7 +35,7 @@ impl<'a> OperationInput<'a> {
     ///
     /// # Errors
     /// Returns 400 if the JSON does not match `T`.
-    pub(crate) fn json<T: Deserialize<'a>>(&self) -> Result<T, Problem> {
+    pub fn json<T: Deserialize<'a>>(&self) -> Result<T, Problem> {
         match self.entry {
             None => body::parse_object(self.http.body),
             Some(entry) => parse_specific_fields(entry),
@@ -47,7 +46,7 @@ impl<'a> OperationInput<'a> {
     ///
     /// # Errors
     /// Returns 400 if a batch entry has type-specific fields.
-    pub(crate) fn ensure_no_fields(&self) -> Result<(), Problem> {
+    pub fn ensure_no_fields(&self) -> Result<(), Problem> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
         struct Nothing {}
@@ -62,7 +61,7 @@ impl<'a> OperationInput<'a> {
     ///
     /// # Errors
     /// Returns 500 if the path names neither. This cannot happen if the endpoint table is correct.
-    pub(crate) fn part(&self) -> Result<SubKey, Problem> {
+    pub fn part(&self) -> Result<SubKey, Problem> {
         self.part.clone().ok_or_else(Problem::internal)
     }
 }

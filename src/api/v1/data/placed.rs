@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use crate::admission::Admission;
-use crate::api::problem::Problem;
-use crate::api::state::DataApi;
-use crate::model::binding::{Assignment, Location, parse_location};
-use crate::model::ids::{Namespace, Tenant};
-use crate::model::placement::PlacementName;
-use crate::model::request::{Query, Request};
-use crate::model::results::{NamespaceSummary, QueryResult};
-use crate::model::usage::{NamespaceUsage, Usage};
+use atoll_core::model::cluster::placement::PlacementName;
+use atoll_core::model::ids::{Namespace, Tenant};
+use atoll_core::model::namespaces::binding::{Assignment, Location, parse_location};
+use atoll_core::model::namespaces::usage::{NamespaceUsage, Usage};
+use atoll_core::model::request::{Query, Request};
+use atoll_core::model::results::{NamespaceSummary, QueryResult};
+use atoll_runtime::admission::Admission;
+
+use crate::problem::Problem;
+use crate::state::DataApi;
 
 /// Applies the `placement` and `placements` fields of an authorized settings change. Returns the
 /// location that must store the other settings.

@@ -1,6 +1,13 @@
 //! Register endpoints. A register stores raw bytes and supports entity tags, preconditions and
 //! siblings.
 
+use atoll_core::model::limits;
+use atoll_core::model::records::change::{self, ConflictPolicy};
+use atoll_core::model::records::record::RecordType::Register;
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::request::Operation;
+use atoll_core::model::results::QueryResult;
+use atoll_runtime::env::clock::format_wall_time;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use base64::Engine as _;
@@ -8,24 +15,16 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::Deserialize;
 
-use crate::api::endpoints::Parameter::{Number, Text};
-use crate::api::endpoints::Verb::{Delete, Get, Put};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
-use crate::api::errors;
-use crate::api::headers::{self, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_MERGED_BY};
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::responses;
-use crate::api::reveals::Reveals;
-use crate::api::v1::data::operation_input::OperationInput;
-use crate::api::v1::data::response::{ReadContext, keys_endpoint};
-use crate::api::v1::data::siblings::{self, Siblings};
-use crate::model::change::{self, ConflictPolicy};
-use crate::model::limits;
-use crate::model::record::RecordType::Register;
-use crate::model::request::Operation;
-use crate::model::results::QueryResult;
-use crate::model::rows::Row;
-use crate::ports::clock::format_wall_time;
+use crate::endpoints::Parameter::{Number, Text};
+use crate::endpoints::Verb::{Delete, Get, Put};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::headers::{self, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_MERGED_BY};
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::v1::data::operation_input::OperationInput;
+use crate::v1::data::response::{ReadContext, keys_endpoint};
+use crate::v1::data::siblings::{self, Siblings};
+use crate::{errors, responses};
 
 const KEY: &str = "/v1/data/{namespace}/registers/{key}";
 

@@ -1,23 +1,24 @@
 //! Converts HTTP requests for records to the protocol-independent `Request` type. Each path segment
 //! and header is parsed once.
 
-use crate::admission::Admission;
-use crate::api::body::RequestBody;
-use crate::api::endpoints::Handler;
-use crate::api::http_request::HttpRequest;
-use crate::api::path;
-use crate::api::problem::Problem;
-use crate::api::state::DataApi;
-use crate::api::v1::data::data_headers::DataHeaders;
-use crate::api::v1::data::idempotency::{invocation_idempotency, request_idempotency};
-use crate::api::v1::data::operation_input::{OperationInput, expiration};
-use crate::api::v1::data::preconditions::ReadConditions;
-use crate::api::v1::data::{batch, read_body};
-use crate::coordinator::session_requests::SessionRequest;
-use crate::model::ids::Namespace;
-use crate::model::limits;
-use crate::model::record::{RecordId, RecordType, RowId};
-use crate::model::request::{Action, Query, Request, Transaction, WriteRequest};
+use atoll_coordinator::consistency::session_requests::SessionRequest;
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::limits;
+use atoll_core::model::records::record::{RecordId, RecordType, RowId};
+use atoll_core::model::request::{Action, Query, Request, Transaction, WriteRequest};
+use atoll_runtime::admission::Admission;
+
+use crate::body::RequestBody;
+use crate::endpoints::Handler;
+use crate::http_request::HttpRequest;
+use crate::path;
+use crate::problem::Problem;
+use crate::state::DataApi;
+use crate::v1::data::data_headers::DataHeaders;
+use crate::v1::data::idempotency::{invocation_idempotency, request_idempotency};
+use crate::v1::data::operation_input::{OperationInput, expiration};
+use crate::v1::data::preconditions::ReadConditions;
+use crate::v1::data::{batch, read_body};
 
 /// Parses an HTTP request that reads or writes records. Also returns the preconditions to evaluate
 /// against the result of a read.

@@ -3,42 +3,41 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
+use atoll_coordinator::consistency::sessions::Sessions;
+use atoll_core::model::causality::session::SessionToken;
+use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::records::change::ConflictPolicy;
+use atoll_core::model::records::idempotency::WriteResult;
+use atoll_core::model::records::record::{RecordType, Version};
+use atoll_core::model::request::{Action, Request, Transaction};
+use atoll_core::model::results::{ListedKey, QueryResult};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::Clock as _;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::api::endpoints::{Endpoint, Handler, KEYS, Verb, json};
-use crate::api::headers::{
+use crate::endpoints::{Endpoint, Handler, KEYS, Verb, json};
+use crate::headers::{
     ATOLL_CONSISTENCY, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_LEADER, ATOLL_SESSION, ATOLL_STALENESS_MS,
     ATOLL_VERSION, IDEMPOTENT_REPLAYED, continue_session,
 };
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::state::DataApi;
-use crate::api::v1::data::batch::{self, OperationEffect};
-use crate::api::v1::data::merging::Merged;
-use crate::api::v1::data::preconditions::{self, ReadConditions};
-use crate::api::v1::data::siblings;
-use crate::api::v1::data::write_only::WriteOnly;
-use crate::api::{errors, responses};
-use crate::coordinator;
-use crate::coordinator::sessions::Sessions;
-use crate::model::change::ConflictPolicy;
-use crate::model::errors::{Committed, RequestError};
-use crate::model::hlc::WallTime;
-use crate::model::idempotency::WriteResult;
-use crate::model::ids::SubKey;
-use crate::model::record::{RecordType, Version};
-use crate::model::request::{Action, Request, Transaction};
-use crate::model::results::{ListedKey, QueryResult};
-use crate::model::session::SessionToken;
-use crate::ports::clock::Clock as _;
+use crate::http_request::HttpRequest;
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::state::DataApi;
+use crate::v1::data::batch::{self, OperationEffect};
+use crate::v1::data::merging::Merged;
+use crate::v1::data::preconditions::{self, ReadConditions};
+use crate::v1::data::siblings;
+use crate::v1::data::write_only::WriteOnly;
+use crate::{errors, responses};
 
 /// A function that renders the result of a read.
-pub(crate) type RenderRead = fn(&ReadContext<'_>, QueryResult) -> HttpResult;
+pub type RenderRead = fn(&ReadContext<'_>, QueryResult) -> HttpResult;
 
 /// Renders the coordinator's response, which may come from another node.
 pub(super) fn render(
@@ -48,7 +47,7 @@ pub(super) fn render(
     conditions: &ReadConditions,
     write_only: Option<WriteOnly>,
     merged: Option<&Merged>,
-    mut response: coordinator::response::Response,
+    mut response: atoll_coordinator::request::response::Response,
 ) -> Response<Body> {
     if let Err(RequestError::TimedOut {
         committed: Committed::Locally { session, .. },
@@ -60,7 +59,7 @@ pub(super) fn render(
     if let Some(write_only) = write_only {
         write_only.redact(&mut response);
     }
-    let coordinator::response::Response {
+    let atoll_coordinator::request::response::Response {
         region,
         leader,
         level,
@@ -152,7 +151,7 @@ pub(super) fn expiration_texts(expirations: &BTreeMap<String, WallTime>) -> BTre
 }
 
 /// Encodes a session token as a header value, together with the request's sessions in other engines.
-pub(crate) fn token_header(sessions: &Sessions, request: &HeaderMap, token: &SessionToken) -> HeaderValue {
+pub fn token_header(sessions: &Sessions, request: &HeaderMap, token: &SessionToken) -> HeaderValue {
     let mut text = sessions.encode_session(token);
     continue_session(sessions, request, &mut text);
     HeaderValue::try_from(text).expect("base64 is visible ASCII")
@@ -211,19 +210,19 @@ fn version_header(version: Version) -> HeaderValue {
 }
 
 /// The request and preconditions needed to render the result of a read.
-pub(crate) struct ReadContext<'a> {
+pub struct ReadContext<'a> {
     api: &'a DataApi,
     request: &'a Request,
     conditions: &'a ReadConditions,
     /// The namespace's conflict policy.
-    pub(crate) policy: ConflictPolicy,
+    pub policy: ConflictPolicy,
     /// The outcome of the merge handler, if it ran.
     pub(super) merged: Option<&'a Merged>,
 }
 
 impl ReadContext<'_> {
     /// Returns the current time, used to hide expired values.
-    pub(crate) fn now(&self) -> WallTime {
+    pub fn now(&self) -> WallTime {
         self.merged
             .map_or_else(|| self.api.clock.now(), |merged| merged.now)
     }
@@ -233,7 +232,7 @@ impl ReadContext<'_> {
     ///
     /// # Errors
     /// Returns 412 if `If-Match` fails.
-    pub(crate) fn respond(
+    pub fn respond(
         &self,
         tag: Option<&str>,
         version: Option<Version>,
@@ -248,7 +247,7 @@ impl ReadContext<'_> {
     }
 
     /// Returns the requested member or field, if any.
-    pub(crate) fn part(&self) -> Option<&str> {
+    pub fn part(&self) -> Option<&str> {
         match &self.request.action {
             Action::Get(row) => row.sub_key.as_ref().map(SubKey::as_str),
             _ => None,
@@ -256,7 +255,7 @@ impl ReadContext<'_> {
     }
 
     /// Returns a 404 problem for the requested row.
-    pub(crate) fn not_found(&self) -> Problem {
+    pub fn not_found(&self) -> Problem {
         let Action::Get(row) = &self.request.action else {
             return errors::unexpected_result();
         };
@@ -272,7 +271,7 @@ impl ReadContext<'_> {
 
 /// A page of keys of one type.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Keys {
+pub struct Keys {
     /// The records, in byte order of their keys.
     keys: Vec<ListedRecord>,
     /// Cursor to pass as `after` for the next page; null on the last page.

@@ -6,33 +6,33 @@
 
 use std::collections::BTreeMap;
 
+use atoll_cluster::metadata::authorizer::PolicyBudget;
+use atoll_core::model::ids::Key;
+use atoll_core::model::limits;
+use atoll_core::model::namespaces::namespace::NamespaceConfiguration;
+use atoll_core::model::objects::bucket::ObjectQuery;
+use atoll_core::model::objects::search::{Attribute, FoundObject, Search, SearchPage};
+use atoll_core::model::request::{Action, Query, Request};
+use atoll_core::model::results::QueryResult;
+use atoll_core::model::security::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
 use axum::http::{HeaderMap, HeaderValue};
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use crate::api::endpoints::Parameter::{Number, Text};
-use crate::api::endpoints::Verb::Get;
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, json};
-use crate::api::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_STALENESS_MS};
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{Code, HttpResult, Problem};
-use crate::api::reveals::{OBJECT_PAGE_DEFAULT, Reveals};
-use crate::api::state::DataApi;
-use crate::api::v1::data::data_headers::DataHeaders;
-use crate::api::v1::data::request::start_session;
-use crate::api::v1::data::response::{time_text, token_header};
-use crate::api::v1::data::search_syntax;
-use crate::api::{errors, responses};
-use crate::catalog::authorizer::PolicyBudget;
-use crate::model::bucket::ObjectQuery;
-use crate::model::ids::Key;
-use crate::model::limits;
-use crate::model::namespace::NamespaceConfiguration;
-use crate::model::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
-use crate::model::request::{Action, Query, Request};
-use crate::model::results::QueryResult;
-use crate::model::search::{Attribute, FoundObject, Search, SearchPage};
+use crate::endpoints::Parameter::{Number, Text};
+use crate::endpoints::Verb::Get;
+use crate::endpoints::{BodyContentType, Endpoint, Handler, json};
+use crate::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_STALENESS_MS};
+use crate::http_request::HttpRequest;
+use crate::problem::{Code, HttpResult, Problem};
+use crate::reveals::{OBJECT_PAGE_DEFAULT, Reveals};
+use crate::state::DataApi;
+use crate::v1::data::data_headers::DataHeaders;
+use crate::v1::data::request::start_session;
+use crate::v1::data::response::{time_text, token_header};
+use crate::v1::data::search_syntax;
+use crate::{errors, responses};
 
 /// A short page is returned once the timeout divided by this number has elapsed.
 const SHORT_PAGE_DIVISOR: u32 = 5;

@@ -2,10 +2,11 @@
 
 use std::time::UNIX_EPOCH;
 
-use crate::api::problem::Problem;
-use crate::model::limits;
-use crate::model::search::{Attribute, Comparison, SearchCondition};
-use crate::model::usage::parse_size;
+use atoll_core::model::limits;
+use atoll_core::model::namespaces::usage::parse_size;
+use atoll_core::model::objects::search::{Attribute, Comparison, SearchCondition};
+
+use crate::problem::Problem;
 
 /// The operators, each listed before any operator that is its prefix.
 const OPERATORS: [(&str, Comparison); 6] = [

@@ -3,23 +3,23 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use atoll_core::model::ids::SubKey;
+use atoll_core::model::limits;
+use atoll_core::model::records::record::RecordType::Set;
+use atoll_core::model::records::rows::{Collection, Row};
+use atoll_core::model::request::Operation;
+use atoll_core::model::results::QueryResult;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::api::endpoints::{BodyContentType, Endpoint, Handler, PAGE, Parameter, json};
-use crate::api::problem::{HttpResult, Problem};
-use crate::api::reveals::Reveals;
-use crate::api::v1::data::batch::OperationEffect;
-use crate::api::v1::data::operation_input::OperationInput;
-use crate::api::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
-use crate::api::{errors, responses};
-use crate::model::ids::SubKey;
-use crate::model::limits;
-use crate::model::record::RecordType::Set;
-use crate::model::request::Operation;
-use crate::model::results::QueryResult;
-use crate::model::rows::{Collection, Row};
+use crate::endpoints::Verb::{Delete, Get, Post, Put};
+use crate::endpoints::{BodyContentType, Endpoint, Handler, PAGE, Parameter, json};
+use crate::problem::{HttpResult, Problem};
+use crate::reveals::Reveals;
+use crate::v1::data::batch::OperationEffect;
+use crate::v1::data::operation_input::OperationInput;
+use crate::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
+use crate::{errors, responses};
 
 const KEY: &str = "/v1/data/{namespace}/sets/{key}";
 const MEMBER: &str = "/v1/data/{namespace}/sets/{key}/{member}";

@@ -4,18 +4,18 @@
 //! versions. It is opaque to clients. It includes tombstones and expired versions, because the
 //! client has observed their effect and its write must replace them too.
 
+use atoll_core::model::limits;
+use atoll_core::model::records::change::Content;
+use atoll_core::model::records::record::Version;
+use atoll_core::model::records::rows::{RegisterRow, RegisterVersion};
+use atoll_runtime::env::clock::format_wall_time;
 use axum::http::HeaderValue;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::api::v1::data::merging::HandlerFailure;
-use crate::model::change::Content;
-use crate::model::limits;
-use crate::model::record::Version;
-use crate::model::rows::{RegisterRow, RegisterVersion};
-use crate::ports::clock::format_wall_time;
+use crate::v1::data::merging::HandlerFailure;
 
 /// Placeholder for the causal context of a register with no versions. It is needed because not all
 /// HTTP implementations support empty header values.
@@ -23,7 +23,7 @@ const EMPTY_CONTEXT: &str = "-";
 
 /// The versions of a register that are in conflict.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Siblings {
+pub struct Siblings {
     /// Opaque causal context. Send it as `Atoll-Context` with a write to replace exactly these
     /// versions.
     context: String,
@@ -53,7 +53,7 @@ struct Sibling {
 
 impl Siblings {
     /// Builds the response body for the `visible` versions of `row`.
-    pub(crate) fn from_row(
+    pub fn from_row(
         row: &RegisterRow,
         visible: &[(&RegisterVersion, &Content)],
         merge_error: Option<HandlerFailure>,
@@ -76,12 +76,12 @@ impl Siblings {
 }
 
 /// Returns an encoded causal context that lists every version of a register.
-pub(crate) fn row_context(row: &RegisterRow) -> String {
+pub fn row_context(row: &RegisterRow) -> String {
     encode_context(row.versions().iter().map(RegisterVersion::version))
 }
 
 /// Encodes `versions` as a causal context string for clients.
-pub(crate) fn encode_context(versions: impl IntoIterator<Item = Version>) -> String {
+pub fn encode_context(versions: impl IntoIterator<Item = Version>) -> String {
     let versions = versions.into_iter().map(|version| version.to_string());
     let text = versions.collect::<Vec<_>>().join("+");
     if text.is_empty() {
@@ -92,7 +92,7 @@ pub(crate) fn encode_context(versions: impl IntoIterator<Item = Version>) -> Str
 }
 
 /// Decodes a context. Returns `None` if it is malformed or has too many versions.
-pub(crate) fn parse_context(text: &str) -> Option<Vec<Version>> {
+pub fn parse_context(text: &str) -> Option<Vec<Version>> {
     if text == EMPTY_CONTEXT {
         return Some(Vec::new());
     }
@@ -102,14 +102,15 @@ pub(crate) fn parse_context(text: &str) -> Option<Vec<Version>> {
 }
 
 /// Converts an encoded causal context to an `Atoll-Context` header value.
-pub(crate) fn context_header(context: String) -> HeaderValue {
+pub fn context_header(context: String) -> HeaderValue {
     HeaderValue::try_from(context).expect("versions are hexadecimal digits and region names")
 }
 
 #[cfg(test)]
 mod tests {
+    use atoll_core::model::time::hlc::Hlc;
+
     use super::*;
-    use crate::model::hlc::Hlc;
 
     fn versions(count: usize) -> Vec<Version> {
         let region = "us-east".parse().unwrap();

@@ -1,21 +1,22 @@
 //! Redacts responses for write-only callers. If a caller's policy allows writing a record but not
 //! reading it, the response must not reveal the stored value (decision 0056).
 
-use crate::api::errors;
-use crate::api::http_request::HttpRequest;
-use crate::api::problem::{Code, Problem};
-use crate::api::state::DataApi;
-use crate::catalog::authorizer::PolicyBudget;
-use crate::coordinator::response::Response;
-use crate::model::errors::{Committed, RequestError};
-use crate::model::idempotency::Fingerprint;
-use crate::model::limits;
-use crate::model::policy::{AccessRequest, Permission};
-use crate::model::record::RecordType;
-use crate::model::request::{
+use atoll_cluster::metadata::authorizer::PolicyBudget;
+use atoll_coordinator::request::response::Response;
+use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::limits;
+use atoll_core::model::records::idempotency::Fingerprint;
+use atoll_core::model::records::record::RecordType;
+use atoll_core::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteEffect, WriteRejection, WriteRequest,
 };
-use crate::model::results::QueryResult;
+use atoll_core::model::results::QueryResult;
+use atoll_core::model::security::policy::{AccessRequest, Permission};
+
+use crate::errors;
+use crate::http_request::HttpRequest;
+use crate::problem::{Code, Problem};
+use crate::state::DataApi;
 
 /// Marks a write whose response must be redacted, because the caller has no read permission for at
 /// least one of the affected records.

@@ -1,12 +1,12 @@
 //! Requests that read and change Object Lock settings.
 
+use atoll_core::model::objects::lock::{DefaultRetention, LockChange};
+use atoll_runtime::env::clock::format_wall_time;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 
 use super::{ObjectName, S3Client};
-use crate::cli::client::{ClientError, Request, RequestPath};
-use crate::model::lock::{DefaultRetention, LockChange};
-use crate::ports::clock::format_wall_time;
+use crate::client::{ClientError, Request, RequestPath};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -23,18 +23,15 @@ struct Rule {
 /// A bucket's default retention, as S3 reports it.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all(deserialize = "PascalCase"))]
-pub(crate) struct DefaultPeriod {
-    pub(crate) mode: String,
-    pub(crate) days: Option<u16>,
-    pub(crate) years: Option<u16>,
+pub struct DefaultPeriod {
+    pub mode: String,
+    pub days: Option<u16>,
+    pub years: Option<u16>,
 }
 
 impl S3Client {
     /// Returns whether a bucket has Object Lock, and its default retention.
-    pub(crate) async fn object_lock(
-        &self,
-        bucket: &str,
-    ) -> Result<(bool, Option<DefaultPeriod>), ClientError> {
+    pub async fn object_lock(&self, bucket: &str) -> Result<(bool, Option<DefaultPeriod>), ClientError> {
         let request = Request::get(RequestPath::for_object(bucket, "").query("object-lock", ""));
         let operation = || format!("get the Object Lock configuration of {bucket}");
         match self.request_xml::<Configuration>(request, &operation).await {
@@ -49,7 +46,7 @@ impl S3Client {
     }
 
     /// Enables Object Lock on a versioned bucket, and replaces its default retention.
-    pub(crate) async fn set_object_lock(
+    pub async fn set_object_lock(
         &self,
         bucket: &str,
         default: Option<DefaultRetention>,
@@ -71,7 +68,7 @@ impl S3Client {
     }
 
     /// Changes the lock of a version, or of the current version if `version` is `None`.
-    pub(crate) async fn change_lock(
+    pub async fn change_lock(
         &self,
         object: &ObjectName,
         version: Option<&str>,

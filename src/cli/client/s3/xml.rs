@@ -2,19 +2,18 @@
 
 use std::borrow::Cow;
 
+use atoll_core::model::cluster::placement::PlacementName;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Deserializer, Serialize};
-
-use crate::model::placement::PlacementName;
 
 /// A page of a listing.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct ObjectsPage {
+pub struct ObjectsPage {
     #[serde(default)]
-    pub(crate) contents: Vec<ListedObjectXml>,
+    pub contents: Vec<ListedObjectXml>,
     #[serde(default)]
-    pub(crate) common_prefixes: Vec<CommonPrefix>,
+    pub common_prefixes: Vec<CommonPrefix>,
     #[serde(default)]
     pub(super) is_truncated: bool,
     next_continuation_token: Option<String>,
@@ -22,7 +21,7 @@ pub(crate) struct ObjectsPage {
 
 impl ObjectsPage {
     /// Returns the continuation token, or `None` on the last page.
-    pub(crate) fn next(&self) -> Option<&str> {
+    pub fn next(&self) -> Option<&str> {
         let next = self.next_continuation_token.as_deref();
         next.filter(|_| self.is_truncated)
     }
@@ -31,21 +30,21 @@ impl ObjectsPage {
 /// An object in a listing.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all(deserialize = "PascalCase"))]
-pub(crate) struct ListedObjectXml {
+pub struct ListedObjectXml {
     #[serde(deserialize_with = "decoded")]
-    pub(crate) key: String,
-    pub(crate) size: u64,
-    pub(crate) last_modified: String,
+    pub key: String,
+    pub size: u64,
+    pub last_modified: String,
     #[serde(rename(deserialize = "ETag"))]
-    pub(crate) etag: String,
+    pub etag: String,
 }
 
 /// A prefix that groups keys in a delimited listing.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct CommonPrefix {
+pub struct CommonPrefix {
     #[serde(deserialize_with = "decoded")]
-    pub(crate) prefix: String,
+    pub prefix: String,
 }
 
 /// Decodes a form-encoded name. Listings encode names because XML cannot represent every character.
@@ -70,12 +69,12 @@ pub(super) struct BucketList {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all(deserialize = "PascalCase"))]
-pub(crate) struct BucketXml {
-    pub(crate) name: String,
-    pub(crate) creation_date: Option<String>,
+pub struct BucketXml {
+    pub name: String,
+    pub creation_date: Option<String>,
     /// Filled in from the native API.
     #[serde(skip_deserializing)]
-    pub(crate) placement: Option<PlacementName>,
+    pub placement: Option<PlacementName>,
 }
 
 /// The versioning state of a bucket: `Enabled`, `Suspended`, or `None` if never configured.
@@ -119,14 +118,14 @@ pub(super) struct PartsPage {
 /// An uploaded part of a multipart upload.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct Part {
+pub struct Part {
     #[serde(rename = "PartNumber")]
-    pub(crate) number: u32,
+    pub number: u32,
     #[serde(rename = "ETag")]
-    pub(crate) etag: String,
+    pub etag: String,
     /// CRC-64/NVME checksum, or `None` if the part was uploaded without one.
     #[serde(rename = "ChecksumCRC64NVME")]
-    pub(crate) checksum: Option<String>,
+    pub checksum: Option<String>,
 }
 
 /// An S3 error response.

@@ -10,9 +10,9 @@
 use hyper::header::AUTHORIZATION;
 use tokio::time::{Instant, sleep};
 
+use crate::{Client, ClientError, Consistency};
 use crate::node::{Request, backoff};
 use crate::session::Scope;
-use crate::{Client, ClientError, Consistency};
 
 /// Number of region changes that a call follows without backing off.
 const REDIRECTS_MAX: u32 = 2;

@@ -9,13 +9,10 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Value, from_slice, json};
 
-use crate::node::types::{MergeError, RecordName};
+use crate::{Client, ClientError, Event, ListedKey, ObjectInfo, RecordKind, Register, Sibling, Stream, Versioned, WatchOptions, Write, WriteResult, watch};
 use crate::node::{BufferedResponse, Request, RequestPath, absent_as_none, backoff};
+use crate::node::types::{MergeError, RecordName};
 use crate::session::Scope;
-use crate::{
-    Client, ClientError, Event, ListedKey, ObjectInfo, RecordKind, Register, Sibling, Stream, Versioned,
-    WatchOptions, Write, WriteResult, watch,
-};
 
 /// A handle for a namespace or bucket, from [`Client::namespace`].
 ///

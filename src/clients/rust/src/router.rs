@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::node::{ClientTls, NodeClient, Request, RequestPath, insert_header};
 use crate::{ClientError, Config};
+use crate::node::{ClientTls, NodeClient, Request, RequestPath, insert_header};
 
 /// Minimum interval between health probes. An idle client sends none.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);

@@ -8,12 +8,12 @@ use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use crate::{ClientError, Namespace, Stream};
 use crate::attempts::Attempts;
-use crate::node::feed::{FeedResponse, operation, rejection};
 use crate::node::{Request, backoff};
+use crate::node::feed::{FeedResponse, operation, rejection};
 use crate::session::Scope;
 use crate::values::from_base64;
-use crate::{ClientError, Namespace, Stream};
 
 /// The starting point of a watch.
 #[derive(Debug, Clone, Default)]

@@ -5,7 +5,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::RecordKind::{self, BoundedCounters, Counters, Flags, Maps, Registers, Sets};
+use crate::RecordKind;
+use crate::RecordKind::{BoundedCounters, Counters, Flags, Maps, Registers, Sets};
 
 /// A write for [`Namespace::write`](crate::Namespace::write) or
 /// [`Namespace::batch`](crate::Namespace::batch). The node rejects options that do not apply to the

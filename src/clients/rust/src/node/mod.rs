@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
+use hyper::{Method, StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper::header::{HeaderMap, HeaderValue, IntoHeaderName, RETRY_AFTER};
-use hyper::{Method, StatusCode, Uri};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -1,0 +1,192 @@
+//! The HTTP API (contract v1). Translates requests into coordinator calls and their results into
+//! responses.
+//!
+//! Each API has a directory: `v1` (with `data` and `cluster`), `health`, and `s3`, which uses a
+//! separate protocol and port. The other modules are shared:
+//!
+//! - `endpoints` and `routes`: the endpoint table
+//! - `state`: the components that each API uses
+//! - `dispatch`: the request pipeline
+//! - `credentials`, `cookies` and `access`: authentication and authorization
+//! - `reveals`: the tenant data that each endpoint can reveal
+//! - `audit`: audit logging
+//! - `relay`: execution on another node (`Atoll-Target`)
+//! - `placements`: routing to the engine that stores a namespace
+//! - `console`: the web console's files
+//! - `path`, `query`, `headers` and `body`: request parsing
+//! - `problem` and `errors`: RFC 9457 error responses
+//! - `openapi`: the OpenAPI document
+//! - `server`: listeners and connections
+//!
+//! This layer is served by `node` and makes no decisions about data. A guarantee that cannot be met
+//! always produces an error, never a 2xx.
+// Proving that a future is `Send` descends through every component that it references.
+#![recursion_limit = "256"]
+
+pub mod access;
+mod audit;
+mod body;
+pub mod console;
+mod cookies;
+mod credentials;
+mod dispatch;
+pub mod endpoints;
+mod errors;
+mod headers;
+mod health;
+mod http_request;
+mod observer;
+mod openapi;
+mod parsing;
+pub mod path;
+pub mod placements;
+pub mod problem;
+pub mod query;
+mod redact;
+pub mod relay;
+mod responses;
+pub mod reveals;
+pub mod routes;
+pub mod s3;
+pub mod server;
+pub mod state;
+mod traces;
+pub mod v1;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::ready;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll};
+
+use atoll_cluster::rpc::request_handler::PeerRequestHandler;
+use atoll_core::model::cluster::placement::PlacementName;
+use atoll_runtime::supervision::Supervisor;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{HeaderValue, Response, header};
+use axum::response::IntoResponse as _;
+use futures_util::TryFutureExt as _;
+use futures_util::future::BoxFuture;
+use parking_lot::RwLock;
+use tokio::time::Instant;
+use tower::Service;
+
+use crate::console::stored_content::BrowserUse;
+use crate::problem::Problem;
+use crate::s3::access_log::delivery;
+use crate::s3::state::S3Api;
+
+// The parsers of the data API that the fuzzer calls.
+#[cfg(feature = "testing")]
+pub use v1::data::maps::parse_update;
+#[cfg(feature = "testing")]
+pub use v1::data::siblings::{encode_context, parse_context};
+
+pub use dispatch::NativeApi;
+pub use observer::{IgnoreRequests, ObservedRequest, RequestKind, RequestObserver};
+pub use openapi::DOCUMENT;
+pub use relay::DevCluster;
+pub use responses::region_header;
+pub use state::RenderMetrics;
+
+/// The complete HTTP service of one region. It handles every path, so no other routes can be merged
+/// into it.
+#[derive(Clone)]
+pub struct ApiService(Arc<Apis>);
+
+type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+struct Apis {
+    native: Arc<NativeApi>,
+    s3: Arc<S3Api>,
+    /// The running placement engines. Empty except in the global engine.
+    placements: RwLock<BTreeMap<PlacementName, ApiService>>,
+}
+
+impl std::fmt::Debug for ApiService {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "ApiService({})", self.0.s3.identity.region)
+    }
+}
+
+impl ApiService {
+    pub fn new(native: NativeApi, s3: S3Api) -> Self {
+        let (native, s3) = (Arc::new(native), Arc::new(s3));
+        let service = Self(Arc::new(Apis {
+            native,
+            s3,
+            placements: RwLock::default(),
+        }));
+        service.link_router();
+        service
+    }
+
+    /// Starts the worker that delivers S3 server access logs.
+    pub fn start_access_logs(&self, supervisor: &Supervisor) {
+        delivery::start(Arc::clone(&self.0.s3), supervisor);
+    }
+
+    /// Delivers the buffered access log records. Must precede the draining of the partitions.
+    pub fn flush_access_logs(&self, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(delivery::flush(&self.0.s3, deadline))
+    }
+
+    /// Returns the handler for requests that other nodes relay to this node.
+    pub fn relay_handler(&self) -> Weak<dyn PeerRequestHandler> {
+        Arc::<Apis>::downgrade(&self.0)
+    }
+
+    /// Starts a request that arrived on the HTTP port.
+    fn call_http_port(&self, mut request: Request) -> Result<ResponseFuture, Problem> {
+        if let Some(response) = console::serve(&request).transpose()? {
+            return Ok(Box::pin(ready(Ok(response))));
+        }
+        let browser = BrowserUse::of(request.headers())?;
+        let relay = &self.0.native.data.relay;
+        if let Some(target) = relay.target(request.uri().path(), request.headers())? {
+            request.extensions_mut().insert(target);
+        }
+        let request = s3::gateway::route(request);
+        let pending: ResponseFuture = match request.extensions().get::<s3::S3Port>().is_some() {
+            true => Box::pin(s3::handle(Arc::clone(&self.0.s3), request)),
+            false => Box::pin(dispatch::dispatch(Arc::clone(&self.0.native), request)),
+        };
+        let Some(browser) = browser else {
+            return Ok(pending);
+        };
+        Ok(Box::pin(pending.map_ok(move |mut response| {
+            browser.restrict(response.headers_mut());
+            response
+        })))
+    }
+}
+
+/// Routes requests without a router library, which would add a lookup to every request.
+///
+/// Paths are matched before percent-decoding, so `%2F` in a key is not treated as a separator. This
+/// also distinguishes malformed percent-encoding from an unknown path.
+impl Service<Request> for ApiService {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request) -> Self::Future {
+        if request.extensions().get::<s3::S3Port>().is_some() {
+            return Box::pin(s3::handle(Arc::clone(&self.0.s3), request));
+        }
+        let problem = match self.call_http_port(request) {
+            Ok(pending) => return pending,
+            Err(problem) => problem,
+        };
+        // The body has not been read, so the connection cannot be reused.
+        let problem = problem
+            .with_header(header::CONNECTION, HeaderValue::from_static("close"))
+            .with_header(headers::ATOLL_REGION.clone(), self.0.native.region_header.clone());
+        Box::pin(ready(Ok(problem.into_response())))
+    }
+}

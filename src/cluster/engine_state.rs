@@ -1,0 +1,302 @@
+//! The handles that an engine's components share: storage, topology, catalogs and health.
+
+use std::sync::Arc;
+
+use atoll_auth::audit::AuditLog;
+use atoll_core::config::ReplicationOptions;
+use atoll_core::model::cluster::pauses::LinkPauses;
+use atoll_core::model::cluster::placement::PlacementId;
+use atoll_core::model::consensus::LocalMembership;
+use atoll_core::model::health::HealthThresholds;
+use atoll_core::model::replication::resync::ResyncProgress;
+use atoll_core::model::time::hlc::HybridClock;
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::admission::Admissions;
+use atoll_runtime::env::chunks::ChunkStore;
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::env::shards::ShardStore;
+use atoll_runtime::supervision::Registry;
+use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::telemetry::tracer::{TraceOptions, Tracer};
+use atoll_runtime::telemetry::violations::Violations;
+use atoll_storage::partition::ReadError;
+use atoll_storage::{Database, NodeChunks};
+use parking_lot::Mutex;
+
+use crate::health::checker::{HealthChecker, PendingPlacements};
+use crate::health::conditions::Conditions;
+use crate::health::durability::DurabilityCache;
+use crate::health::monitor::HealthMonitor;
+use crate::health::scrub::ScrubState;
+use crate::health::status::StatusReporter;
+use crate::metadata::access::{AccessCatalog, AccessRules};
+use crate::metadata::authorizer::Authorizer;
+use crate::metadata::consumers::ConsumerCatalog;
+use crate::metadata::homes::Homes;
+use crate::metadata::namespaces::NamespaceCatalog;
+use crate::metadata::quotas::Quotas;
+use crate::metadata::scope::EngineScope;
+use crate::rpc::request_handler::RequestHandlerSlot;
+use crate::rpc::serve_rows::RowServer;
+use crate::state::continuity::Continuity;
+use crate::state::counterparts::Counterparts;
+use crate::state::group_table::GroupTable;
+use crate::state::identity::NodeIdentity;
+use crate::state::local_replica::LocalReplica;
+use crate::state::node_table::NodeTable;
+use crate::state::partition_table::PartitionTable;
+use crate::state::pauses::PauseTable;
+use crate::state::peer_regions::PeerRegions;
+use crate::state::salvage::SalvageRequests;
+
+/// The shared handles of one engine. A component receives only the fields that it uses
+/// (decision 0062). Every field is cheap to clone.
+pub struct EngineState {
+    pub identity: NodeIdentity,
+    pub scope: EngineScope,
+    pub clock: Arc<ClusterClock>,
+    pub hybrid_clock: Arc<HybridClock>,
+    pub database: Database,
+    pub chunks: Arc<NodeChunks>,
+    pub shards: Arc<dyn ShardStore>,
+    pub local_replica: Arc<LocalReplica>,
+    pub peers: Arc<PeerRegions>,
+    pub pauses: Arc<PauseTable>,
+    pub nodes: Arc<NodeTable>,
+    pub groups: Arc<GroupTable>,
+    pub partitions: Arc<PartitionTable>,
+    pub salvage: Arc<SalvageRequests>,
+    pub admissions: Arc<Admissions>,
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub access: Arc<AccessCatalog>,
+    pub authorizer: Arc<Authorizer>,
+    pub quotas: Arc<Quotas>,
+    pub consumers: Arc<ConsumerCatalog>,
+    pub homes: Arc<Homes>,
+    pub health: Arc<HealthMonitor>,
+    pub health_checker: Arc<HealthChecker>,
+    pub status: Arc<StatusReporter>,
+    pub conditions: Arc<Conditions>,
+    pub scrub: Arc<ScrubState>,
+    pub counters: Arc<NodeCounters>,
+    pub violations: Arc<Violations>,
+    pub tracer: Arc<Tracer>,
+    pub peer_handler: Arc<RequestHandlerSlot>,
+    pub entropy: Arc<dyn Entropy>,
+    pub replication: ReplicationOptions,
+    pub resync_progress: Arc<Mutex<ResyncProgress>>,
+    /// Status of the activities in the node's supervision tree.
+    pub workers: Registry,
+    /// The audit log, or `None` if auditing is disabled.
+    pub audit: Option<Arc<AuditLog>>,
+    /// This node's identity in the region's Raft groups. `None` in a single-node region, which has
+    /// no groups.
+    pub membership: Option<Arc<LocalMembership>>,
+}
+
+impl std::fmt::Debug for EngineState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("EngineState")
+            .field("identity", &self.identity)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The ports, settings and stored state from which the handles are created.
+pub struct EngineStateParts {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub database: Database,
+    pub nodes: Arc<NodeTable>,
+    pub groups: Arc<GroupTable>,
+    pub started_at: Tick,
+    pub entropy: Arc<dyn Entropy>,
+    pub chunks: Arc<dyn ChunkStore>,
+    pub shards: Arc<dyn ShardStore>,
+    /// Running time for which unknown object data is kept.
+    pub quarantine: std::time::Duration,
+    pub peers: Arc<PeerRegions>,
+    pub pauses: LinkPauses,
+    pub continuity: Arc<Continuity>,
+    pub is_replica_id_confirmed: bool,
+    pub membership: Option<LocalMembership>,
+    pub replication: ReplicationOptions,
+    pub health: HealthThresholds,
+    pub tracing: TraceOptions,
+    pub access: AccessRules,
+    pub audit: Option<Arc<AuditLog>>,
+    pub workers: Registry,
+}
+
+impl EngineState {
+    /// Loads the catalogs and creates all handles. A handle refers only to handles created before
+    /// it, so there are no reference cycles. For a placement's engine, `parent` holds the
+    /// placement's ID and the state of the global engine.
+    #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
+    pub fn new(
+        parts: EngineStateParts,
+        parent: Option<(PlacementId, &Self)>,
+        pending_placements: PendingPlacements,
+    ) -> Result<Self, ReadError> {
+        let (identity, clock, database) = (parts.identity, parts.clock, parts.database);
+        let (nodes, groups, started_at) = (parts.nodes, parts.groups, parts.started_at);
+        let tracer = Tracer::new(
+            parts.tracing,
+            (identity.region, identity.node),
+            Arc::<ClusterClock>::clone(&clock),
+            Arc::clone(&parts.entropy),
+        );
+        let violations = Arc::new(Violations::default());
+        let global = parent.map(|(_, global)| global);
+        let admissions = global.map(|global| global.admissions.for_placement());
+        let admissions = Arc::new(admissions.unwrap_or_default());
+        let chunks = Arc::new(NodeChunks::new(
+            parts.chunks,
+            database.clone(),
+            Arc::<ClusterClock>::clone(&clock),
+            parts.quarantine,
+        ));
+        let partitions = Arc::new(PartitionTable::new(identity.partitions));
+        let peers = parts.peers;
+        let local_replica = LocalReplica::new(
+            identity,
+            parts.is_replica_id_confirmed,
+            started_at,
+            Arc::clone(&clock),
+            Arc::clone(&peers),
+            Arc::clone(&groups),
+            Arc::clone(&partitions),
+        );
+        let local_replica = Arc::new(local_replica.with_continuity(parts.continuity));
+        let store = database.store.as_ref();
+        let tenants = global.map(|global| Arc::clone(&global.namespaces));
+        let namespaces = Arc::new(NamespaceCatalog::load(store)?.with_tenants_of(tenants));
+        let scope = match parent {
+            Some((id, global)) => EngineScope {
+                placement: Some(id),
+                ..global.scope.clone()
+            },
+            None => EngineScope {
+                placement: None,
+                global_namespaces: Arc::clone(&namespaces),
+                global_peers: Arc::clone(&peers),
+            },
+        };
+        let access = match global {
+            Some(global) => Arc::clone(&global.access),
+            None => Arc::new(
+                AccessCatalog::load(store, parts.access, started_at, Arc::clone(&violations))?
+                    .with_tenants_of(Arc::clone(&namespaces)),
+            ),
+        };
+        let global_quotas = scope.name().zip(global.map(|global| &*global.quotas));
+        // Bucket policies belong to this engine, but the global engine replicates access keys.
+        let authorizer = Arc::new(Authorizer {
+            namespaces: Arc::clone(&namespaces),
+            access: Arc::clone(&access),
+            clock: Arc::clone(global.map_or(&clock, |global| &global.clock)),
+            peers: Arc::clone(&scope.global_peers),
+            groups: Arc::clone(global.map_or(&groups, |global| &global.groups)),
+            partitions: Arc::clone(global.map_or(&partitions, |global| &global.partitions)),
+        });
+        let keys = Arc::clone(&authorizer);
+        let checker = Arc::new(HealthChecker {
+            identity,
+            chunks: Arc::clone(&chunks),
+            clock: Arc::clone(&clock),
+            database: database.clone(),
+            peers: Arc::clone(&peers),
+            nodes: Arc::clone(&nodes),
+            groups: Arc::clone(&groups),
+            partitions: Arc::clone(&partitions),
+            monitor: Arc::new(HealthMonitor::new(parts.health, started_at)),
+            conditions: Arc::default(),
+            durability: DurabilityCache::new(),
+            scrub: Arc::default(),
+            workers: parts.workers.clone(),
+            placements: Counterparts::default(),
+            pending_placements,
+            rejects_access_keys: Box::new(move || keys.rejects_stale_keys()),
+            resync_progress: Arc::default(),
+            log_retention_bytes: parts.replication.log_retention_bytes,
+        });
+        Ok(Self {
+            pauses: Arc::new(PauseTable::new(
+                parts.pauses,
+                identity,
+                Arc::clone(&clock),
+                database.clone(),
+                Arc::clone(&peers),
+                Arc::clone(&violations),
+            )),
+            authorizer,
+            consumers: Arc::new(ConsumerCatalog::new(
+                Arc::clone(&database.store),
+                Arc::clone(&partitions),
+            )),
+            quotas: Arc::new(Quotas::new(
+                Arc::clone(&namespaces),
+                identity.partitions,
+                global_quotas,
+            )),
+            homes: Arc::new(Homes::new(
+                identity,
+                Arc::clone(&namespaces),
+                Arc::clone(&local_replica),
+                Arc::clone(&groups),
+                Arc::clone(&partitions),
+            )),
+            status: Arc::new(StatusReporter {
+                checker: Arc::clone(&checker),
+                admissions: Arc::clone(&admissions),
+                chunks: Arc::clone(&chunks),
+                local_replica: Arc::clone(&local_replica),
+            }),
+            health: Arc::clone(&checker.monitor),
+            conditions: Arc::clone(&checker.conditions),
+            scrub: Arc::clone(&checker.scrub),
+            resync_progress: Arc::clone(&checker.resync_progress),
+            health_checker: checker,
+            scope,
+            identity,
+            clock,
+            database,
+            chunks,
+            shards: parts.shards,
+            local_replica,
+            peers,
+            nodes,
+            groups,
+            partitions,
+            admissions,
+            namespaces,
+            access,
+            violations,
+            hybrid_clock: Arc::default(),
+            salvage: Arc::default(),
+            counters: Arc::default(),
+            peer_handler: Arc::default(),
+            tracer: Arc::new(tracer),
+            entropy: parts.entropy,
+            replication: parts.replication,
+            audit: global.map_or(parts.audit, |global| global.audit.clone()),
+            workers: parts.workers,
+            membership: parts.membership.map(Arc::new),
+        })
+    }
+}
+
+impl From<&EngineState> for RowServer {
+    fn from(node: &EngineState) -> Self {
+        Self {
+            windows: Arc::default(),
+            peers: Arc::clone(&node.peers),
+            identity: node.identity,
+            database: node.database.clone(),
+            groups: Arc::clone(&node.groups),
+            scrub: Arc::clone(&node.scrub),
+            admissions: Arc::clone(&node.admissions),
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! The latest survey of the region's redundancy, and the report that all displays derive from it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use atoll_core::format::durability::SurveyResult;
+use atoll_core::model::cluster::placement::PlacementName;
+use atoll_core::model::durability::{DurabilityState, Tally};
+use atoll_core::model::health::{Condition, Subject};
+use atoll_core::model::ids::NodeId;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use utoipa::ToSchema;
+
+use crate::health::checker::HealthChecker;
+use crate::health::problems::HealthProblem;
+
+/// A survey and the time at which it started.
+#[derive(Debug, Clone)]
+pub struct DatedSurvey {
+    pub result: Arc<SurveyResult>,
+    pub started_at: Instant,
+}
+
+/// One engine's view of its region, which the durability worker keeps current.
+#[derive(Debug, Clone, Default)]
+pub struct RegionDurabilityView {
+    pub survey: Option<DatedSurvey>,
+    /// The conditions of the other nodes.
+    pub conditions: Vec<(NodeId, Condition)>,
+    /// Number of intact backups, if another node writes them.
+    pub intact_backups: Option<usize>,
+    /// Whether no other reachable node has been running much longer than this node.
+    pub is_among_oldest: bool,
+}
+
+/// Shared access to a [`RegionDurabilityView`].
+#[derive(Debug)]
+pub struct DurabilityCache {
+    pub created_at: Instant,
+    pub view: Mutex<RegionDurabilityView>,
+}
+
+impl DurabilityCache {
+    pub fn new() -> Self {
+        Self {
+            created_at: Instant::now(),
+            view: Mutex::default(),
+        }
+    }
+
+    pub fn survey(&self) -> Option<DatedSurvey> {
+        self.view.lock().survey.clone()
+    }
+
+    /// Stores a survey, unless it started before the stored survey or before this node. Returns
+    /// whether the survey was stored.
+    pub fn publish(&self, survey: DatedSurvey) -> bool {
+        let mut view = self.view.lock();
+        let previous = view
+            .survey
+            .as_ref()
+            .map_or(self.created_at, |previous| previous.started_at);
+        let is_newer = survey.started_at >= previous;
+        if is_newer {
+            view.survey = Some(survey);
+        }
+        is_newer
+    }
+
+    /// Returns whether a survey has included `node`, and has found no repair in progress.
+    pub fn is_rebuilt(&self, node: NodeId) -> bool {
+        let view = self.view.lock();
+        let is_complete = |DatedSurvey { result, .. }: &DatedSurvey| {
+            result.nodes.contains(&node)
+                && !result.findings.has_lost_quorum
+                && !result.findings.tallies.values().any(Tally::is_repairing)
+        };
+        view.survey.as_ref().is_some_and(is_complete)
+    }
+}
+
+/// The redundancy of a region's data, including its placements.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct DurabilityReport {
+    /// The worst state of any data: `complete`, `reduced`, `unknown`, `at_risk`, `unavailable` or
+    /// `lost`.
+    #[schema(value_type = String)]
+    pub state: DurabilityState,
+    /// Number of further nodes that the region can lose without losing data; null if unknown.
+    pub failure_tolerance: Option<usize>,
+    /// Age of the oldest evidence, in milliseconds.
+    pub age_ms: u64,
+    /// One entry for each kind of data in each placement.
+    pub data: Vec<DataDurability>,
+    /// The problems that any node of the region reports, each with its remedy.
+    pub problems: Vec<HealthProblem>,
+}
+
+/// The redundancy of one kind of data. Counts are partitions for `rows`, and otherwise chunks.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct DataDurability {
+    /// `rows`, `chunks`, `shards`, `cold` or `backups`, or `access` for an unreadable KMS key.
+    #[schema(value_type = String)]
+    pub kind: Subject,
+    /// The placement; null for the data that the request addresses.
+    #[schema(value_type = Option<String>)]
+    pub placement: Option<PlacementName>,
+    /// `complete`, `reduced`, `unknown`, `at_risk`, `unavailable` or `lost`.
+    #[schema(value_type = String)]
+    pub state: DurabilityState,
+    /// Number of further nodes that can be lost; null if unknown. For `cold` and `backups`, the
+    /// count is in whole stores, and equals the number of intact backups that the region writes.
+    pub failure_tolerance: Option<usize>,
+    /// Number of surveyed partitions or chunks.
+    pub total: u64,
+    /// Number that the region is copying, moving or fetching.
+    pub rebuilding: u64,
+    /// The part of `rebuilding` that only other regions have.
+    pub remote: u64,
+}
+
+impl DataDurability {
+    /// Returns whether the data is in an external store, which node failures do not affect.
+    pub fn is_external(&self) -> bool {
+        matches!(self.kind, Subject::Cold | Subject::Backups)
+    }
+
+    fn new(kind: Subject, placement: Option<PlacementName>, state: DurabilityState) -> Self {
+        Self {
+            kind,
+            placement,
+            state,
+            failure_tolerance: None,
+            total: 0,
+            rebuilding: 0,
+            remote: 0,
+        }
+    }
+}
+
+impl DurabilityReport {
+    /// Combines the latest surveys and the conditions of an engine and its placements.
+    pub fn new(checker: &HealthChecker) -> Self {
+        let mut report = Self {
+            state: DurabilityState::Unknown,
+            failure_tolerance: None,
+            age_ms: 0,
+            data: Vec::new(),
+            problems: Vec::new(),
+        };
+        report.add_engine(None, checker);
+        for (name, engine) in checker.placements.running() {
+            report.add_engine(Some(name), &engine.checker);
+        }
+        for (name, _) in (checker.pending_placements)() {
+            report.raise(Subject::Rows, Some(name), DurabilityState::Unknown);
+        }
+        let states: BTreeSet<_> = report.data.iter().map(|data| data.state).collect();
+        report.state = states.last().copied().unwrap_or(DurabilityState::Unknown);
+        if !states.contains(&DurabilityState::Unknown) {
+            let on_nodes = report.data.iter().filter(|data| !data.is_external());
+            report.failure_tolerance = on_nodes.filter_map(|data| data.failure_tolerance).min();
+        }
+        report
+    }
+
+    fn add_engine(&mut self, placement: Option<PlacementName>, checker: &HealthChecker) {
+        let view = checker.durability.view.lock().clone();
+        match &view.survey {
+            Some(survey) => self.add_survey(placement, survey, &checker.groups.unreachable_nodes().suspected),
+            None => self.raise(Subject::Rows, placement, DurabilityState::Unknown),
+        }
+        let mut conditions = checker.engine_conditions();
+        for (node, mut condition) in view.conditions {
+            if !conditions.contains(&condition) {
+                condition.summary = format!("{node}: {}", condition.summary);
+                conditions.push(condition);
+            }
+        }
+        for condition in conditions {
+            if condition.is_missing_key() {
+                self.raise(condition.subject, placement, DurabilityState::Unavailable);
+            } else if !matches!(
+                condition.subject,
+                Subject::Disks | Subject::Access | Subject::Network
+            ) {
+                self.raise(condition.subject, placement, condition.severity.into());
+            }
+            let Condition { summary, remedy, .. } = condition.in_placement(placement);
+            self.problems.push(HealthProblem { summary, remedy });
+        }
+        self.add_backups(
+            placement,
+            checker.conditions.intact_backups().or(view.intact_backups),
+        );
+    }
+
+    /// Counts the failures of whole stores. The live data is one copy, and each backup is another.
+    fn add_backups(&mut self, placement: Option<PlacementName>, intact: Option<usize>) {
+        match intact {
+            Some(0) => self.raise(Subject::Backups, placement, DurabilityState::Reduced),
+            Some(_) => self.raise(Subject::Backups, placement, DurabilityState::Complete),
+            None => {}
+        }
+        for data in &mut self.data {
+            if data.placement == placement && data.is_external() && data.state <= DurabilityState::AtRisk {
+                data.failure_tolerance = Some(intact.unwrap_or(0));
+            }
+        }
+    }
+
+    fn add_survey(
+        &mut self,
+        placement: Option<PlacementName>,
+        survey: &DatedSurvey,
+        down: &BTreeSet<NodeId>,
+    ) {
+        let age_ms = u64::try_from(survey.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.age_ms = self.age_ms.max(age_ms);
+        // A survey that counted the copies on a node that has failed since proves nothing.
+        let is_current = survey.result.nodes.is_disjoint(down);
+        let best = if is_current {
+            DurabilityState::Complete
+        } else {
+            DurabilityState::Unknown
+        };
+        for (kind, tally) in &survey.result.findings.tallies {
+            self.data.push(DataDurability {
+                failure_tolerance: tally.tolerance.filter(|_| is_current),
+                total: tally.total,
+                remote: tally.remote,
+                rebuilding: tally.rebuilding.saturating_add(tally.remote),
+                ..DataDurability::new(*kind, placement, tally.state().max(best))
+            });
+        }
+    }
+
+    /// Makes the state of some data at least as bad as `state`.
+    fn raise(&mut self, kind: Subject, placement: Option<PlacementName>, state: DurabilityState) {
+        match self
+            .data
+            .iter_mut()
+            .find(|data| data.kind == kind && data.placement == placement)
+        {
+            Some(data) if state >= DurabilityState::AtRisk => {
+                data.state = data.state.max(state);
+                data.failure_tolerance = data.failure_tolerance.map(|_| 0);
+            }
+            Some(data) => data.state = data.state.max(state),
+            None => self.data.push(DataDurability::new(kind, placement, state)),
+        }
+    }
+}

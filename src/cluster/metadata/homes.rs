@@ -1,0 +1,204 @@
+//! Checks whether this region is a namespace's home region, and tracks in-flight work that depends
+//! on it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_core::format::namespace::{Setting, record_of};
+use atoll_core::model::consensus::{HomeWrite, HomeWrites, LeaderEpoch};
+use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::partitioning::{SYSTEM_PARTITION, partition_of};
+use parking_lot::Mutex;
+
+use crate::metadata::namespaces::NamespaceCatalog;
+use crate::state::group_table::GroupTable;
+use crate::state::identity::NodeIdentity;
+use crate::state::local_replica::LocalReplica;
+use crate::state::partition_table::PartitionTable;
+
+/// Reason why this region cannot act as a namespace's home region. Messages omit the namespace,
+/// because the client may refer to it by a different name.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NotHome {
+    #[error(
+        "the namespace has no home region, which strong consistency requires: configure one \
+         (`atoll namespace put`), or use global_quorum"
+    )]
+    None,
+    #[error("the home region of the namespace is {0}")]
+    Elsewhere(RegionId),
+    /// This region is taking over as the home region but has not caught up yet.
+    #[error("{home} is taking over as the home region of the namespace and {waits_for}: try again")]
+    TakingOver { home: RegionId, waits_for: String },
+    /// This region is the home, but may be missing writes that it lost in a rollback.
+    #[error(
+        "home region {0} has restarted and is recovering its latest writes from the other regions; retry the request"
+    )]
+    Recovering(RegionId),
+    /// This region is the home, but has not ruled out a rollback since it restarted.
+    #[error(
+        "home region {0} has restarted, and an unreachable node or region may have writes that it has \
+         lost: try again, or run `atoll status` in {0} for the remedy"
+    )]
+    Unverified(RegionId),
+}
+
+impl NotHome {
+    pub fn missing_writes(home: RegionId, last_home: RegionId) -> Self {
+        let waits_for = format!("is waiting for writes from {last_home}");
+        Self::TakingOver { home, waits_for }
+    }
+}
+
+/// This region's role as the home region of namespaces, and the in-flight work that depends on it.
+pub struct Homes {
+    identity: NodeIdentity,
+    namespaces: Arc<NamespaceCatalog>,
+    local_replica: Arc<LocalReplica>,
+    groups: Arc<GroupTable>,
+    partitions: Arc<PartitionTable>,
+    /// In-flight requests per namespace, in a single-node region.
+    requests: Mutex<BTreeMap<Namespace, Arc<()>>>,
+    /// In-flight writes to the partitions that this node leads, in a multi-node region.
+    writes: Mutex<HomeWrites>,
+}
+
+impl Homes {
+    pub fn new(
+        identity: NodeIdentity,
+        namespaces: Arc<NamespaceCatalog>,
+        local_replica: Arc<LocalReplica>,
+        groups: Arc<GroupTable>,
+        partitions: Arc<PartitionTable>,
+    ) -> Self {
+        Self {
+            identity,
+            namespaces,
+            local_replica,
+            groups,
+            partitions,
+            requests: Mutex::default(),
+            writes: Mutex::default(),
+        }
+    }
+
+    /// Returns the partition that stores a namespace's home region setting.
+    pub fn setting_partition(&self, namespace: &Namespace) -> PartitionId {
+        let record = record_of(namespace, Setting::Home);
+        partition_of(&record.namespace, &record.key, self.identity.partitions)
+    }
+
+    /// Checks that this region can act as the namespace's home region. This node's configuration
+    /// must name the region as the home, and no writes may be missing after a takeover or rollback.
+    pub fn check(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), NotHome> {
+        let configuration = self.namespaces.get(namespace);
+        let home = configuration.home_region.ok_or(NotHome::None)?;
+        if home != self.identity.region && !mutation::is_on(Mutation::StrongAnywhere) {
+            return Err(NotHome::Elsewhere(home));
+        }
+        // A decision based on rolled-back rows could grant a lock twice. The system partition may
+        // be missing the write that moved the home.
+        let mut partitions = scope
+            .partitions(self.identity.partitions)
+            .chain([SYSTEM_PARTITION]);
+        if partitions.any(|partition| self.local_replica.is_missing_local_changes(partition)) {
+            return Err(NotHome::Recovering(home));
+        }
+        let Some(takeover) = configuration.takeover else {
+            return Ok(());
+        };
+        if mutation::is_on(Mutation::StartUnprepared) {
+            return Ok(());
+        }
+        let Some(needs) = takeover.needs else {
+            let waits_for = format!(
+                "is waiting for {} to finish its in-flight requests",
+                takeover.from
+            );
+            return Err(NotHome::TakingOver { home, waits_for });
+        };
+        // Requests for partitions that this node does not hold are forwarded to a node that checks
+        // its own replica.
+        let mut needed = needs
+            .iter()
+            .filter(|(partition, _)| scope.includes(*partition) && self.groups.holds(*partition));
+        let has_all = needed.all(|(partition, vector)| {
+            self.partitions
+                .read(*partition, |view| view.vector.covers_all(vector))
+        });
+        if has_all {
+            return Ok(());
+        }
+        Err(NotHome::missing_writes(home, takeover.from))
+    }
+
+    /// Checks that no partition in `scope` can be missing writes of an earlier incarnation. A new
+    /// leader can start an incarnation, so repeat the check once the request's leader is confirmed.
+    pub fn check_verified(&self, scope: PartitionScope) -> Result<(), NotHome> {
+        let mut partitions = scope
+            .partitions(self.identity.partitions)
+            .chain([SYSTEM_PARTITION]);
+        let is_unverified = partitions.any(|id| self.local_replica.unverified_incarnation(id).is_some());
+        if is_unverified && !mutation::is_on(Mutation::SkipRollbackCheck) {
+            return Err(NotHome::Unverified(self.identity.region));
+        }
+        Ok(())
+    }
+
+    /// Repeats [`Self::check_verified`] until it succeeds, for at most `limit`.
+    pub async fn wait_until_verified(&self, scope: PartitionScope, limit: Duration) -> Result<(), NotHome> {
+        let started_at = tokio::time::Instant::now();
+        while self.check_verified(scope).is_err() && started_at.elapsed() < limit {
+            tokio::time::sleep(DRAIN_POLL).await;
+        }
+        self.check_verified(scope)
+    }
+
+    /// Registers an in-flight request until the returned guard is dropped.
+    ///
+    /// Call this only for namespaces whose home is this region. Map entries are never removed, so
+    /// this restriction limits the map to one entry per configured namespace.
+    pub fn enter(&self, namespace: &Namespace) -> Arc<()> {
+        Arc::clone(self.requests.lock().entry(namespace.clone()).or_default())
+    }
+
+    pub fn is_idle(&self, namespace: &Namespace) -> bool {
+        // The map itself holds one reference.
+        self.requests
+            .lock()
+            .get(namespace)
+            .is_none_or(|guard| Arc::strong_count(guard) == 1)
+    }
+
+    /// Registers an in-flight write until the returned guard is dropped. See [`HomeWrites::start`].
+    pub fn start_write(&self, partition: PartitionId, epoch: LeaderEpoch) -> HomeWriteGuard<'_> {
+        let write = self.writes.lock().start(partition, epoch);
+        HomeWriteGuard { homes: self, write }
+    }
+
+    /// Waits for all writes in the partition and epoch that started before this call.
+    pub async fn wait_for_writes(&self, partition: PartitionId, epoch: LeaderEpoch) {
+        let mark = self.writes.lock().mark();
+        while self.writes.lock().is_in_flight(partition, epoch, mark) {
+            tokio::time::sleep(DRAIN_POLL).await;
+        }
+    }
+}
+
+/// Interval at which a handover checks whether in-flight work has drained.
+pub const DRAIN_POLL: Duration = Duration::from_millis(5);
+
+/// Guard that marks a write as in flight.
+pub struct HomeWriteGuard<'a> {
+    pub homes: &'a Homes,
+    write: HomeWrite,
+}
+
+impl Drop for HomeWriteGuard<'_> {
+    fn drop(&mut self) {
+        self.homes.writes.lock().finish(&self.write);
+    }
+}

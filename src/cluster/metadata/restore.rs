@@ -1,0 +1,125 @@
+//! Records whether an engine was created from a backup, and whether it has its data.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use atoll_core::format::codec::DecodeError;
+use atoll_core::model::cluster::placement::PlacementId;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::rows::RegisterRow;
+use atoll_core::model::request::WriteRequest;
+use parking_lot::RwLock;
+
+use crate::metadata::iam_values;
+use crate::metadata::system_records::Catalog;
+
+/// The key of the state of the last restore, and the prefix of the other keys.
+pub(super) const KEY: &str = "restore";
+const HAS_DATA_KEY: &str = "restore:has-data";
+const EXPECTED_PREFIX: &str = "restore:expected:";
+
+/// The state of the last restore of the whole cluster.
+#[derive(Debug, Default)]
+pub struct RestoreState {
+    id: AtomicU64,
+    is_incomplete: AtomicBool,
+    /// Set in the global engine if the configuration requires a restore.
+    is_required: AtomicBool,
+    /// Set in a placement's engine. It is lost together with the placement's data.
+    has_data: AtomicBool,
+    /// Set if this engine was still closed after it had caught up with its leader.
+    pub is_closure_confirmed: AtomicBool,
+    /// Set in the global engine to the placements that must not serve requests without their data.
+    expected: RwLock<BTreeSet<PlacementId>>,
+}
+
+impl RestoreState {
+    /// Returns the write that changes the state in all regions.
+    pub fn write(id: u64, is_incomplete: bool) -> WriteRequest {
+        iam_values::put(KEY, &(id, is_incomplete))
+    }
+
+    /// Returns the ID of the restore, or 0 if there was none. It is part of the cluster's identity, so
+    /// the session tokens and cursors of the original cluster are rejected even if the name is reused.
+    pub fn id(&self) -> u64 {
+        self.id.load(Ordering::Acquire)
+    }
+
+    /// Returns the write with which a placement's engine records that it has its data.
+    pub fn confirm_data() -> WriteRequest {
+        iam_values::put(HAS_DATA_KEY, &true)
+    }
+
+    /// Returns whether this engine has confirmed its data, or has started to restore it.
+    pub fn has_data(&self) -> bool {
+        self.id() != 0 || self.has_data.load(Ordering::Acquire)
+    }
+
+    /// Returns the write with which the global engine changes [`Self::expects_data`].
+    pub fn expect_data(placement: PlacementId, is_expected: bool) -> WriteRequest {
+        iam_values::put(
+            &format!("{EXPECTED_PREFIX}{placement}"),
+            &(placement, is_expected),
+        )
+    }
+
+    /// Returns whether a placement is closed unless its engine [has data](Self::has_data).
+    pub fn expects_data(&self, placement: PlacementId) -> bool {
+        self.expected.read().contains(&placement)
+    }
+
+    /// Closes the cluster until a restore has started.
+    pub fn require(&self) {
+        self.is_required.store(true, Ordering::Release);
+    }
+
+    /// Fails if a restore is required, and none has started.
+    pub fn check_started(&self) -> Result<(), RequestError> {
+        if self.is_required.load(Ordering::Acquire) && self.id() == 0 {
+            return Err(RequestError::unavailable(
+                "this cluster has not been restored from its backup: run `atoll backup restore --all`, \
+                 or remove restore_required from regions.toml to use it without that data",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Fails while the cluster has only part of its data.
+    pub fn check_complete(&self) -> Result<(), RequestError> {
+        match self.is_incomplete.load(Ordering::Acquire) {
+            false => Ok(()),
+            true => Err(RequestError::unavailable(
+                "the restore of this cluster from a backup has not finished: see `atoll backup jobs`",
+            )),
+        }
+    }
+}
+
+impl Catalog for RestoreState {
+    fn namespace(&self) -> Namespace {
+        Namespace::iam()
+    }
+
+    fn apply_record(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
+        if record.key.as_str() == KEY
+            && let Some((id, is_incomplete)) = iam_values::decode(row)?
+        {
+            self.is_incomplete.store(is_incomplete, Ordering::Release);
+            self.id.store(id, Ordering::Release);
+        } else if record.key.as_str() == HAS_DATA_KEY {
+            self.has_data
+                .store(iam_values::decode(row)? == Some(true), Ordering::Release);
+        } else if record.key.as_str().starts_with(EXPECTED_PREFIX)
+            && let Some((placement, is_expected)) = iam_values::decode::<(PlacementId, bool)>(row)?
+        {
+            if is_expected {
+                self.expected.write().insert(placement);
+            } else {
+                self.expected.write().remove(&placement);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,279 @@
+//! Maintains the outbound connection to one node, reconnecting when it is lost.
+//!
+//! When a restarted peer dials this node, this node dials back immediately. Otherwise the peer
+//! could not count toward a quorum for several seconds, for any of these reasons:
+//!
+//! - The dialer is backing off.
+//! - A dial attempt that started while the peer was down is waiting to retransmit.
+//! - The old connection has not timed out yet. A killed process does not close its connections.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_core::format::messages::Introduction;
+use atoll_core::model::cluster::hubs::routes::{PeerNode, Route};
+use atoll_runtime::env::clock::Clock;
+use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::env::error_chain;
+use atoll_runtime::env::link::{Connection, DialTarget, Stream};
+use atoll_runtime::supervision::{Activity, Failure};
+use futures_util::future::join;
+use tokio::time::{sleep, timeout};
+
+use crate::rpc::boot_ids::BootIds;
+use crate::rpc::connection::PeerConnection;
+use crate::rpc::error::ConnectionError;
+use crate::rpc::handshake::Handshaker;
+use crate::rpc::serve::Listener;
+use crate::rpc::service::PeerService;
+use crate::rpc::tunnel::Tunnels;
+use crate::rpc::{callbacks, region_lists};
+
+/// Time that a connection must stay up before the reconnect backoff resets.
+const BACKOFF_RESET_MS: u64 = 10_000;
+/// Initial backoff. Short, because a restarting node returns within seconds and its peers are
+/// waiting for it.
+const BACKOFF_MS_MIN: u64 = 100;
+/// Maximum backoff within a region, where one handshake per second is cheap.
+const BACKOFF_MS_MAX: u64 = 1000;
+/// Maximum backoff between regions.
+const CROSS_REGION_BACKOFF_MS_MAX: u64 = 5000;
+/// Minimum time that a dial attempt runs before it can be aborted and retried because the peer has
+/// restarted. Prevents nodes that start together from aborting each other's attempts.
+const DIAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
+/// Minimum time that a cross-region dial attempt runs before it can be aborted and retried because
+/// the peer has restarted.
+const CROSS_REGION_DIAL_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// Delay before redialing a peer that has paused the link.
+const REMOTE_PAUSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks of whether a link paused by the local region has been resumed.
+const LOCAL_PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Dials one node.
+pub(super) struct Dialer {
+    pub(super) handshaker: Arc<Handshaker>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) entropy: Arc<dyn Entropy>,
+    pub(super) listener: Arc<Listener>,
+    pub(super) boot_ids: Arc<BootIds>,
+    pub(super) service: Arc<dyn PeerService>,
+    pub(super) target: DialTarget,
+    /// Set if the target is reached through hubs.
+    pub(super) tunnels: Option<Arc<Tunnels>>,
+    pub(super) peer: Arc<PeerConnection>,
+}
+
+/// Closes the connection and fails its calls when the session ends, even on cancellation or panic.
+struct SessionGuard<'a> {
+    dialer: &'a Dialer,
+    connection: Arc<dyn Connection>,
+    error: ConnectionError,
+}
+
+impl Drop for SessionGuard<'_> {
+    fn drop(&mut self) {
+        let reason = error_chain(&self.error);
+        self.connection.close(self.error.close_code(), &reason);
+        if !self.error.is_local_close() {
+            let PeerNode { region, node } = self.dialer.node();
+            tracing::warn!(local = %self.dialer.handshaker.local.node, peer = %region, %node, error = %reason, "link to peer is down");
+        }
+        self.dialer.on_disconnected(&self.error, &reason);
+    }
+}
+
+impl Dialer {
+    fn node(&self) -> PeerNode {
+        PeerNode::from(&self.target)
+    }
+
+    /// Connects and reconnects until canceled. Connection errors are reported to the service and do
+    /// not count as failures of the activity.
+    pub(super) async fn run(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let (local, PeerNode { region, node }) = (self.handshaker.local.node, self.node());
+        let (max_ms, grace_period) = match region == self.handshaker.local.region {
+            true => (BACKOFF_MS_MAX, DIAL_GRACE_PERIOD),
+            false => (CROSS_REGION_BACKOFF_MS_MAX, CROSS_REGION_DIAL_GRACE_PERIOD),
+        };
+        // Track consecutive failures, and the last logged error to suppress duplicates.
+        let (mut failures, mut logged) = (0_u32, None);
+        loop {
+            while self.service.is_paused(&self.node()) {
+                sleep(LOCAL_PAUSE_POLL_INTERVAL).await;
+            }
+            let boot = self.boot_ids.get(self.node());
+            let restarted = || self.boot_ids.wait_for_restart(self.node(), boot);
+            let route = self
+                .tunnels
+                .as_ref()
+                .and_then(|tunnels| tunnels.route(self.node()));
+            let rerouted = || self.wait_for_route(|current| current != route);
+            let connected = tokio::select! {
+                biased;
+                connected = self.dial(route.as_ref()) => connected,
+                () = rerouted() => continue,
+                _ = join(restarted(), sleep(grace_period)) => continue,
+            };
+            let is_paused_by_peer = match self.handshake(connected).await {
+                Ok((connection, control, remote)) => {
+                    tracing::info!(%local, peer = %region, %node, "link to peer is up");
+                    logged = None;
+                    let since = self.clock.tick();
+                    let is_paused = self
+                        .run_session(connection, control, &remote, boot, route.as_ref())
+                        .await;
+                    // Keep backing off if connections repeatedly fail right after the handshake.
+                    if self.clock.tick().millis_since(since) >= BACKOFF_RESET_MS {
+                        failures = 0;
+                    }
+                    is_paused
+                }
+                Err(error) => {
+                    let reason = error_chain(&error);
+                    self.on_disconnected(&error, &reason);
+                    // Deduplicate by message, not by attempt count: a peer that was unreachable at
+                    // first may later give a reason for rejecting the connection.
+                    if logged.as_ref() != Some(&reason) {
+                        tracing::warn!(%local, peer = %region, %node, error = %reason, "failed to connect to peer; retrying");
+                        logged = Some(reason);
+                    }
+                    error.is_paused_by_peer()
+                }
+            };
+            let pause = match is_paused_by_peer {
+                true => REMOTE_PAUSE_RETRY_INTERVAL,
+                false => backoff(failures, max_ms, self.entropy.next_u64()),
+            };
+            failures = tokio::select! {
+                biased;
+                () = rerouted() => 0,
+                _ = timeout(pause, restarted()) => failures.saturating_add(1),
+            };
+        }
+    }
+
+    async fn dial(&self, route: Option<&Route>) -> Result<Arc<dyn Connection>, ConnectionError> {
+        match &self.tunnels {
+            Some(tunnels) => Box::pin(tunnels.dial(self.node(), route)).await,
+            None => Ok(Box::pin(self.listener.callbacks.dial(&self.target)).await?),
+        }
+    }
+
+    /// Waits until the route to the target satisfies `condition`. Never completes for a neighbor.
+    async fn wait_for_route(&self, condition: impl Fn(Option<Route>) -> bool) {
+        match &self.tunnels {
+            Some(tunnels) => tunnels.wait_until(|| condition(tunnels.route(self.node()))).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    async fn handshake(
+        &self,
+        connected: Result<Arc<dyn Connection>, ConnectionError>,
+    ) -> Result<(Arc<dyn Connection>, Stream, Introduction), ConnectionError> {
+        let connection = connected?;
+        match self.handshaker.initiate(connection.as_ref()).await {
+            Ok((control, remote)) => Ok((connection, control, remote)),
+            Err(error) => {
+                let error = error.with_close_reason(connection.as_ref()).await;
+                connection.close(error.close_code(), &error_chain(&error));
+                Err(error)
+            }
+        }
+    }
+
+    /// Drives a connection until it closes. Returns whether an operator of the remote region paused
+    /// the link. `boot` is the boot ID from the peer's last inbound connection, read before this
+    /// connection was dialed.
+    async fn run_session(
+        &self,
+        connection: Arc<dyn Connection>,
+        control: Stream,
+        remote: &Introduction,
+        mut boot: Option<u64>,
+        route: Option<&Route>,
+    ) -> bool {
+        // Without an alternative, keep the tunnel, because its hubs may only be slow.
+        let rerouted = self.wait_for_route(|current| current.is_some() && current.as_ref() != route);
+        let peer_restarted = async {
+            loop {
+                boot = self.boot_ids.wait_for_restart(self.node(), boot).await;
+                if boot != Some(remote.boot_id) {
+                    break;
+                }
+            }
+        };
+        let pushing_lists = async {
+            match (&self.handshaker.regions, &remote.regions) {
+                (Some(table), Some(list)) => {
+                    region_lists::push(table, connection.as_ref(), list.epoch()).await
+                }
+                _ => std::future::pending().await,
+            }
+        };
+        let mut guard = SessionGuard {
+            dialer: self,
+            connection: Arc::clone(&connection),
+            error: ConnectionError::Stopping,
+        };
+        let result = tokio::select! {
+            // The order matters. The connection's close reason is more informative than a stream
+            // error. The service must also see the peer's identity before any request is sent, so
+            // that a node with a replaced disk cannot respond as its former Raft member.
+            biased;
+            error = connection.closed() => Err(error.into()),
+            () = peer_restarted => Err(ConnectionError::Restarted),
+            () = rerouted => Err(ConnectionError::Rerouted),
+            result = self.service.run_outbound(remote, &connection, control) => result,
+            result = self.peer.run(&connection) => result,
+            result = callbacks::serve(&self.listener, &self.target, connection.as_ref()) => result,
+            never = pushing_lists => Ok(never),
+            never = Box::pin(self.probe_address()) => Ok(never),
+        };
+        let Err(error) = result;
+        guard.error = error.with_close_reason(connection.as_ref()).await;
+        guard.error.is_paused_by_peer()
+    }
+
+    /// Keeps the status of a link that depends on callbacks up to date.
+    async fn probe_address(&self) -> Infallible {
+        if let (Some(table), None) = (&self.handshaker.regions, &self.tunnels)
+            && let Some(link) = table.peers.link(&self.node())
+        {
+            self.listener.callbacks.probe(link).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Reports a lost connection or a failed connection attempt.
+    fn on_disconnected(&self, error: &ConnectionError, reason: &str) {
+        self.service.on_outbound_error(&self.node(), error);
+        self.peer.set_disconnected(reason);
+    }
+}
+
+/// Returns the exponential backoff after `failures` consecutive failures. Half of the delay is
+/// jitter, so that nodes do not retry in lockstep.
+fn backoff(failures: u32, max_ms: u64, random: u64) -> Duration {
+    let longest = BACKOFF_MS_MIN
+        .saturating_mul(1_u64 << failures.min(10))
+        .min(max_ms);
+    let half = longest / 2;
+    Duration::from_millis(half + random % (half + 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_grows_to_limit_with_jitter() {
+        let delays =
+            |failures| [0, 49, 50, 500].map(|random| backoff(failures, BACKOFF_MS_MAX, random).as_millis());
+        assert_eq!(delays(0), [50, 99, 100, 91]);
+        for failures in [4, 10, 11, u32::MAX] {
+            assert_eq!(delays(failures), [500, 549, 550, 1000]);
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Passes requests from other nodes up to the coordinator.
+
+use std::sync::{OnceLock, Weak};
+
+use async_trait::async_trait;
+use atoll_core::format::codec::DecodeError;
+use atoll_core::format::relay::RelayOutcome;
+use atoll_core::format::requests::encode_response;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_runtime::env::error_chain;
+use atoll_runtime::env::link::Stream;
+use bytes::Bytes;
+
+use crate::rpc::error::HandlerError;
+
+/// Handles requests from nodes of any region in the same way as client requests.
+#[async_trait]
+pub trait PeerRequestHandler: Send + Sync + 'static {
+    /// Executes an encoded request within its timeout and returns the encoded response. Dropping
+    /// the future does not undo its writes.
+    async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError>;
+
+    /// Serves the stream of an HTTP request from a region outside the request's placement.
+    async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], stream: Stream);
+}
+
+/// Holds the node's [`PeerRequestHandler`] once the node is serving. The reference is weak because
+/// the handler owns components that own this slot.
+#[derive(Default)]
+pub struct RequestHandlerSlot(OnceLock<Weak<dyn PeerRequestHandler>>);
+
+impl RequestHandlerSlot {
+    /// Installs the handler. Only the first call has an effect.
+    pub fn set(&self, handler: Weak<dyn PeerRequestHandler>) {
+        let _ = self.0.set(handler);
+    }
+
+    /// Passes a proxied request to the handler, or rejects the request if there is no handler.
+    pub async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], mut stream: Stream) {
+        match self.0.get().and_then(Weak::upgrade) {
+            Some(handler) => handler.serve_proxied(from, sealed, stream).await,
+            None => drop(
+                stream
+                    .sender
+                    .send(encode_response(&RelayOutcome::NotServing))
+                    .await,
+            ),
+        }
+    }
+
+    /// Passes an encoded request to the handler. Used for requests on both multiplexed and
+    /// dedicated streams.
+    pub async fn execute(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, HandlerError> {
+        let handler = self.0.get().and_then(Weak::upgrade);
+        let handler =
+            handler.ok_or_else(|| HandlerError("this node is starting or shutting down".to_owned()))?;
+        let result = handler.handle_peer_request(from, request).await;
+        result.map_err(|error| HandlerError(error_chain(&error)))
+    }
+}

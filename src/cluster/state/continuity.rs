@@ -1,0 +1,79 @@
+//! The evidence that a region still has all writes that it acknowledged before a restart
+//! (decision 0106).
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use atoll_core::model::ids::{Incarnation, PartitionId};
+use parking_lot::RwLock;
+
+/// Tracks whether a rollback of one engine's store has been ruled out. Lives as long as the store
+/// is open, because a disk cannot be restored during a configuration reload.
+#[derive(Debug, Default)]
+pub struct Continuity {
+    is_intact: AtomicBool,
+    is_new: bool,
+    has_torn_log: bool,
+    /// The incarnation in which each partition was found to have all earlier writes.
+    verified: RwLock<BTreeMap<PartitionId, Incarnation>>,
+    /// The incarnation in which this node last fetched the votes of other regions.
+    votes_recovered_in: RwLock<Option<Incarnation>>,
+}
+
+impl Continuity {
+    /// Returns the state of a newly created store, which has acknowledged nothing.
+    pub fn new_store() -> Self {
+        Self {
+            is_intact: AtomicBool::new(true),
+            is_new: true,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the state of a store whose write-ahead log ended in an incomplete record.
+    pub fn torn_log() -> Self {
+        Self {
+            has_torn_log: true,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether this process created the store, which rules out a restore.
+    pub fn is_new(&self) -> bool {
+        self.is_new
+    }
+
+    /// Returns whether the store has every committed write that it has acknowledged.
+    pub fn is_intact(&self) -> bool {
+        self.is_intact.load(Ordering::Acquire)
+    }
+
+    pub fn mark_intact(&self) {
+        self.is_intact.store(true, Ordering::Release);
+    }
+
+    /// Returns whether the store lost the end of its log and has not been found intact since.
+    pub fn is_suspect(&self) -> bool {
+        self.has_torn_log && !self.is_intact()
+    }
+
+    pub fn is_verified(&self, partition: PartitionId, incarnation: Incarnation) -> bool {
+        self.verified.read().get(&partition) == Some(&incarnation)
+    }
+
+    pub fn mark_verified(&self, partition: PartitionId, incarnation: Incarnation) {
+        self.verified.write().insert(partition, incarnation);
+    }
+
+    pub fn has_recovered_votes(&self, incarnation: Incarnation) -> bool {
+        *self.votes_recovered_in.read() == Some(incarnation)
+    }
+
+    pub fn mark_votes_recovered(&self, incarnation: Incarnation) {
+        *self.votes_recovered_in.write() = Some(incarnation);
+    }
+
+    pub fn verified(&self) -> BTreeMap<PartitionId, Incarnation> {
+        self.verified.read().clone()
+    }
+}

@@ -1,0 +1,400 @@
+//! The region list that this node follows, and the remote regions that it links to.
+
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use atoll_core::model::causality::stability::MemberVector;
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::cluster::region_list::{Epoch, MemberState, RegionList, Secondary};
+use atoll_core::model::ids::{PartitionId, RegionId};
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::link::Connection;
+use tokio::sync::Notify;
+
+use crate::state::feature_levels::FeatureLevels;
+use crate::state::link::Link;
+use crate::state::peer_region::PeerRegion;
+use crate::state::routing::Routing;
+use crate::state::signal::{ChangeNotifier, Subscription};
+use crate::state::takeover::AutoTakeoverState;
+
+/// Number of missed heartbeats after which a peer is considered unreachable.
+const MISSED_HEARTBEATS_MAX: u32 = 5;
+/// Minimum time without a message after which requests avoid a node. With a short heartbeat
+/// interval, a single retransmission can outlast several heartbeats.
+const UNRESPONSIVE_MS_MIN: u64 = 1500;
+/// Number of round trips by which repeated packet loss can delay a heartbeat.
+const RETRANSMISSION_ROUND_TRIPS: u32 = 4;
+
+/// The region list and the remote regions of one epoch.
+pub struct PeerEpoch {
+    pub list: Arc<RegionList>,
+    /// State of the local region, or `None` if it is waiting to be added.
+    pub local_state: Option<MemberState>,
+    local: RegionId,
+    /// Settings of the local region in `list`, or `None` if it is a primary.
+    secondary: Option<Secondary>,
+    /// The remote voters, followed by the remote learners.
+    regions: Vec<Arc<PeerRegion>>,
+    voter_count: usize,
+    next: OnceLock<Box<PeerEpoch>>,
+}
+
+impl PeerEpoch {
+    /// `regions` must be the linked regions of `list`, except for `local`.
+    pub fn new(local: RegionId, list: Arc<RegionList>, mut regions: Vec<Arc<PeerRegion>>) -> Self {
+        regions.sort_by_key(|peer| !list.is_voter(&peer.region()));
+        Self {
+            local,
+            local_state: list.state(&local),
+            secondary: list.secondary(&local),
+            voter_count: regions.partition_point(|peer| list.is_voter(&peer.region())),
+            list,
+            regions,
+            next: OnceLock::new(),
+        }
+    }
+
+    /// Returns the remote voters and learners.
+    pub fn regions(&self) -> &[Arc<PeerRegion>] {
+        &self.regions
+    }
+
+    /// Returns the remote regions that count in global quorums.
+    pub fn voters(&self) -> &[Arc<PeerRegion>] {
+        if mutation::is_on(Mutation::LearnerInQuorum) {
+            return &self.regions;
+        }
+        &self.regions[..self.voter_count]
+    }
+
+    /// Returns whether the local region counts in global quorums.
+    pub fn is_local_voter(&self) -> bool {
+        self.local_state.is_some_and(MemberState::is_voter)
+    }
+
+    /// Explains why the region `local` serves no requests yet, or returns `None` if it has joined.
+    pub fn join_status(&self, local: RegionId) -> Option<String> {
+        match self.local_state {
+            None => self.list.exclusion(&local),
+            Some(MemberState::Joining) => Some(format!(
+                "region {local} is joining the cluster and serves requests once it has caught up"
+            )),
+            Some(_) => None,
+        }
+    }
+
+    /// Returns the number of remote voters that complete a majority.
+    pub fn remote_quorum(&self) -> usize {
+        self.list.majority() - usize::from(self.is_local_voter())
+    }
+}
+
+/// The other regions and the links to their nodes. Dereferences to the voters and learners of the
+/// current epoch. Use [`Self::current`] to read several values from the same epoch.
+pub struct PeerRegions {
+    /// Head of an append-only chain of the epochs since startup. Membership changes are rare, and
+    /// keeping old epochs lets requests borrow the current epoch without locking.
+    first: PeerEpoch,
+    advanced: ChangeNotifier,
+    timeout_ms: u64,
+    clock: Arc<ClusterClock>,
+    /// Notified when a peer sends an acknowledgment, and when the epoch changes.
+    pub acknowledged: Notify,
+    pub routing: Routing,
+    pub takeover: AutoTakeoverState,
+    pub levels: Arc<FeatureLevels>,
+    /// In a placement engine, the global engine's regions, which determine the roles.
+    global: OnceLock<Arc<PeerRegions>>,
+}
+
+impl PeerRegions {
+    pub fn new(
+        first: PeerEpoch,
+        heartbeat_interval: Duration,
+        clock: Arc<ClusterClock>,
+        levels: Arc<FeatureLevels>,
+    ) -> Self {
+        let timeout = heartbeat_interval * MISSED_HEARTBEATS_MAX;
+        Self {
+            advanced: ChangeNotifier::default(),
+            first,
+            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+            clock,
+            acknowledged: Notify::new(),
+            routing: Routing::default(),
+            takeover: AutoTakeoverState::default(),
+            levels,
+            global: OnceLock::new(),
+        }
+    }
+
+    /// Creates the peers of `local` in a cluster whose regions are all active.
+    #[cfg(test)]
+    pub fn all_active(
+        local: RegionId,
+        regions: Vec<Arc<PeerRegion>>,
+        heartbeat_interval: Duration,
+        clock: Arc<ClusterClock>,
+    ) -> Self {
+        use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
+
+        let ids = regions.iter().map(|peer| peer.region()).chain([local]);
+        let list = RegionList::provisional(ids.map(|id| (id, Vec::new()))).recorded();
+        Self::new(
+            PeerEpoch::new(local, Arc::new(list), regions),
+            heartbeat_interval,
+            clock,
+            Arc::new(FeatureLevels::new(
+                LevelState::finalized(FeatureLevel::LATEST),
+                FeatureLevel::LATEST,
+            )),
+        )
+    }
+
+    /// Returns the latest epoch.
+    pub fn current(&self) -> &PeerEpoch {
+        let mut current = &self.first;
+        while let Some(next) = current.next.get() {
+            current = next;
+        }
+        current
+    }
+
+    /// Makes `next` the current epoch. Calls must not overlap.
+    pub(super) fn advance(&self, next: PeerEpoch) {
+        let is_appended = self.current().next.set(Box::new(next)).is_ok();
+        assert!(is_appended, "epochs must advance one at a time");
+        self.advanced.notify();
+        self.acknowledged.notify_waiters();
+    }
+
+    /// Subscribes to changes of the epoch.
+    pub fn subscribe(&self) -> Subscription {
+        self.advanced.subscribe()
+    }
+
+    /// Waits until this node follows a later list than that of `epoch`.
+    pub async fn wait_for_epoch_after(&self, epoch: Epoch) {
+        let mut changes = self.subscribe();
+        while self.list().epoch() <= epoch {
+            changes.changed().await;
+        }
+    }
+
+    pub fn list(&self) -> &Arc<RegionList> {
+        &self.current().list
+    }
+
+    /// Returns whether the region list defines any placement.
+    pub fn has_placements(&self) -> bool {
+        !self.list().placements().is_empty()
+    }
+
+    /// Returns the state of the local region, or `None` if it is waiting to be added.
+    pub fn local_state(&self) -> Option<MemberState> {
+        self.current().local_state
+    }
+
+    /// Returns the remote regions that count in global quorums.
+    pub fn voters(&self) -> &[Arc<PeerRegion>] {
+        self.current().voters()
+    }
+
+    /// Returns the time without a heartbeat after which a peer is considered unreachable. It spans
+    /// several intervals to tolerate a late packet.
+    pub fn timeout_ms(&self) -> u64 {
+        self.timeout_ms
+    }
+
+    /// Returns whether a node is connected and has sent a message recently. A connection stays open
+    /// for a while after its peer has failed.
+    pub fn is_responsive(&self, link: &Link) -> bool {
+        let timeout_ms = self.timeout_ms.max(UNRESPONSIVE_MS_MIN);
+        link.outbound().is_some() && link.is_reachable(self.clock.tick(), timeout_ms)
+    }
+
+    /// Like [`Self::is_responsive`], but for callers that must not skip a healthy node. Tolerates
+    /// repeated packet loss, and messages that are still unread after a pause of this process.
+    pub fn may_respond(&self, link: &Link) -> bool {
+        let Some(connection) = link.outbound() else {
+            return false;
+        };
+        let now = self.clock.tick();
+        let retransmissions = connection.round_trip() * RETRANSMISSION_ROUND_TRIPS;
+        let delay_ms = u64::try_from(retransmissions.as_millis()).unwrap_or(u64::MAX);
+        let timeout_ms = self.timeout_ms.max(UNRESPONSIVE_MS_MIN) + delay_ms.min(UNRESPONSIVE_MS_MIN);
+        link.is_reachable(now, timeout_ms) || !link.confirm_silence(now)
+    }
+
+    /// Returns `false` if a region is known to be unable to serve `partition`: its links are paused,
+    /// or it has no responsive leader and neither a reconnection nor an election explains that.
+    pub fn may_serve(&self, peer: &PeerRegion, partition: PartitionId) -> bool {
+        let now = self.clock.tick();
+        let timeout_ms = self.timeout_ms.max(UNRESPONSIVE_MS_MIN);
+        let mut is_alive = false;
+        let mut has_changed = false;
+        let mut is_undecided = false;
+        for link in peer.links() {
+            if link.leads().contains(partition) && self.may_respond(link) {
+                return true;
+            }
+            let is_reachable = link.is_reachable(now, timeout_ms);
+            is_alive |= is_reachable;
+            has_changed |= link.has_just_changed(now, timeout_ms);
+            is_undecided |= link.is_reconnecting(now) || !(is_reachable || link.confirm_silence(now));
+        }
+        !peer.is_paused_at_either_end() && (is_undecided || (is_alive && has_changed))
+    }
+
+    /// Returns whether a region has no responsive node.
+    pub fn is_down(&self, peer: &PeerRegion) -> bool {
+        !peer.links().iter().any(|link| self.is_responsive(link))
+    }
+
+    /// Returns the size of a majority of all voters, including the local region.
+    pub fn majority(&self) -> usize {
+        self.list().majority()
+    }
+
+    /// Returns the links to all nodes of all peer regions.
+    pub fn links(&self) -> impl Iterator<Item = &Arc<Link>> + Clone {
+        self.iter().flat_map(|peer| peer.links())
+    }
+
+    /// Returns the changes that each region has applied in a partition, as input for
+    /// [`Stability`](atoll_core::model::causality::stability::Stability).
+    pub fn applied_reports(&self, partition: PartitionId) -> Vec<MemberVector> {
+        let (now, current) = (self.clock.tick(), self.current());
+        let linked = current.regions().iter().map(|peer| {
+            let watermark = peer.current_watermark(partition, now, self.timeout_ms);
+            (peer.region(), watermark)
+        });
+        // Changes from a region that is being evicted can still arrive through other regions.
+        let evicting = current
+            .list
+            .changing()
+            .filter(|entry| entry.state == MemberState::Evicting);
+        linked.chain(evicting.map(|entry| (entry.id, None))).collect()
+    }
+
+    /// Derives the roles of a placement's regions from `global`. The placement's list stores no
+    /// roles, so a promotion does not need a majority of the placement.
+    pub fn inherit_roles(&self, global: &Arc<Self>) {
+        self.global.get_or_init(|| Arc::clone(global));
+    }
+
+    /// Returns the settings of the local region if it is a secondary.
+    pub fn secondary(&self) -> Option<Secondary> {
+        let current = self.current();
+        match self.global.get() {
+            Some(_) => self.secondary_of(current.local),
+            None => current.secondary,
+        }
+    }
+
+    /// Returns the settings of `region` if it is a secondary.
+    pub fn secondary_of(&self, region: RegionId) -> Option<Secondary> {
+        let Some(global) = self.global.get() else {
+            return self.list().secondary(&region);
+        };
+        global
+            .secondary_of(region)
+            .filter(|_| !self.primaries_for(region).is_empty())
+    }
+
+    /// Returns the regions to which `region` forwards writes, in order of preference.
+    pub fn primaries_for(&self, region: RegionId) -> Vec<RegionId> {
+        match self.global.get() {
+            Some(global) => global.list().primaries_within(self.list(), region),
+            None => self.list().primaries_for(region).collect(),
+        }
+    }
+
+    /// Returns `region` if it is a primary, and otherwise its first choice among the primaries.
+    pub fn primary_of(&self, region: RegionId) -> RegionId {
+        self.primaries_for(region).first().copied().unwrap_or(region)
+    }
+
+    /// Returns whether this node forwards the writes of its clients to a primary.
+    pub fn forwards_writes(&self) -> bool {
+        self.secondary().is_some() && !self.takeover.is_active()
+    }
+
+    /// Returns the first primary of the region `secondary` that has a reachable leader for
+    /// `partition`. A region that is resyncing or has lost its quorum has no such leader.
+    pub fn available_primary(&self, secondary: RegionId, partition: PartitionId) -> Option<RegionId> {
+        let now = self.clock.tick();
+        let leads = |link: &Arc<Link>| {
+            link.leads().contains(partition)
+                && link.last_ping().is_some()
+                && link.is_reachable(now, self.timeout_ms)
+                && link.outbound().is_some()
+        };
+        let mut primaries = self.primaries_for(secondary).into_iter();
+        primaries.find(|id| self.region(id).is_some_and(|peer| peer.links().iter().any(leads)))
+    }
+
+    /// Returns the peer region with the given ID.
+    pub fn region(&self, region: &RegionId) -> Option<&Arc<PeerRegion>> {
+        self.iter().find(|peer| peer.region() == *region)
+    }
+
+    /// Returns the link to a node of another region.
+    pub fn link(&self, peer: &PeerNode) -> Option<&Arc<Link>> {
+        self.region(&peer.region)?.link(&peer.node)
+    }
+
+    /// Returns whether heartbeats arrive from the node at the other end of `connection`. A
+    /// connection stays open for several seconds after its link has failed.
+    pub fn is_alive(&self, connection: &dyn Connection) -> bool {
+        let peer = connection.peer();
+        let link = self
+            .region(&peer.region)
+            .and_then(|region| region.link(&peer.node));
+        link.is_some_and(|link| link.is_reachable(self.clock.tick(), self.timeout_ms))
+    }
+
+    /// Iterates over the regions that are reachable and whose links are neither paused nor
+    /// quarantined.
+    pub fn shipping(&self) -> impl Iterator<Item = &Arc<PeerRegion>> {
+        let now = self.clock.tick();
+        self.iter().filter(move |peer| {
+            peer.is_reachable(now, self.timeout_ms)
+                && !peer.is_paused_at_either_end()
+                && !peer.is_quarantined(now)
+        })
+    }
+
+    /// Returns whether `region` is one of the [`Self::shipping`] regions.
+    pub fn is_shipping(&self, region: RegionId) -> bool {
+        self.shipping().any(|peer| peer.region() == region)
+    }
+
+    /// Returns the changes to `partition` that reachable nodes in other regions have applied.
+    pub fn reachable_changes(&self, partition: PartitionId) -> VersionVector {
+        let mut changes = VersionVector::new();
+        for peer in self.shipping() {
+            let watermark = peer.current_watermark(partition, self.clock.tick(), self.timeout_ms);
+            changes.merge(&watermark.unwrap_or_default());
+        }
+        changes
+    }
+
+    /// Returns the connections for sending requests to another region, best first.
+    pub fn connections(&self, region: &RegionId) -> Vec<Arc<dyn Connection>> {
+        let peer_connections = |peer: &Arc<PeerRegion>| peer.connections(self.clock.tick(), self.timeout_ms);
+        self.region(region).map(peer_connections).unwrap_or_default()
+    }
+}
+
+impl Deref for PeerRegions {
+    type Target = [Arc<PeerRegion>];
+
+    fn deref(&self) -> &Self::Target {
+        self.current().regions()
+    }
+}

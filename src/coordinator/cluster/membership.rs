@@ -1,0 +1,453 @@
+//! Changes the cluster's region list by agreement among a majority of regions (decision 0064).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::rpc::region_lists;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::node_table::NodeTable;
+use atoll_cluster::state::peer_region::PeerRegion;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::region_table::RegionTable;
+use atoll_core::format::agreement::{REGIONS, REGIONS_FORCED};
+use atoll_core::format::region_list::{decode_region_list, encode_region_list};
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::cluster::region_list::{Epoch, RegionList, RegionListError};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{PartitionId, RegionId};
+use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_replication::multiraft::RaftHandles;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::link::Connection;
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::cluster::agreement::{Agreement, AgreementOutcome, Decision};
+use crate::cluster::digest::region_digest;
+use crate::consistency::global_quorum::query_region_vectors;
+use crate::request::executor::Executor;
+use crate::request::replicas::Replicas;
+
+/// Interval between checks of a condition that depends on other regions.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum wait for one node to persist the list. Allows for a round trip and a slow fsync.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time that a forced change waits for a majority. Allows for a handshake and a first heartbeat.
+const FORCE_GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+/// The version vector of every partition.
+pub type Vectors = BTreeMap<PartitionId, VersionVector>;
+
+/// A node's response to a new region list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Receipt {
+    Persisted,
+    /// The node is connected, but did not persist the list in time.
+    Failed,
+    Unreachable,
+}
+
+/// The voters that decide a change if a majority is not available.
+#[derive(Debug, Clone, Copy)]
+enum Fallback<'a> {
+    None,
+    Reachable,
+    /// The voters among these regions.
+    Among(&'a [RegionId]),
+}
+
+/// Proposes and publishes changes to the region list.
+pub struct RegionListManager {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub peers: Arc<PeerRegions>,
+    pub nodes: Arc<NodeTable>,
+    pub groups: Arc<GroupTable>,
+    pub region_table: Arc<RegionTable>,
+    /// `None` in a single-node region.
+    pub raft: Option<RaftHandles>,
+    pub replicas: Arc<Replicas>,
+    pub agreement: Arc<Agreement>,
+    pub executor: Arc<Executor>,
+}
+
+impl RegionListManager {
+    /// Applies `transition` to the latest list, and returns the new list once a majority of the
+    /// voters has chosen it. If another change is chosen first, `transition` is applied again to
+    /// the result of that change.
+    ///
+    /// # Errors
+    /// Fails if the transition is not valid, the local region is not a voter, or no majority has
+    /// responded by `deadline`.
+    pub async fn change(
+        &self,
+        deadline: Instant,
+        transition: impl Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync,
+    ) -> Result<Arc<RegionList>, RequestError> {
+        Box::pin(self.decide(deadline, Fallback::None, &transition)).await
+    }
+
+    /// Like [`Self::change`], but if no majority of the voters is reachable, the reachable voters
+    /// decide alone. This splits the cluster if the other regions are still running.
+    pub async fn force_change(
+        &self,
+        deadline: Instant,
+        transition: impl Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync,
+    ) -> Result<Arc<RegionList>, RequestError> {
+        Box::pin(self.decide(deadline, Fallback::Reachable, &transition)).await
+    }
+
+    /// Like [`Self::change`], but if the voters among `remaining` are not a majority, they decide
+    /// alone. All other regions must be permanently unable to connect.
+    pub async fn change_among(
+        &self,
+        remaining: &[RegionId],
+        deadline: Instant,
+        transition: impl Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync,
+    ) -> Result<Arc<RegionList>, RequestError> {
+        Box::pin(self.decide(deadline, Fallback::Among(remaining), &transition)).await
+    }
+
+    /// Returns the minority that decides in place of the voters of `list`, if any.
+    async fn minority(
+        &self,
+        list: &RegionList,
+        fallback: Fallback<'_>,
+        deadline: Instant,
+    ) -> Option<Vec<RegionId>> {
+        match fallback {
+            Fallback::None => None,
+            Fallback::Reachable => self.lasting_minority(list, deadline).await,
+            Fallback::Among(regions) => {
+                let voters: Vec<RegionId> = list.voters().filter(|id| regions.contains(id)).collect();
+                (voters.len() < list.majority()).then_some(voters)
+            }
+        }
+    }
+
+    async fn decide(
+        &self,
+        deadline: Instant,
+        fallback: Fallback<'_>,
+        transition: &(dyn Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync),
+    ) -> Result<Arc<RegionList>, RequestError> {
+        loop {
+            let list = self.changeable_list()?;
+            let next = transition(&list)?;
+            let (mut voters, mut subject): (Vec<RegionId>, _) = (list.voters().collect(), REGIONS);
+            if let Some(minority) = self.minority(&list, fallback, deadline).await {
+                (voters, subject) = (minority, REGIONS_FORCED);
+                self.publish(deadline).await;
+            } else {
+                tokio::select! {
+                    biased;
+                    () = self.peers.wait_for_epoch_after(list.epoch()) => continue,
+                    settled = self.settle(&list, &next, deadline) => settled?,
+                }
+            }
+            if self.peers.list().epoch() > list.epoch() {
+                continue;
+            }
+            let decision = Decision {
+                subject,
+                instance: u64::from(next.epoch().0),
+                voters: &voters,
+            };
+            let proposal = encode_region_list(&next).into();
+            let outcome = self
+                .agreement
+                .decide(decision, proposal, self.executor.as_ref(), deadline)
+                .await;
+            let AgreementOutcome::Chosen(chosen) = outcome.map_err(|error| outcome_unknown(&error))? else {
+                // The next round fetches the newer list from the voters.
+                if Instant::now() >= deadline {
+                    return Err(RequestError::unavailable(
+                        "this region has not received the latest region list: nothing was changed; try again",
+                    ));
+                }
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            let chosen = Arc::new(decode_region_list(&chosen)?);
+            self.region_table.adopt(&chosen);
+            self.publish(deadline).await;
+            if *chosen == next {
+                return Ok(chosen);
+            }
+            if self.peers.list().epoch() <= list.epoch() {
+                return Err(RequestError::Internal(format!(
+                    "the regions chose {chosen}, which does not follow {list}"
+                )));
+            }
+        }
+    }
+
+    /// Exchanges lists with a majority of the voters. The result includes every change that any
+    /// node had adopted before an earlier, successful call of this method on that node.
+    pub async fn latest_list(&self, deadline: Instant) -> Result<Arc<RegionList>, RequestError> {
+        loop {
+            let list = Arc::clone(self.peers.list());
+            Box::pin(self.publish_to_majority(&list, deadline)).await?;
+            if self.peers.list().epoch() == list.epoch() {
+                return Ok(list);
+            }
+        }
+    }
+
+    /// Records the provisional list as the cluster's first list once the initial resync has shown
+    /// that no region has a recorded list.
+    pub fn record_first_list(&self) {
+        let list = self.peers.list();
+        if list.is_provisional() && self.groups.is_resynced(SYSTEM_PARTITION) {
+            self.region_table
+                .adopt(&Arc::new(RegionList::clone(list).recorded()));
+            self.region_table.on_first_list();
+        }
+    }
+
+    fn changeable_list(&self) -> Result<Arc<RegionList>, RequestError> {
+        self.record_first_list();
+        let (list, local) = (Arc::clone(self.peers.list()), self.identity.region);
+        if list.is_provisional() {
+            return Err(RequestError::unavailable(format!(
+                "{local} has not yet reached the other regions in its regions.toml: nothing was \
+                 changed; send the request to an active region"
+            )));
+        }
+        if !list.is_voter(&local) {
+            return Err(RequestError::Conflict(format!(
+                "{local} is not an active region of the cluster at {list}: nothing was changed; \
+                 send the request to an active region"
+            )));
+        }
+        Ok(list)
+    }
+
+    /// Returns whether `region` is the local region or a linked region that is responding.
+    pub fn is_reachable(&self, region: &RegionId) -> bool {
+        let is_up = |peer: &Arc<PeerRegion>| {
+            peer.is_reachable(self.clock.tick(), self.peers.timeout_ms())
+                && !self.peers.connections(region).is_empty()
+        };
+        *region == self.identity.region || self.peers.region(region).is_some_and(is_up)
+    }
+
+    /// Returns the reachable voters if they remain a minority throughout a grace period. A node that
+    /// has just started must not mistake its missing links for failed regions.
+    async fn lasting_minority(&self, list: &RegionList, deadline: Instant) -> Option<Vec<RegionId>> {
+        let now = Instant::now();
+        let until = now + FORCE_GRACE_PERIOD.min(deadline.saturating_duration_since(now) / 2);
+        loop {
+            let reachable: Vec<RegionId> = list.voters().filter(|region| self.is_reachable(region)).collect();
+            if reachable.len() >= list.majority() {
+                return None;
+            }
+            if Instant::now() >= until {
+                return Some(reachable);
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Waits until it is safe to replace `list` with `next`.
+    ///
+    /// Only the majorities of consecutive lists intersect. A majority must therefore have stopped
+    /// using earlier lists, and must have the writes that were acknowledged under them. A learner
+    /// that becomes a voter must have those writes too.
+    async fn settle(
+        &self,
+        list: &RegionList,
+        next: &RegionList,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        self.publish_to_majority(list, deadline).await?;
+        if list.voters().eq(next.voters()) {
+            return Ok(());
+        }
+        let replicating = async {
+            let wanted = self.acknowledged_writes(list, next).await;
+            let mut voters: FuturesUnordered<_> = list
+                .voters()
+                .map(|region| self.wait_until_applied(region, &wanted))
+                .collect();
+            for _ in 0..list.majority() {
+                voters.next().await;
+            }
+            drop(voters);
+            if let Some(promoted) = next.voters().find(|region| !list.is_voter(region)) {
+                self.wait_until_applied(promoted, &wanted).await;
+            }
+        };
+        timeout_at(deadline, Box::pin(replicating)).await.map_err(|_| {
+            RequestError::unavailable(
+                "the regions did not replicate their earlier writes in time: nothing was changed; \
+                 check the lag in `atoll status` and try again",
+            )
+        })
+    }
+
+    /// Publishes the current list until a majority of its voters follows it on all reachable nodes.
+    async fn publish_to_majority(&self, list: &RegionList, deadline: Instant) -> Result<(), RequestError> {
+        loop {
+            let receipts = self.collect_receipts(deadline).await;
+            let has = |region, receipt| {
+                receipts
+                    .iter()
+                    .any(|(node, found)| (node.region, *found) == (region, receipt))
+            };
+            let is_missing =
+                |region: &RegionId| !has(*region, Receipt::Persisted) || has(*region, Receipt::Failed);
+            let missing: Vec<String> = list
+                .voters()
+                .filter(is_missing)
+                .map(|id| id.to_string())
+                .collect();
+            let (count, majority) = (list.voters().count(), list.majority());
+            if count - missing.len() >= majority {
+                return Ok(());
+            }
+            if Instant::now() + RETRY_INTERVAL >= deadline {
+                return Err(RequestError::unavailable(format!(
+                    "a membership change needs a majority of regions ({majority} of {count}), but {} \
+                     did not respond: nothing was changed",
+                    missing.join(", ")
+                )));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns version vectors that cover every write acknowledged by a majority of `list`. Omits
+    /// the writes of a region that leaves in `next`, because its departure transfers them.
+    async fn acknowledged_writes(&self, list: &RegionList, next: &RegionList) -> Vectors {
+        let mut reports: FuturesUnordered<_> =
+            list.voters().map(|region| self.region_vectors(region)).collect();
+        let mut wanted = Vectors::new();
+        let departs = |region: RegionId| list.is_linked(&region) && !next.is_linked(&region);
+        for _ in 0..list.majority() {
+            for (partition, vector) in reports.next().await.unwrap_or_default() {
+                let kept = vector.iter().filter(|dot| !departs(dot.replica.region));
+                wanted.entry(partition).or_default().merge(&kept.collect());
+            }
+        }
+        wanted
+    }
+
+    async fn wait_until_applied(&self, region: RegionId, wanted: &Vectors) {
+        let empty = VersionVector::new();
+        loop {
+            let applied = self.region_vectors(region).await;
+            if wanted
+                .iter()
+                .all(|(id, vector)| applied.get(id).unwrap_or(&empty).covers_all(vector))
+            {
+                return;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns the changes that the local region or a linked region has durably applied. Retries
+    /// until every partition has been reported, so the caller must apply a timeout.
+    pub async fn region_vectors(&self, region: RegionId) -> Vectors {
+        let partitions = self.identity.partitions;
+        loop {
+            if let Some(peer) = self.peers.region(&region) {
+                return query_region_vectors(peer, Vec::new(), partitions.ids().collect()).await;
+            }
+            let held = PartitionScope::Subset(partitions.ids().filter(|id| self.groups.holds(*id)).collect());
+            if region == self.identity.region
+                && self.replicas.catch_up_with_region(held).await.is_ok()
+                && let Ok(digest) = Box::pin(region_digest(&self.executor, self.identity.partitions)).await
+            {
+                let digests = digest.partitions.into_iter();
+                return digests.map(|digest| (digest.partition, digest.vector)).collect();
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Sends the current list to the nodes of all linked regions, including the local region.
+    /// Returns the nodes that did not confirm that they have persisted it.
+    pub async fn publish(&self, deadline: Instant) -> Vec<PeerNode> {
+        let receipts = self.collect_receipts(deadline).await.into_iter();
+        let unconfirmed = receipts.filter(|(_, receipt)| *receipt != Receipt::Persisted);
+        unconfirmed.map(|(node, _)| node).collect()
+    }
+
+    async fn collect_receipts(&self, deadline: Instant) -> Vec<(PeerNode, Receipt)> {
+        let (epoch, deadline) = (
+            self.peers.list().epoch(),
+            deadline.min(Instant::now() + NODE_TIMEOUT),
+        );
+        let mut requests = Vec::new();
+        for (node, connection) in self.other_nodes() {
+            requests.push(async move {
+                let Some(connection) = connection else {
+                    return (node, Receipt::Unreachable);
+                };
+                let exchange = region_lists::exchange(&self.region_table, connection.as_ref());
+                match timeout_at(deadline, exchange).await {
+                    Ok(Ok(persisted)) if persisted >= epoch => (node, Receipt::Persisted),
+                    _ => (node, Receipt::Failed),
+                }
+            });
+        }
+        let mut receipts = join_all(requests).await;
+        let (region, node) = (self.identity.region, self.identity.node);
+        let receipt = match timeout(NODE_TIMEOUT, self.region_table.durable_list()).await {
+            Ok(Ok(_)) => Receipt::Persisted,
+            _ => Receipt::Failed,
+        };
+        receipts.push((PeerNode { region, node }, receipt));
+        receipts
+    }
+
+    /// Returns every other node of the linked regions, with a connection if the node is reachable.
+    pub fn other_nodes(&self) -> Vec<(PeerNode, Option<Arc<dyn Connection>>)> {
+        let (now, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+        let mut nodes = Vec::new();
+        for link in self.peers.links() {
+            nodes.push((
+                link.peer(),
+                link.outbound().filter(|_| link.is_reachable(now, timeout_ms)),
+            ));
+        }
+        if let Some(raft) = &self.raft {
+            let (region, reachable) = (self.identity.region, raft.router.reachable_peers());
+            for node in self.nodes.ids() {
+                let connection = raft.client.connection(node).ok();
+                nodes.push((
+                    PeerNode { region, node },
+                    connection.filter(|_| reachable.contains(&node)),
+                ));
+            }
+        }
+        nodes
+    }
+
+    /// Returns the epoch that `region` follows, or `None` if the region is unreachable.
+    pub async fn epoch_of(&self, region: RegionId) -> Option<Epoch> {
+        if region == self.identity.region {
+            return Some(self.peers.list().epoch());
+        }
+        let connections = self.peers.connections(&region);
+        let connection = connections.first().filter(|_| self.is_reachable(&region))?;
+        let exchange = region_lists::exchange(&self.region_table, connection.as_ref());
+        timeout(NODE_TIMEOUT, exchange).await.ok()?.ok()
+    }
+}
+
+/// Adds that a proposal without a majority may still be chosen in a later round.
+fn outcome_unknown(error: &RequestError) -> RequestError {
+    RequestError::Unavailable {
+        reason: format!("{error}: the change may still take effect; check `atoll region list`"),
+        outcome_unknown: true,
+    }
+}

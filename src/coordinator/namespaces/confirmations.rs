@@ -1,0 +1,208 @@
+//! Waits until other nodes and regions enforce a settings change (decision 0054).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::rpc::query;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::peer_region::PeerRegion;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::format::requests::{PeerRequest, decode_response};
+use atoll_core::model::causality::session::SessionToken;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::ids::RegionId;
+use atoll_core::model::limits;
+use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_replication::multiraft::RaftHandles;
+use atoll_replication::partition::PartitionHandle;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::link::Connection;
+use futures_util::future::{join_all, select_ok, try_join_all};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::consistency::sessions::Sessions;
+use crate::request::execution::POLL_INTERVAL;
+use crate::request::replicas::Replicas;
+use crate::routing::regions::ClusterRegions;
+
+const SYSTEM: PartitionScope = PartitionScope::Partition(SYSTEM_PARTITION);
+/// Timeout for one node of this region to confirm a settings change. It is short so that a retry
+/// can skip a failed node soon after the failure detector suspects that node.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Requests confirmations of settings changes, and handles such requests from peers.
+pub struct Confirmations {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub peers: Arc<PeerRegions>,
+    pub groups: Arc<GroupTable>,
+    pub partitions: Arc<PartitionTable>,
+    /// Indexed by partition ID.
+    pub handles: Arc<[PartitionHandle]>,
+    /// `None` in a single-node region.
+    pub raft: Option<RaftHandles>,
+    pub regions: Arc<ClusterRegions>,
+    pub replicas: Arc<Replicas>,
+    pub sessions: Arc<Sessions>,
+}
+
+impl Confirmations {
+    /// Returns a token that covers all settings changes made in this region.
+    fn settings_token(&self) -> SessionToken {
+        let local = self.identity.region;
+        let partitions = &self.partitions;
+        let timestamp = partitions.read(SYSTEM_PARTITION, |view| view.timestamps.get(&local).copied());
+        timestamp
+            .map(|timestamp| (local, timestamp))
+            .into_iter()
+            .collect()
+    }
+
+    /// Waits until every region enforces the settings changes made in this region.
+    ///
+    /// # Errors
+    /// Returns the names of the regions that did not confirm before `deadline`.
+    pub async fn confirm_settings(&self, deadline: Instant, admission: &Admission) -> Result<(), String> {
+        self.confirm_in_regions(self.regions.all(), deadline, admission)
+            .await
+    }
+
+    /// Like [`Self::confirm_settings`], but waits only for `regions`.
+    pub async fn confirm_in_regions(
+        &self,
+        regions: Vec<RegionId>,
+        deadline: Instant,
+        admission: &Admission,
+    ) -> Result<(), String> {
+        let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
+        let change = &self.settings_token();
+        let confirming = regions.into_iter().map(|region| async move {
+            let confirmed = retry_until(deadline, || self.confirm_in(region, change, deadline)).await;
+            confirmed.is_err().then(|| region.to_string())
+        });
+        let missing: Vec<String> = join_all(confirming).await.into_iter().flatten().collect();
+        match missing.is_empty() {
+            true => Ok(()),
+            false => Err(missing.join(", ")),
+        }
+    }
+
+    /// Like [`Self::confirm_settings`], but skips unreachable regions and ignores a timeout.
+    pub async fn confirm_where_reachable(&self, deadline: Instant, admission: &Admission) {
+        let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
+        let change = &self.settings_token();
+        let is_reachable = |peer: &PeerRegion| {
+            peer.is_reachable(self.clock.tick(), self.peers.timeout_ms())
+                && !self.peers.connections(&peer.region()).is_empty()
+        };
+        let confirming = self.regions.all().into_iter().map(|region| async move {
+            while self.peers.region(&region).is_none_or(|peer| is_reachable(peer))
+                && self.confirm_in(region, change, deadline).await.is_err()
+            {
+                sleep(POLL_INTERVAL).await;
+            }
+        });
+        let _ = timeout_at(deadline, join_all(confirming)).await;
+    }
+
+    async fn confirm_in(&self, region: RegionId, change: &SessionToken, deadline: Instant) -> Result<(), ()> {
+        if region == self.identity.region {
+            return self.enforce_in_region(change, deadline).await;
+        }
+        let connections = self.peers.connections(&region);
+        if connections.is_empty() {
+            return Err(());
+        }
+        // Any node can confirm for its region, so an unresponsive node causes no delay.
+        let requests = connections
+            .iter()
+            .map(|connection| Box::pin(request_confirmation(connection.as_ref(), change, deadline)));
+        select_ok(requests).await.map(drop)
+    }
+
+    /// Handles [`PeerRequest::ConfirmSettings`].
+    pub async fn on_confirm_settings(
+        &self,
+        from: &PeerNode,
+        change: &SessionToken,
+        timeout: Duration,
+    ) -> Result<(), ()> {
+        let deadline = Instant::now() + timeout.min(Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX));
+        let enforcing = async {
+            match from.region == self.identity.region {
+                true => self.enforce_on_node(change).await,
+                false => self.enforce_in_region(change, deadline).await,
+            }
+        };
+        timeout_at(deadline, enforcing).await.map_err(drop)?
+    }
+
+    /// Waits until every live node of this region enforces the settings covered by the token
+    /// `change`.
+    async fn enforce_in_region(&self, change: &SessionToken, deadline: Instant) -> Result<(), ()> {
+        self.enforce_on_node(change).await?;
+        let Some(raft) = &self.raft else {
+            return Ok(());
+        };
+        // A node that is partitioned from the majority must not confirm for its region.
+        self.replicas.catch_up_with_region(SYSTEM).await.map_err(drop)?;
+        let confirming = raft.router.reachable_peers().into_iter().map(|node| async move {
+            let until = deadline.min(Instant::now() + NODE_TIMEOUT);
+            request_confirmation(
+                raft.client.connection(node).map_err(drop)?.as_ref(),
+                change,
+                until,
+            )
+            .await
+        });
+        try_join_all(confirming).await.map(drop)
+    }
+
+    /// Waits until this node has applied the settings covered by the token `change`. Then waits for
+    /// writes that were accepted under the previous settings to finish.
+    async fn enforce_on_node(&self, change: &SessionToken) -> Result<(), ()> {
+        self.sessions.wait_for_session(SYSTEM, change, None).await;
+        let groups = &self.groups;
+        let led = self
+            .handles
+            .iter()
+            .filter(|handle| groups.leads(handle.partition()));
+        try_join_all(led.map(|handle| handle.drain()))
+            .await
+            .map(drop)
+            .map_err(drop)
+    }
+}
+
+/// Returns `Ok` if the node at the other end confirms `change` before `deadline`.
+async fn request_confirmation(
+    connection: &dyn Connection,
+    change: &SessionToken,
+    deadline: Instant,
+) -> Result<(), ()> {
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    let change = change.clone();
+    let request = PeerRequest::ConfirmSettings { change, timeout }.encode();
+    let response = query::send_request(connection, request, timeout)
+        .await
+        .map_err(drop)?;
+    decode_response(&response).map_err(drop)?
+}
+
+/// Repeats `attempt` until it succeeds or `deadline` passes.
+async fn retry_until<F: Future<Output = Result<(), ()>>>(
+    deadline: Instant,
+    attempt: impl Fn() -> F,
+) -> Result<(), ()> {
+    let retrying = async {
+        while attempt().await.is_err() {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    timeout_at(deadline, retrying).await.map_err(drop)
+}

@@ -1,0 +1,284 @@
+//! Conditional writes of the system records that store namespace settings.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_core::format::idempotency::decode_record;
+use atoll_core::format::keys::idempotency::OutcomeKey;
+use atoll_core::format::namespace::{self, Setting, StoredSetting};
+use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::limits;
+use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::records::change::Content;
+use atoll_core::model::records::idempotency::{Fingerprint, Idempotency};
+use atoll_core::model::records::overlay::RowSource as _;
+use atoll_core::model::records::record::{RecordId, Version};
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::request::{
+    Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
+};
+use atoll_core::model::results::QueryResult;
+use atoll_core::model::time::hlc::Hlc;
+use atoll_replication::partition::PartitionHandle;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::store::Family;
+use atoll_storage::Database;
+use atoll_storage::partition::{StoredRows, read_value};
+use bytes::Bytes;
+
+use crate::request::execution::Subrequests;
+use crate::request::replicas::Replicas;
+
+/// The ETags of the settings of one generation of a namespace.
+pub struct SettingTags {
+    generation: Hlc,
+    /// The current ETag of each setting, or `None` for a setting that was never written.
+    tags: [Option<String>; Setting::ALL.len()],
+}
+
+/// The current value of a system record on this node.
+pub struct StoredRecord {
+    /// The ETag on which the next write must be conditional.
+    pub tag: String,
+    pub version: Version,
+    pub payload: Bytes,
+}
+
+/// Reads the ETags on which writes of settings are conditional.
+pub struct SettingsStore {
+    pub clock: Arc<ClusterClock>,
+    pub database: Database,
+    pub namespaces: Arc<NamespaceCatalog>,
+    /// Indexed by partition ID.
+    pub handles: Arc<[PartitionHandle]>,
+    pub replicas: Arc<Replicas>,
+}
+
+impl SettingsStore {
+    /// Returns the ETags of a namespace's settings from the store. The in-memory catalog lags
+    /// slightly behind the store, so this also waits until the catalog has caught up with these
+    /// versions.
+    pub async fn configuration_tags(&self, namespace: &Namespace) -> Result<SettingTags, RequestError> {
+        loop {
+            let stored = self.namespaces.settings_name(namespace);
+            let records = Setting::ALL.map(|setting| namespace::record_of(&stored, setting));
+            let tags = self.system_tags(&records).await?;
+            // Catching up may have revealed a drop.
+            if self.namespaces.settings_name(namespace) == stored {
+                let generation = stored.generation();
+                return Ok(SettingTags { generation, tags });
+            }
+        }
+    }
+
+    /// Drops a namespace or tenant by starting a new generation (decision 0069).
+    pub async fn start_generation(
+        &self,
+        namespace: &Namespace,
+        idempotency: Option<Idempotency>,
+        subrequests: Subrequests<'_>,
+    ) -> Result<(), RequestError> {
+        let dropped = self
+            .namespaces
+            .generations(|known| known.others_in_tenant(namespace));
+        if subrequests.admission.is_tenant_request() && dropped >= limits::TENANT_DROPPED_NAMES_MAX {
+            return Err(RequestError::Conflict(format!(
+                "the tenant has reached the limit of {} dropped namespace names: nothing was \
+                 changed; reuse names, or have a cluster admin drop the namespace",
+                limits::TENANT_DROPPED_NAMES_MAX
+            )));
+        }
+        let before = self.namespaces.settings_name(namespace);
+        let is_retry = self.is_retry(idempotency.as_ref()).await?;
+        touch(namespace::drop_record_of(namespace), idempotency, subrequests).await?;
+        if is_retry || self.namespaces.settings_name(namespace) != before {
+            return Ok(());
+        }
+        // The current generation was inferred from rows, and its timestamp is ahead of the clock.
+        let next = before.with_generation(before.generation().plus(1));
+        let started = touch(namespace::start_record_of(&next), None, subrequests).await;
+        started.map_err(|error| error.after_commit("the drop was recorded"))
+    }
+
+    /// Returns whether this region has stored the outcome of a change with the same idempotency key.
+    pub async fn is_retry(&self, idempotency: Option<&Idempotency>) -> Result<bool, RequestError> {
+        let Some(keyed) = idempotency else {
+            return Ok(false);
+        };
+        Ok(self.stored_fingerprint(keyed).await?.is_some())
+    }
+
+    /// Returns the fingerprint of the change that this region has stored under the key of `keyed`.
+    pub async fn stored_fingerprint(&self, keyed: &Idempotency) -> Result<Option<Fingerprint>, RequestError> {
+        self.catch_up().await?;
+        let key = OutcomeKey {
+            partition: SYSTEM_PARTITION,
+            scope: keyed.scope.clone(),
+        };
+        let store = self.database.store.as_ref();
+        let record = read_value(store, Family::Idempotency, &key.encode(), decode_record)?;
+        Ok(record.map(|record| record.fingerprint))
+    }
+
+    /// Returns a write that reserves a bucket's name among all tenants. Concurrent claims for one
+    /// name write the same record, so only one of them commits.
+    pub async fn claim_global_name(&self, bucket: &Namespace) -> Result<WriteRequest, RequestError> {
+        let record = namespace::name_claim_of(bucket);
+        let [tag] = self.system_tags(std::array::from_ref(&record)).await?;
+        if self.namespaces.bucket_named(bucket.unqualified_name()).is_some() {
+            return Err(name_taken());
+        }
+        Ok(system_write(record, b"{}".to_vec(), tag, None))
+    }
+
+    /// Waits until this node has the system records that any node of this region has written.
+    pub async fn catch_up(&self) -> Result<(), RequestError> {
+        let scope = PartitionScope::Partition(SYSTEM_PARTITION);
+        self.replicas.catch_up_with_region(scope).await
+    }
+
+    /// Reads a system record from this node's store. Returns `None` if it does not exist.
+    pub fn read(&self, record: &RecordId) -> Result<Option<StoredRecord>, RequestError> {
+        let (store, partition) = (self.database.store.as_ref(), SYSTEM_PARTITION);
+        let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.clone().row())? else {
+            return Ok(None);
+        };
+        let now = self.clock.now();
+        let current = row.entity_tag(now).zip(row.visible(now).next());
+        Ok(current.map(|(tag, (version, content))| StoredRecord {
+            tag,
+            version: version.version(),
+            payload: content.payload.clone(),
+        }))
+    }
+
+    /// Returns the ETags of system records from the store. Waits until the in-memory catalog has
+    /// caught up with these versions.
+    pub async fn system_tags<const N: usize>(
+        &self,
+        records: &[RecordId; N],
+    ) -> Result<[Option<String>; N], RequestError> {
+        let partition = SYSTEM_PARTITION;
+        self.catch_up().await?;
+        let store = self.database.store.as_ref();
+        let rows = StoredRows { store, partition };
+        let tags_now = || -> Result<[Option<String>; N], RequestError> {
+            let mut tags = [const { None }; N];
+            for (tag, record) in tags.iter_mut().zip(records) {
+                let row = rows.row(&record.clone().row())?;
+                *tag = row.and_then(|row| row.entity_tag(self.clock.now()));
+            }
+            Ok(tags)
+        };
+        loop {
+            let tags = tags_now()?;
+            self.handles[usize::from(partition.0)].drain().await?;
+            // If an update has just arrived from another region, base the change on that update
+            // instead of failing.
+            if tags_now()? == tags {
+                return Ok(tags);
+            }
+        }
+    }
+}
+
+pub fn name_taken() -> RequestError {
+    RequestError::Conflict("the bucket name is taken: choose another name".to_owned())
+}
+
+/// Builds a conditional write of a namespace setting. The write succeeds only if the setting
+/// still has the ETag given in `tags`.
+///
+/// If `context` is an empty list, the write is treated as concurrent with the existing value.
+/// Every region then records the overridden value in its conflict log.
+pub fn setting_write(
+    namespace: &Namespace,
+    setting: &StoredSetting,
+    tags: &SettingTags,
+    context: Option<Vec<Version>>,
+) -> WriteRequest {
+    let record = namespace::record_of(&namespace.with_generation(tags.generation), setting.setting());
+    let tag = tags.tags[setting.setting() as usize].clone();
+    system_write(record, namespace::encode(setting), tag, context)
+}
+
+/// Unconditionally writes a system record whose key and timestamp are all that matters.
+pub async fn touch(
+    record: RecordId,
+    idempotency: Option<Idempotency>,
+    subrequests: Subrequests<'_>,
+) -> Result<(), RequestError> {
+    let write = WriteRequest {
+        precondition: Precondition::None,
+        ..system_write(record, b"{}".to_vec(), None, None)
+    };
+    store_settings(vec![write], idempotency, subrequests).await
+}
+
+/// Commits conditional writes of settings atomically. Fails with `Conflict` if an ETag has changed.
+pub async fn store_settings(
+    writes: Vec<WriteRequest>,
+    idempotency: Option<Idempotency>,
+    subrequests: Subrequests<'_>,
+) -> Result<(), RequestError> {
+    let transaction = Transaction {
+        writes,
+        idempotency,
+        bucket: None,
+    };
+    let request = Request {
+        consistency: Some(Consistency::LocalQuorum),
+        // The caller enforces the real deadline.
+        timeout: Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX),
+        ..Request::new(Namespace::system(), Action::Write(transaction))
+    };
+    let QueryResult::Written(written) = subrequests.execute(request).await? else {
+        return Err(RequestError::unexpected());
+    };
+    match written.outcome.map_err(|rejected| rejected.rejection) {
+        Ok(_) => Ok(()),
+        Err(WriteRejection::PreconditionFailed { .. }) => Err(RequestError::Conflict(
+            "the namespace configuration was modified concurrently: nothing was changed; try again"
+                .to_owned(),
+        )),
+        // Other rejections concern counters or siblings, which settings do not use.
+        Err(rejection) => Err(RequestError::Internal(rejection.to_string())),
+    }
+}
+
+/// Builds a conditional write of a JSON system record.
+pub fn system_write(
+    record: RecordId,
+    payload: Vec<u8>,
+    tag: Option<String>,
+    context: Option<Vec<Version>>,
+) -> WriteRequest {
+    conditional_write(record, ("application/json", payload.into()), tag, context)
+}
+
+/// Builds a conditional write of a binary system record.
+pub fn binary_write(record: RecordId, payload: Bytes, tag: Option<String>) -> WriteRequest {
+    conditional_write(record, ("application/octet-stream", payload), tag, None)
+}
+
+/// Builds a write that succeeds only if the record's ETag still equals `tag`, where `None` means
+/// that the record must not exist.
+fn conditional_write(
+    record: RecordId,
+    (content_type, payload): (&str, Bytes),
+    tag: Option<String>,
+    context: Option<Vec<Version>>,
+) -> WriteRequest {
+    let content = Content {
+        content_type: content_type.to_owned(),
+        payload,
+        expires_at: None,
+    };
+    let precondition = tag.map_or(Precondition::Absent, |tag| Precondition::Matches(vec![tag]));
+    let operation = Operation::PutRegister { content, context };
+    WriteRequest::new(record.namespace, record.key, precondition, operation)
+}

@@ -1,0 +1,46 @@
+//! Admission of requests from clients, peers and background jobs.
+
+use std::sync::Arc;
+
+use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_cluster::metadata::key_usage::KeyUsage;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_core::model::errors::{RequestError, Shedding};
+use atoll_runtime::admission::pools::Budget;
+use atoll_runtime::admission::{Admission, Admissions, NotAdmitted};
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+
+/// Admits requests according to the node's load, health and membership.
+pub struct Admitter {
+    pub clock: Arc<ClusterClock>,
+    pub groups: Arc<GroupTable>,
+    pub admissions: Arc<Admissions>,
+    pub health: Arc<HealthMonitor>,
+}
+
+impl Admitter {
+    /// Admits a request whose buffered body is `body_bytes` long. If `usage` is given, the request
+    /// also counts against that client's resource limits.
+    pub fn admit(&self, body_bytes: usize, usage: Option<&Arc<KeyUsage>>) -> Result<Admission, RequestError> {
+        let (share, expelled) = (usage.and_then(|usage| usage.share()), self.groups.expelled());
+        let admitted = self.admissions.admit_to_share(share, body_bytes, expelled);
+        if admitted.is_err()
+            && let Some(usage) = usage
+            && share.is_some_and(|share| share.is_exhausted(Budget::Requests))
+        {
+            usage.log_rejection(NotAdmitted::Key, self.clock.tick());
+        }
+        admitted
+    }
+
+    /// Returns `Some` if a low-priority request must be shed to free capacity for other requests,
+    /// and counts the rejection.
+    pub fn shed_low_priority(&self) -> Option<Shedding> {
+        self.health.shed_low_priority()
+    }
+
+    /// Admits a request regardless of load. Fails only if this node was removed from its region.
+    pub fn admit_unlimited(&self) -> Result<Admission, RequestError> {
+        Admissions::default().admit(0, self.groups.expelled())
+    }
+}

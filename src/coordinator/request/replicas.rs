@@ -1,0 +1,241 @@
+//! The state of this node's replicas, as it affects requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::metadata::homes::Homes;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_core::model::consensus::REGION_GROUP;
+use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
+use atoll_core::model::partitions::partition_set::{PartitionScope, PartitionSet};
+use atoll_core::model::replication::resync::ResyncProgress;
+use atoll_replication::multiraft::ReadIndex;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::admission::pools::{Permit, Queue};
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::consistency::forwarded_writes::ForwardedWrites;
+use crate::request::execution::Execution;
+use crate::request::response::{QueryOutput, Response};
+
+/// How long to wait for log shipping to deliver acknowledged changes before fetching them.
+pub const SHIPMENT_TIMEOUT: Duration = Duration::from_millis(30);
+/// Interval at which a waiting read checks whether the local replica has stopped.
+const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Limit on catching up with the region for callers without a deadline. Allows for several elections.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// This region cannot serve a request until a resync completes.
+#[derive(Debug)]
+pub struct ResyncPending {
+    /// A region that can serve the request instead. `None` if there is no known fallback or this
+    /// region is almost ready.
+    pub fallback: Option<RegionId>,
+    /// Human-readable description of the resync progress.
+    pub reason: String,
+}
+
+/// Reports which local replicas can serve a request, and waits for them to catch up.
+pub struct Replicas {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub groups: Arc<GroupTable>,
+    pub partitions: Arc<PartitionTable>,
+    pub homes: Arc<Homes>,
+    pub resync_progress: Arc<Mutex<ResyncProgress>>,
+    /// `None` in a single-node region.
+    pub read_index: Option<Arc<ReadIndex>>,
+    pub forwarded_writes: Arc<ForwardedWrites>,
+}
+
+impl Replicas {
+    /// Returns the partitions in `scope` that have no replica on this node.
+    pub fn not_held(&self, scope: PartitionScope) -> PartitionSet {
+        let groups = &self.groups;
+        let partitions = scope.partitions(self.identity.partitions);
+        partitions.filter(|partition| !groups.holds(*partition)).collect()
+    }
+
+    /// Returns a generation number for the local replicas in `scope`, or `None` if any is missing.
+    ///
+    /// A read is valid only if the number is the same before and after it. Otherwise a replica may
+    /// have been dropped in between.
+    pub fn replica_generation(&self, scope: PartitionScope) -> Option<u64> {
+        let groups = &self.groups;
+        scope
+            .partitions(self.identity.partitions)
+            .map(|partition| groups.replica_generation(partition))
+            .sum()
+    }
+
+    /// Returns `Some` if this region still needs a resync of the partitions in `scope` or of the
+    /// namespace configurations.
+    pub fn pending_resync(&self, scope: PartitionScope) -> Option<ResyncPending> {
+        let groups = &self.groups;
+        if self.replica_generation(scope).is_some() && groups.holds(REGION_GROUP.first) {
+            return None;
+        }
+        // In a multi-node region, another node may hold the partition, unless the whole region is
+        // missing it.
+        let is_synced = |partition: PartitionId| groups.is_resynced(partition);
+        let all_synced =
+            is_synced(REGION_GROUP.first) && scope.partitions(self.identity.partitions).all(is_synced);
+        if all_synced && !groups.is_single_node() {
+            return None;
+        }
+        let progress = self.resync_progress.lock();
+        let reason = progress.describe(self.clock.tick());
+        Some(ResyncPending {
+            fallback: progress.source.filter(|_| progress.is_new),
+            reason: reason.unwrap_or_else(|| "rows from another region are being installed".to_owned()),
+        })
+    }
+
+    /// Returns whether any partition of this region still needs a resync.
+    pub fn is_resyncing(&self) -> bool {
+        self.pending_resync(PartitionScope::All).is_some()
+    }
+
+    /// Returns the partitions in `scope` whose local replica has stopped.
+    pub fn stopped_replicas(&self, scope: PartitionScope) -> PartitionSet {
+        let table = &self.partitions;
+        let partitions = scope.partitions(self.identity.partitions);
+        partitions
+            .filter(|id| table.read(*id, |view| view.stopped.is_some()))
+            .collect()
+    }
+
+    /// Waits until a local replica in `scope` has stopped.
+    pub async fn wait_for_stopped_replicas(&self, scope: PartitionScope) -> Box<PartitionSet> {
+        loop {
+            let stopped = self.stopped_replicas(scope);
+            if !stopped.is_empty() {
+                return Box::new(stopped);
+            }
+            sleep(STOPPED_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until this node has applied everything that any node of the region acknowledged or
+    /// returned before the call. Subsequent local reads are linearizable within the region. Returns
+    /// immediately in a single-node region.
+    ///
+    /// # Errors
+    /// Fails immediately if too few nodes of the region are reachable, and otherwise after
+    /// [`CATCH_UP_TIMEOUT`].
+    pub async fn catch_up_with_region(&self, scope: PartitionScope) -> Result<(), RequestError> {
+        let catching_up = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up_with_leaders(scope));
+        Box::pin(catching_up).await.map_err(|_| {
+            RequestError::unavailable(
+                "this node cannot catch up with the rest of its region: use another node",
+            )
+        })?
+    }
+
+    async fn catch_up_with_leaders(&self, scope: PartitionScope) -> Result<(), RequestError> {
+        let Some(read_index) = &self.read_index else {
+            return Ok(());
+        };
+        let mut catching_up: FuturesUnordered<_> = scope
+            .partitions(self.identity.partitions)
+            .map(|partition| read_index.catch_up_with_leader(partition))
+            .collect();
+        while let Some(caught_up) = catching_up.next().await {
+            caught_up?;
+        }
+        Ok(())
+    }
+
+    /// Runs [`Self::catch_up_with_region`] on behalf of a client. If `scope` spans several
+    /// partitions, first acquires a permit to limit how many such requests the client runs
+    /// concurrently. The caller must apply the client's timeout.
+    pub async fn catch_up_for_client(
+        &self,
+        scope: PartitionScope,
+        admission: Option<&Admission>,
+    ) -> Result<(), RequestError> {
+        let _permit = catch_up_permit(scope, admission).await;
+        self.catch_up_with_leaders(scope).await
+    }
+
+    /// Runs [`Self::catch_up_with_region`] for the partition that stores a namespace's
+    /// configuration.
+    pub async fn catch_up_with_configuration(&self, namespace: &Namespace) -> Result<(), RequestError> {
+        let partition = self.homes.setting_partition(namespace);
+        self.catch_up_with_region(PartitionScope::Partition(partition))
+            .await
+    }
+
+    /// Waits briefly until the local replicas contain the writes that this node has forwarded and
+    /// that the read could return. Gives up if no leader is reachable, and leaves the read at least
+    /// half of its remaining time.
+    pub async fn wait_for_forwarded_writes(&self, execution: &Execution<'_>) {
+        let Some(reads) = &self.read_index else {
+            return;
+        };
+        let (mut pending, mut deadline) = (Vec::new(), Instant::now());
+        for partition in execution.scope.partitions(self.identity.partitions) {
+            if let Some((index, expires_at)) = self.forwarded_writes.latest(partition, execution.request)
+                && index > self.partitions.read(partition, |view| view.raft_applied)
+            {
+                pending.push((partition, index));
+                deadline = deadline.max(expires_at);
+            }
+        }
+        if pending.is_empty() {
+            return;
+        }
+        let applied = pending.iter().map(|(id, index)| reads.wait_applied(*id, *index));
+        // A read index request makes the leader send the entries immediately.
+        let caught_up = async {
+            let _permit = catch_up_permit(execution.scope, Some(execution.admission)).await;
+            join_all(pending.iter().map(|(id, _)| reads.catch_up_with_leader(*id))).await;
+        };
+        tokio::select! {
+            biased;
+            _ = join_all(applied) => {}
+            () = caught_up => {}
+            () = sleep_until(deadline.min(Instant::now() + execution.remaining() / 2)) => {}
+        }
+    }
+
+    /// Wraps a result in a response that reports the local replica's leader and Raft index.
+    pub fn response(&self, execution: &Execution<'_>, result: Result<QueryOutput, RequestError>) -> Response {
+        let (mut leader, mut applied) = (None, RaftIndex::default());
+        if let PartitionScope::Partition(partition) = execution.scope
+            && !self.groups.is_single_node()
+        {
+            leader = self.groups.leader(partition);
+            applied = self.partitions.read(partition, |view| view.raft_applied);
+            if let (Some(read_index), Some(node)) = (&self.read_index, execution.request.origin.node)
+                && execution.request.needs_local_apply()
+            {
+                read_index.expedite(node, partition, applied);
+            }
+        }
+        Response {
+            region: self.identity.region,
+            leader,
+            level: execution.level,
+            applied,
+            result,
+        }
+    }
+}
+
+/// Acquires the permit that a client needs to catch up with several partitions at once.
+async fn catch_up_permit(scope: PartitionScope, admission: Option<&Admission>) -> Option<Permit> {
+    match (admission, scope) {
+        (None, _) | (_, PartitionScope::Partition(_)) => None,
+        (Some(admission), _) => Some(admission.acquire(Queue::CatchUps).await),
+    }
+}

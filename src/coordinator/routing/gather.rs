@@ -1,0 +1,305 @@
+//! Scatter-gather for queries that span partitions: key listings, namespaces, the conflict log and
+//! digests.
+//!
+//! A node serves the partitions that it holds, queries a small set of other nodes for the rest, and
+//! merges the results.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use atoll_cluster::rpc::CallError;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::objects::bucket::ObjectQuery;
+use atoll_core::model::partitions::partition_set::{PartitionScope, PartitionSet};
+use atoll_core::model::request::{Action, Query};
+use atoll_core::model::results::{ListingPage, QueryResult};
+use atoll_replication::multiraft::{CallKind, FailedAttempts, RaftHandles};
+use atoll_replication::partition::objects;
+use atoll_runtime::admission::pools::Queue;
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use crate::request::execution::{Execution, POLL_INTERVAL};
+use crate::request::replicas::Replicas;
+use crate::request::response::{QueryOutput, Response};
+use crate::routing::node_forwarder::NodeForwarder;
+
+/// Runs a query on several nodes of this region.
+pub struct Gatherer {
+    pub identity: NodeIdentity,
+    pub replicas: Arc<Replicas>,
+    pub node_forwarder: Arc<NodeForwarder>,
+}
+
+impl Gatherer {
+    /// Queries all partitions and merges the results. Each node enforces the consistency
+    /// requirements for the partitions that it serves.
+    pub async fn gather(&self, execution: &Execution<'_>) -> Result<Response, RequestError> {
+        let raft = self.node_forwarder.raft(execution.scope)?;
+        let _permit = execution.acquire(Queue::Gathers, 1).await?;
+        let mut missing = PartitionSet::all(self.identity.partitions);
+        let mut assignments = self.local_part(execution, missing);
+        let mut tried = FailedAttempts::new();
+        let mut merged: Option<QueryOutput> = None;
+        let mut unreadable = None;
+        loop {
+            let queries = assignments.into_iter().map(|(node, part)| async move {
+                (node, part, self.query_part(execution, raft, node, part).await)
+            });
+            for (node, part, call_result) in join_all(queries).await {
+                let unserved = match call_result {
+                    Ok(response) => match response.result {
+                        Err(RequestError::NotHeld(not_held)) => not_held.intersection(&part),
+                        // The node is shutting down.
+                        Err(RequestError::NotLeader { .. }) => part,
+                        Err(error @ RequestError::Unreadable(_)) => {
+                            unreadable = Some(error);
+                            part
+                        }
+                        Ok(partial) if response.region == self.identity.region => {
+                            missing = missing.difference(&part);
+                            merged = Some(merge_outputs(execution, merged, partial)?);
+                            continue;
+                        }
+                        // Any other error is final. A response from another region is also final,
+                        // because it covers all partitions.
+                        result => return Ok(Response { result, ..response }),
+                    },
+                    Err(error) => {
+                        tracing::debug!(%node, %error, "node did not respond to a scatter-gather query");
+                        part
+                    }
+                };
+                tried.extend(unserved.iter().map(|partition| (node, partition)));
+            }
+            if missing.is_empty()
+                && let Some(merged) = merged.take()
+            {
+                return Ok(self.replicas.response(execution, Ok(merged)));
+            }
+            if execution.remaining().is_zero() {
+                return Err(RequestError::NotHeld(Box::new(missing)));
+            }
+            assignments = match raft.router.cover(missing, &tried) {
+                Ok(assignments) => assignments,
+                Err(missing) if tried.is_empty() => return Err(RequestError::NotHeld(missing)),
+                Err(_) => {
+                    unreadable.take().map_or(Ok(()), Err)?;
+                    tried.clear();
+                    sleep(POLL_INTERVAL.min(execution.remaining())).await;
+                    BTreeMap::new()
+                }
+            };
+        }
+    }
+
+    /// Returns a map from this node's ID to the partitions in `wanted` that can be read locally.
+    /// The map is empty if there are no such partitions.
+    fn local_part(&self, execution: &Execution<'_>, wanted: PartitionSet) -> BTreeMap<NodeId, PartitionSet> {
+        let held = wanted.difference(&self.replicas.not_held(execution.scope));
+        let usable = held.difference(&self.replicas.stopped_replicas(execution.scope));
+        let node = self.identity.node;
+        BTreeMap::from_iter((!usable.is_empty()).then_some((node, usable)))
+    }
+
+    /// Runs the query for the partitions in `part` on `node`, which may be this node.
+    async fn query_part(
+        &self,
+        execution: &Execution<'_>,
+        raft: &RaftHandles,
+        node: NodeId,
+        part: PartitionSet,
+    ) -> Result<Response, CallError> {
+        if node != self.identity.node {
+            return self
+                .node_forwarder
+                .forward_to_node(execution, raft, node, CallKind::AnyReplica, Some(part))
+                .await;
+        }
+        let mut request = execution.request.clone();
+        (request.origin.node, request.origin.partitions) = (Some(node), Some(part));
+        let local = Execution {
+            request: &request,
+            scope: PartitionScope::Subset(part),
+            ..*execution
+        };
+        Ok(execution.executor.execute_part(local).await)
+    }
+}
+
+/// Merges a partial result into the accumulated result. The merged result reports the greater
+/// of the two staleness values.
+fn merge_outputs(
+    execution: &Execution<'_>,
+    merged: Option<QueryOutput>,
+    partial: QueryOutput,
+) -> Result<QueryOutput, RequestError> {
+    let Some(mut merged) = merged else {
+        return Ok(partial);
+    };
+    let limit = match &execution.request.action {
+        Action::Read(Query::Keys { page, .. }) => page.limit,
+        Action::Read(Query::Conflicts { limit, .. }) => *limit,
+        Action::Read(Query::Objects(ObjectQuery::Listing(listing))) => listing.limit,
+        Action::Read(Query::Objects(ObjectQuery::Search(search))) => search.limit,
+        _ => usize::MAX,
+    };
+    let Some(result) = join(merged.value, partial.value, limit) else {
+        return Err(RequestError::unavailable(
+            "another node in this region returned a response that does not match the \
+             request: try again",
+        ));
+    };
+    merged.session.merge(&partial.session);
+    match (&mut merged.footprint, &partial.footprint) {
+        (Some(footprint), Some(other)) => footprint.merge(other),
+        (footprint, _) => *footprint = None,
+    }
+    Ok(QueryOutput {
+        value: result,
+        staleness_ms: max_staleness(merged.staleness_ms, partial.staleness_ms),
+        ..merged
+    })
+}
+
+/// Returns the greater staleness, or `None` if either is unknown.
+fn max_staleness(left_ms: Option<u64>, right_ms: Option<u64>) -> Option<u64> {
+    Some(left_ms?.max(right_ms?))
+}
+
+/// Merges results for disjoint sets of partitions. Returns `None` if they are of different kinds.
+fn join(left: QueryResult, right: QueryResult, limit: usize) -> Option<QueryResult> {
+    Some(match (left, right) {
+        (QueryResult::Keys(left), QueryResult::Keys(right)) => {
+            let pages = [left, right].map(|page| (page.keys, page.next.is_some()));
+            let (keys, is_truncated) = merge(pages, limit, |listed| &listed.key);
+            let next = keys.last().filter(|_| is_truncated).map(|last| last.key.clone());
+            QueryResult::Keys(ListingPage { keys, next })
+        }
+        (
+            QueryResult::Conflicts {
+                entries,
+                is_truncated,
+            },
+            QueryResult::Conflicts {
+                entries: others,
+                is_truncated: is_other_truncated,
+            },
+        ) => {
+            let pages = [(entries, is_truncated), (others, is_other_truncated)];
+            let (entries, is_truncated) = merge(pages, limit, |(key, _)| key);
+            QueryResult::Conflicts {
+                entries,
+                is_truncated,
+            }
+        }
+        (QueryResult::Objects(left), QueryResult::Objects(right)) => {
+            QueryResult::Objects(objects::merge_pages(left, right, limit))
+        }
+        (QueryResult::Namespaces(mut left), QueryResult::Namespaces(right)) => {
+            for (namespace, usage) in right {
+                *left.entry(namespace).or_default() += usage;
+            }
+            QueryResult::Namespaces(left)
+        }
+        (QueryResult::Digests(mut left), QueryResult::Digests(right)) => {
+            left.extend(right);
+            QueryResult::Digests(left)
+        }
+        (QueryResult::Search(left), QueryResult::Search(right)) => {
+            QueryResult::Search(left.merge(right, limit))
+        }
+        (QueryResult::Barrier, QueryResult::Barrier) => QueryResult::Barrier,
+        _ => return None,
+    })
+}
+
+/// Merges two sorted pages. Returns the merged entries and whether more entries follow.
+///
+/// If an input page is truncated, the result ends no later than that page's last key. Going further
+/// could skip keys that the truncated page omitted.
+fn merge<T, K: Ord + Clone>(
+    pages: [(Vec<T>, bool); 2],
+    limit: usize,
+    key: impl Fn(&T) -> &K,
+) -> (Vec<T>, bool) {
+    let truncated = pages.iter().filter(|(_, is_truncated)| *is_truncated);
+    let end = truncated
+        .filter_map(|(entries, _)| entries.last())
+        .map(&key)
+        .min()
+        .cloned();
+    let mut is_truncated = pages.iter().any(|(_, is_truncated)| *is_truncated);
+    let mut merged: Vec<T> = pages.into_iter().flat_map(|(entries, _)| entries).collect();
+    merged.sort_by(|left, right| key(left).cmp(key(right)));
+    if let Some(end) = end {
+        merged.retain(|entry| *key(entry) <= end);
+    }
+    // The limit is inclusive.
+    if merged.len() > limit {
+        merged.truncate(limit);
+        is_truncated = true;
+    }
+    (merged, is_truncated)
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_core::model::results::ListedKey;
+
+    use super::*;
+
+    fn merge_results(left: (&str, bool), right: (&str, bool), limit: usize) -> (String, Option<String>) {
+        let listed = |key: char| ListedKey {
+            key: key.to_string(),
+            size: 0,
+            content_type: None,
+            version: None,
+        };
+        let [left, right] = [left, right].map(|(keys, is_truncated)| {
+            let next = keys.chars().next_back().filter(|_| is_truncated);
+            QueryResult::Keys(ListingPage {
+                keys: keys.chars().map(listed).collect(),
+                next: next.map(|key| key.to_string()),
+            })
+        });
+        let Some(QueryResult::Keys(page)) = join(left, right, limit) else {
+            panic!("both are listings");
+        };
+        (
+            page.keys.into_iter().map(|listed| listed.key).collect(),
+            page.next,
+        )
+    }
+
+    #[test]
+    fn merging_pages_skips_no_keys() {
+        let page = |keys: &str, next: Option<&str>| (keys.to_owned(), next.map(str::to_owned));
+        assert_eq!(merge_results(("ad", false), ("bc", false), 4), page("abcd", None));
+        // The first page may have more keys before `d`.
+        assert_eq!(
+            merge_results(("ab", true), ("cd", true), 2),
+            page("ab", Some("b"))
+        );
+        assert_eq!(
+            merge_results(("ac", true), ("bd", false), 9),
+            page("abc", Some("c"))
+        );
+        assert_eq!(
+            merge_results(("ac", false), ("b", false), 2),
+            page("ab", Some("b"))
+        );
+        assert_eq!(merge_results(("", false), ("", false), 2), page("", None));
+    }
+
+    #[test]
+    fn merged_result_is_as_stale_as_stalest_part() {
+        assert_eq!(max_staleness(Some(7), Some(40)), Some(40));
+        assert_eq!(
+            (max_staleness(Some(7), None), max_staleness(None, Some(7))),
+            (None, None)
+        );
+    }
+}

@@ -1,0 +1,386 @@
+//! The placement definitions in the cluster's region list, and the steps by which the region list
+//! of a placement's engine follows its definition (decision 0085).
+//!
+//! An operator changes a member's state in the definition. The engine then makes the same change to
+//! its own list, and the result is reported back to the definition. A node can have an outdated
+//! version of either list, so the engine's list records the revision that it follows.
+
+use std::collections::BTreeSet;
+
+use super::MemberState::{Active, Evicting, Joining, Leaving, Removed};
+use super::{Epoch, RegionList, RegionListError};
+use crate::model::cluster::placement::{
+    CopyId, PLACEMENTS_MAX, PlacementError, PlacementId, PlacementMember, PlacementName, PlacementRecord,
+    Transit,
+};
+use crate::model::ids::{PartitionCount, RegionId};
+
+/// Number of obsolete copies that a list records, which adds at most 18 KB to a handshake. A node
+/// that misses more removals keeps its directory and logs a warning.
+const OBSOLETE_COPIES_MAX: usize = 256;
+
+type Transition = Result<RegionList, RegionListError>;
+
+impl RegionList {
+    /// Returns the placements in order of creation. Empty in the list of a placement's engine.
+    #[must_use]
+    pub fn placements(&self) -> &[PlacementRecord] {
+        &self.placements
+    }
+
+    #[must_use]
+    pub fn placement(&self, name: &PlacementName) -> Option<&PlacementRecord> {
+        self.placements
+            .iter()
+            .find(|placement| placement.id.name == *name)
+    }
+
+    /// Returns the definition of `id`, unless the placement was deleted or replaced.
+    #[must_use]
+    pub fn definition(&self, id: PlacementId) -> Option<&PlacementRecord> {
+        self.placements.iter().find(|placement| placement.id == id)
+    }
+
+    /// Returns whether `region` must delete `copy`. The absence of a definition is not sufficient,
+    /// because a list can be outdated or can result from a forced change.
+    #[must_use]
+    pub fn is_obsolete(&self, region: &RegionId, copy: CopyId) -> bool {
+        self.obsolete.contains(&(*region, copy))
+    }
+
+    /// Marks the copies in `previous` that are no longer defined as obsolete. A region that was
+    /// evicted from the cluster keeps all its data, which may exist nowhere else.
+    fn with_obsolete_copies(mut self, previous: &Self) -> Self {
+        for placement in &previous.placements {
+            for PlacementMember { region, .. } in &placement.members {
+                let kept = self
+                    .definition(placement.id)
+                    .and_then(|current| current.member(region));
+                if kept.is_none() && self.is_linked(region) {
+                    self.obsolete
+                        .extend(placement.copy_in(region).map(|copy| (*region, copy)));
+                }
+            }
+        }
+        let excess = self.obsolete.len().saturating_sub(OBSOLETE_COPIES_MAX);
+        self.obsolete.drain(..excess);
+        self
+    }
+
+    pub(super) fn has_valid_placements(&self) -> bool {
+        let names: BTreeSet<_> = self
+            .placements
+            .iter()
+            .map(|placement| placement.id.name)
+            .collect();
+        let has_valid_members = |placement: &PlacementRecord| {
+            let regions: BTreeSet<_> = placement.members.iter().map(|member| member.region).collect();
+            regions.len() == placement.members.len() && regions.iter().all(|id| self.entry(id).is_some())
+        };
+        names.len() == self.placements.len()
+            && names.len() <= PLACEMENTS_MAX
+            && self.obsolete.len() <= OBSOLETE_COPIES_MAX
+            && self.placements.iter().all(has_valid_members)
+    }
+
+    // --- transitions of the cluster's list
+
+    /// Creates a placement. If it exists with the same regions and partition count, sets its transit
+    /// mode and aborts an unfinished deletion.
+    pub fn put_placement(
+        &self,
+        name: PlacementName,
+        regions: &BTreeSet<RegionId>,
+        transit: Transit,
+        partitions: PartitionCount,
+    ) -> Transition {
+        if regions.is_empty() {
+            return Err(PlacementError::NoRegions(name).into());
+        }
+        if let Some(existing) = self.placement(&name) {
+            // Departing members may be listed or omitted.
+            let mut staying = existing
+                .members
+                .iter()
+                .filter(|member| matches!(member.state, Joining | Active));
+            let is_same = staying.all(|member| regions.contains(&member.region))
+                && regions.iter().all(|region| existing.member(region).is_some());
+            if !is_same || existing.partitions != partitions {
+                return Err(PlacementError::Exists(name).into());
+            }
+            return self.amend_placement(name, |placement| {
+                (placement.transit, placement.deleting) = (transit, None);
+                Ok(())
+            });
+        }
+        if name.is_global()
+            || self
+                .entries
+                .iter()
+                .any(|entry| entry.id.as_str() == name.as_str())
+        {
+            return Err(PlacementError::ReservedName(name).into());
+        }
+        if self.placements.len() >= PLACEMENTS_MAX {
+            return Err(PlacementError::TooMany.into());
+        }
+        let mut next = self.advanced();
+        let members = regions.iter().map(|region| self.new_member(name, *region));
+        next.placements.push(PlacementRecord {
+            id: PlacementId {
+                name,
+                created: next.epoch,
+            },
+            transit,
+            partitions,
+            members: members.collect::<Result<_, _>>()?,
+            revision: next.epoch,
+            deleting: None,
+        });
+        Ok(next)
+    }
+
+    /// Adds a region to a placement as a learner, or cancels its removal. A placement that has lost
+    /// its last copy starts again without data.
+    pub fn add_to_placement(&self, name: PlacementName, region: RegionId) -> Transition {
+        self.amend_placement(name, |placement| {
+            let member = self.new_member(name, region)?;
+            match placement.state(&region) {
+                Some(Joining | Active) => return Ok(()),
+                Some(Evicting | Removed) => return Err(PlacementError::Departing(name, region)),
+                Some(Leaving) => reactivate(placement, region, member.joined),
+                None if placement.members.is_empty() => {
+                    (placement.id.created, placement.members) = (member.joined, vec![member]);
+                }
+                None => placement.members.push(PlacementMember {
+                    state: Joining,
+                    ..member
+                }),
+            }
+            placement.revision = member.joined;
+            Ok(())
+        })
+    }
+
+    /// Starts to remove a region from a placement. A forced removal does not wait for its data.
+    pub fn remove_from_placement(
+        &self,
+        name: PlacementName,
+        region: RegionId,
+        is_forced: bool,
+    ) -> Transition {
+        self.amend_placement(name, |placement| {
+            withdraw(placement, region, is_forced, self.epoch.next())
+        })
+    }
+
+    /// Starts or aborts the deletion of a placement.
+    pub fn set_deleting(&self, name: PlacementName, is_deleting: bool) -> Transition {
+        self.amend_placement(name, |placement| {
+            placement.deleting = is_deleting.then_some(placement.deleting.unwrap_or(self.epoch.next()));
+            Ok(())
+        })
+    }
+
+    /// Finishes the deletion that started in the epoch `started`.
+    pub fn delete_placement(&self, name: PlacementName, started: Epoch) -> Transition {
+        if self
+            .placement(&name)
+            .ok_or(PlacementError::Unknown(name))?
+            .deleting
+            != Some(started)
+        {
+            return Err(RegionListError::Superseded);
+        }
+        let mut next = self.advanced();
+        next.placements.retain(|placement| placement.id.name != name);
+        Ok(next.with_obsolete_copies(self))
+    }
+
+    /// Records the joins and removals that are complete in `engine`, the list of the placement's
+    /// engine. Returns `None` if there is nothing to record.
+    #[must_use]
+    pub fn record_progress(&self, id: PlacementId, engine: &Self) -> Option<Self> {
+        let placement = self
+            .definition(id)
+            .filter(|placement| placement.revision == engine.followed)?;
+        let members = engine.progress(placement)?;
+        let amended = self.amend_placement(id.name, |placement| {
+            placement.members = members;
+            Ok(())
+        });
+        Some(amended.ok()?.with_obsolete_copies(self))
+    }
+
+    /// Starts to remove a region that departs from the cluster from all its placements. An eviction
+    /// abandons the placements whose last copy is in the region. Their learners keep their
+    /// directories, which hold the only surviving data.
+    pub(super) fn withdraw_from_placements(
+        &mut self,
+        region: RegionId,
+        is_evicted: bool,
+    ) -> Result<(), PlacementError> {
+        for placement in &mut self.placements {
+            if is_evicted && placement.has_last_copy_in(region) {
+                placement.members.clear();
+            } else if placement.member(&region).is_some() {
+                withdraw(placement, region, is_evicted, self.epoch)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Cancels the unfinished removals of a region whose decommission is canceled.
+    pub(super) fn return_to_placements(&mut self, region: RegionId) {
+        for placement in &mut self.placements {
+            reactivate(placement, region, self.epoch);
+        }
+    }
+
+    /// Checks that `region` no longer runs the engine of any placement.
+    pub fn require_no_placements(&self, region: RegionId) -> Result<(), RegionListError> {
+        match self
+            .placements
+            .iter()
+            .find(|placement| placement.is_linked(&region))
+        {
+            Some(placement) if placement.is_serving(&region) => {
+                Err(PlacementError::LastCopy(placement.id.name, region).into())
+            }
+            Some(placement) => Err(PlacementError::Departing(placement.id.name, region).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that evicting `region` would leave a copy of every placement.
+    pub fn require_other_copies(&self, region: RegionId) -> Result<(), RegionListError> {
+        let lost = self
+            .placements
+            .iter()
+            .find(|placement| placement.has_last_copy_in(region));
+        lost.map_or(Ok(()), |placement| {
+            Err(PlacementError::LastCopy(placement.id.name, region).into())
+        })
+    }
+
+    fn new_member(&self, name: PlacementName, region: RegionId) -> Result<PlacementMember, PlacementError> {
+        match self.state(&region) {
+            Some(Active) => Ok(PlacementMember {
+                region,
+                state: Active,
+                joined: self.epoch.next(),
+            }),
+            _ => Err(PlacementError::InactiveRegion(name, region)),
+        }
+    }
+
+    fn amend_placement(
+        &self,
+        name: PlacementName,
+        edit: impl FnOnce(&mut PlacementRecord) -> Result<(), PlacementError>,
+    ) -> Transition {
+        let mut next = self.advanced();
+        let placement = next
+            .placements
+            .iter_mut()
+            .find(|placement| placement.id.name == name);
+        edit(placement.ok_or(PlacementError::Unknown(name))?)?;
+        Ok(next)
+    }
+
+    // --- transitions of an engine's list
+
+    /// Returns the next list on the way to the definition of `id` in `cluster`, or `None` if no step
+    /// is currently possible.
+    #[must_use]
+    pub fn follow(&self, cluster: &Self, id: PlacementId) -> Option<Self> {
+        let placement = cluster
+            .definition(id)
+            .filter(|placement| placement.revision >= self.followed)?;
+        let successor = placement
+            .serving_regions()
+            .find(|id| self.state(id) == Some(Active));
+        let step = |member: &PlacementMember| {
+            let region = member.region;
+            let nodes = || cluster.entry(&region).map(|entry| entry.nodes.clone());
+            match (member.state, self.state(&region)) {
+                (Joining | Active, None) => self.add(region, nodes()?).ok(),
+                (Joining, Some(Removed)) => self.readmit(region, nodes()?).ok(),
+                (Active, Some(Leaving)) => self.cancel_decommission(region).ok(),
+                (Leaving, Some(Active)) => self.decommission(region, successor?).ok(),
+                _ => None,
+            }
+        };
+        // Evictions come first, because a lost region blocks all other changes.
+        let mut evicted = self.linked().filter(|region| !placement.is_linked(region));
+        let has_report = self.followed < placement.revision && self.progress(placement).is_some();
+        let mut next = evicted
+            .find_map(|region| self.evict(region, successor?).ok())
+            .or_else(|| placement.members.iter().find_map(step))
+            .or_else(|| has_report.then(|| self.advanced()))?;
+        next.followed = placement.revision;
+        Some(next)
+    }
+
+    /// Returns the members of `placement` after the changes that this list has completed, or `None`
+    /// if the members are up to date.
+    fn progress(&self, placement: &PlacementRecord) -> Option<Vec<PlacementMember>> {
+        let update = |member: &PlacementMember| match (member.state, self.state(&member.region)) {
+            (Joining, Some(Active)) => Some(PlacementMember {
+                state: Active,
+                ..*member
+            }),
+            // An active member was removed if its removal was canceled too late.
+            (Leaving | Evicting, None | Some(Removed)) | (Active, Some(Removed)) => None,
+            _ => Some(*member),
+        };
+        let members: Vec<_> = placement.members.iter().filter_map(update).collect();
+        let has_active = members.iter().any(|member| member.state == Active);
+        (has_active && members != placement.members).then_some(members)
+    }
+}
+
+/// Marks `region` as leaving, or as evicted if the removal is forced or the region is a learner.
+fn withdraw(
+    placement: &mut PlacementRecord,
+    region: RegionId,
+    is_forced: bool,
+    epoch: Epoch,
+) -> Result<(), PlacementError> {
+    let name = placement.id.name;
+    if placement.serving_regions().eq([region]) {
+        // If the last active region is lost, a region that was leaving has to stay.
+        let leaving = placement
+            .members
+            .iter()
+            .find(|member| is_forced && member.state == Leaving);
+        let kept = leaving.ok_or(PlacementError::LastCopy(name, region))?.region;
+        reactivate(placement, kept, epoch);
+    }
+    let member = placement
+        .members
+        .iter_mut()
+        .find(|member| member.region == region);
+    let member = member.ok_or(PlacementError::NotMember(name, region))?;
+    let state = if is_forced || !member.state.is_voter() {
+        Evicting
+    } else {
+        Leaving
+    };
+    if std::mem::replace(&mut member.state, state) != state {
+        placement.revision = epoch;
+    }
+    Ok(())
+}
+
+fn reactivate(placement: &mut PlacementRecord, region: RegionId, epoch: Epoch) {
+    for member in &mut placement.members {
+        if (member.region, member.state) == (region, Leaving) {
+            (member.state, placement.revision) = (Active, epoch);
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "placements_test.rs"]
+mod tests;

@@ -1,0 +1,61 @@
+//! Consensus within a multi-node region: the logic that openraft leaves to the application
+//! (decision 0018).
+//!
+//! The `region` module supplies time, storage and networking. The code here is deterministic and
+//! takes time as an argument: [`Tick`](crate::model::time::tick::Tick) for durations and
+//! [`WallTime`](crate::model::time::hlc::WallTime) for timestamps. Each function that returns state to
+//! persist documents when it must be durable.
+//!
+//! - [`layout`]: the division of partitions among Raft groups.
+//! - [`factor`], [`placement`]: replication factor, replica placement and preferred leaders.
+//! - [`member`], [`voters`]: member IDs, leadership epochs and quorums.
+//! - [`membership`]: the nodes of a region, and membership changes in its groups.
+//! - [`bootstrap`]: initial formation of a region.
+//! - [`liveness`], [`candidacy`]: failure detection and election timing.
+//! - [`votes`]: leader leases.
+//! - [`closed_timestamp`]: lower bounds on the timestamps of future leaders.
+//! - [`proposals`]: resolution of proposals with an unknown outcome.
+//! - [`recovery`]: how a restarted node rejoins a group, given that its disk may have been rolled
+//!   back.
+//! - [`lost_quorum`]: how groups are rebuilt after the permanent loss of a majority.
+//! - [`homes`]: in-flight writes that require this region to be the home region.
+
+pub mod bootstrap;
+mod bootstrap_error;
+pub mod candidacy;
+pub mod closed_timestamp;
+#[cfg(test)]
+mod cluster_test;
+pub mod cover;
+pub mod factor;
+pub mod homes;
+pub mod layout;
+pub mod liveness;
+pub mod lost_quorum;
+pub mod member;
+pub mod membership;
+pub mod proposals;
+pub mod raft;
+pub mod recovery;
+pub mod replica_assignment;
+#[cfg(test)]
+mod safety_test;
+pub mod voters;
+pub mod votes;
+
+pub use bootstrap::{
+    Bootstrap, BootstrapError, BootstrapRecord, BootstrapResponse, BootstrapState, LocalMembership,
+};
+pub use candidacy::Candidacy;
+pub use closed_timestamp::{ClosedTimestamp, ClosedTimestampFloor};
+pub use factor::{FactorError, ReplicationFactor};
+pub use homes::{HomeMark, HomeWrite, HomeWrites};
+pub use layout::{GroupId, Layout, REGION_GROUP, SplitLevel};
+pub use liveness::Liveness;
+pub use member::{LeaderEpoch, MemberId};
+pub use membership::{
+    ChangeNodeError, GroupMembers, Members, MembershipPlan, MembershipStep, NodeChange, NodeRole,
+};
+pub use proposals::{OpenProposal, ProposalId, ProposalResolution, takes_effect};
+pub use voters::Voters;
+pub use votes::VoterLeases;

@@ -1,0 +1,319 @@
+//! Decides how a node rejoins a Raft group after a restart (decision 0046).
+//!
+//! Raft assumes that a node never forgets a vote or a log entry. A disk restored from a snapshot
+//! breaks that assumption, and the node cannot detect the restore by reading the disk. A restarted
+//! node therefore neither votes nor accepts entries until it has collected a [`ReplicaReport`] from
+//! the other nodes, as in the recovery protocol of Viewstamped Replication (Liskov and Cowling
+//! 2012, section 4.3). There are two outcomes:
+//!
+//! - If every possible majority includes a recovered node that reported, the reports cover each
+//!   vote and entry that the node could have forgotten. The node adopts the highest vote, and
+//!   supports only candidates whose log is at least as long as every reported log.
+//! - Otherwise committed entries may be gone. The node moves to the first term of a new
+//!   incarnation ([`Term::first_of`]). It cannot have taken part in that incarnation before, so
+//!   neither log IDs nor sequence numbers are reused.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::consensus::member::MemberId;
+use crate::model::consensus::membership::Members;
+use crate::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
+use crate::model::ids::Incarnation;
+
+/// Maximum time that a recovering node waits for the remaining reachable voters to report their
+/// Raft state, once a majority has reported.
+pub const REPORT_TIMEOUT_MS: u64 = 5000;
+
+/// Maximum time that a node with a torn write-ahead log waits for unreachable voters before it
+/// starts a new incarnation. A new leader would overwrite the acknowledged entries that only such a
+/// voter has stored but not applied. Covers the boot of a machine after a power failure.
+pub const TORN_LOG_TIMEOUT_MS: u64 = 60_000;
+
+/// Maximum time that this node keeps a group leaderless by rejecting candidates whose logs are
+/// shorter than a log reported during recovery. The limit is needed because the node with the
+/// longer log may have failed since.
+pub const REQUIRED_LOG_TIMEOUT_MS: u64 = 5000;
+
+/// A Raft log ID. The ordering matches Raft's rule for deciding which of two logs is more up to
+/// date.
+pub type LogPosition = (Term, RaftNodeId, RaftIndex);
+
+/// The Raft state of one replica, as reported to a recovering node or to `atoll node recover`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaReport {
+    /// Term and candidate of the replica's latest vote.
+    pub vote: (Term, RaftNodeId),
+    /// End of the replica's log.
+    pub last_log: Option<LogPosition>,
+    /// The position that a candidate's log must reach to receive this replica's vote.
+    pub required_log: Option<LogPosition>,
+    /// The voter set, or both sets during a membership change. Empty if the log is empty.
+    pub voters: Vec<BTreeSet<MemberId>>,
+    /// The region's latest incarnation that appears in the replica's log or version vector.
+    pub last_incarnation: Incarnation,
+    /// Whether the replica has finished its own recovery. If so, this report accounts for all of
+    /// its earlier votes and log entries.
+    pub is_recovered: bool,
+    /// The last entry that is known to be committed.
+    pub committed: Option<LogPosition>,
+    /// End of the log of a replica that the node has dropped. The node never votes for a candidate
+    /// whose log ends earlier.
+    pub dropped_log: Option<LogPosition>,
+    /// Whether an interrupted snapshot has left a partition ahead of the log.
+    pub is_ahead_of_log: bool,
+    /// All voters and learners.
+    pub members: Members,
+}
+
+impl ReplicaReport {
+    /// Makes `atoll node recover` count this replica toward no quorum, by requiring a log that no
+    /// candidate has. A diverged replica votes, but rejects all entries until it has been merged.
+    pub fn exclude_from_quorum(&mut self) {
+        self.dropped_log = Some((Term(u64::MAX), self.vote.1, RaftIndex::default()));
+    }
+}
+
+/// An empty replica.
+#[cfg(test)]
+impl Default for ReplicaReport {
+    fn default() -> Self {
+        Self {
+            vote: Default::default(),
+            last_log: None,
+            required_log: None,
+            voters: Vec::new(),
+            last_incarnation: Incarnation::FIRST,
+            is_recovered: true,
+            committed: None,
+            dropped_log: None,
+            is_ahead_of_log: false,
+            members: Members::new(),
+        }
+    }
+}
+
+/// The state that a node adopts to finish its recovery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rejoin {
+    /// The vote to adopt. The node rejects leaders and candidates whose term and ID compare lower.
+    pub vote: (Term, RaftNodeId),
+    /// The node rejects candidates whose log ends before this position.
+    pub required_log: Option<LogPosition>,
+}
+
+/// The Raft state that a recovering node has collected from the replicas of one group, including
+/// its own replica.
+#[derive(Debug)]
+pub struct RecoverySurvey {
+    local: MemberId,
+    reports: BTreeMap<MemberId, ReplicaReport>,
+}
+
+impl RecoverySurvey {
+    /// Creates an empty survey for the recovering node `local`.
+    #[must_use]
+    pub fn new(local: MemberId) -> Self {
+        let reports = BTreeMap::new();
+        Self { local, reports }
+    }
+
+    /// Records a report, replacing any earlier report from the same member.
+    pub fn insert(&mut self, member: MemberId, report: ReplicaReport) {
+        self.reports.insert(member, report);
+    }
+
+    /// Returns the voter sets reported by the replica with the most up-to-date log.
+    fn voters(&self) -> &[BTreeSet<MemberId>] {
+        let longest = self.reports.values().max_by_key(|report| report.last_log);
+        longest.map_or(&[], |report| &report.voters)
+    }
+
+    fn highest_vote(&self) -> (Term, RaftNodeId) {
+        let votes = self.reports.values().map(|report| report.vote);
+        votes.max().unwrap_or_default()
+    }
+
+    fn required_log(&self) -> Option<LogPosition> {
+        let logs = self.reports.values().map(|report| report.required_log);
+        logs.max().flatten()
+    }
+
+    /// Returns whether a majority of the voters has reported its Raft state. No leader can be
+    /// elected until then.
+    #[must_use]
+    pub fn has_quorum(&self) -> bool {
+        let has_majority = |voters: &BTreeSet<MemberId>| {
+            let reported = voters.iter().filter(|voter| self.reports.contains_key(voter));
+            reported.count() * 2 > voters.len()
+        };
+        !self.voters().is_empty() && self.voters().iter().all(has_majority)
+    }
+
+    /// Returns the voters that have not reported.
+    pub fn missing_voters(&self) -> impl Iterator<Item = MemberId> {
+        let voters = self.voters().iter().flatten().copied();
+        voters.filter(|voter| !self.reports.contains_key(voter))
+    }
+
+    /// Returns the state that this node must adopt to rejoin the group in the current incarnation.
+    /// Returns `None` if the reports do not cover every vote and log entry that the node could have
+    /// lost.
+    #[must_use]
+    pub fn rejoin(&self) -> Option<Rejoin> {
+        let local_vote = self.reports.get(&self.local)?.vote;
+        let is_covered = |voters: &BTreeSet<MemberId>| {
+            let is_unknown = |voter: &&MemberId| self.reports.get(voter).is_none_or(|r| !r.is_recovered);
+            voters.iter().filter(is_unknown).count() * 2 <= voters.len()
+        };
+        let (term, leader) = self.highest_vote();
+        // Only the leader has every entry that this node may have acknowledged.
+        let has_leader_reported = leader.member().is_none_or(|id| self.reports.contains_key(&id));
+        if self.voters().is_empty() || !self.voters().iter().all(is_covered) || !has_leader_reported {
+            return None;
+        }
+        // A candidacy that this node has forgotten must not be repeated in the same term.
+        let has_forgotten_candidacy = leader == self.local.into() && (term, leader) > local_vote;
+        let vote = match has_forgotten_candidacy {
+            true => (Term(term.0.saturating_add(1)), RaftNodeId::default()),
+            false => (term, leader),
+        };
+        let required_log = self.required_log();
+        Some(Rejoin { vote, required_log })
+    }
+
+    /// Returns the state that this node must adopt to rejoin the group in a new incarnation.
+    /// `earliest` must be later than every incarnation that was in use before this node started. If
+    /// the clock is behind, `random` determines how many incarnation numbers to skip.
+    #[must_use]
+    pub fn start_incarnation(&self, earliest: Incarnation, random: u64) -> Rejoin {
+        let used = self.reports.values().map(|report| report.last_incarnation).max();
+        let used = used
+            .unwrap_or(Incarnation::FIRST)
+            .skip_if_ahead_of(earliest, random);
+        let unused = Incarnation(used.0.saturating_add(1));
+        let first = (Term::first_of(earliest.max(unused)), RaftNodeId::default());
+        let (term, _) = self.highest_vote();
+        // Nodes that restart together choose the same term, which then need not be incremented.
+        let vote = match self.highest_vote() <= first {
+            true => first,
+            false => (Term(term.0.saturating_add(1)), RaftNodeId::default()),
+        };
+        let required_log = self.required_log();
+        Rejoin { vote, required_log }
+    }
+}
+
+/// Returns whether two entries must come from divergent Raft logs. Terms never decrease within one
+/// log, so the entry from the later leader must also have the higher index.
+#[must_use]
+pub fn are_on_different_branches(one: LogPosition, other: LogPosition) -> bool {
+    let by_leader = (one.0, one.1).cmp(&(other.0, other.1));
+    by_leader.is_ne() && by_leader != one.2.cmp(&other.2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::samples::member;
+
+    const NOW: Incarnation = Incarnation(500);
+
+    fn position(term: u64, index: u64) -> LogPosition {
+        (Term(term), member("b").into(), RaftIndex(index))
+    }
+
+    /// A replica of a group with the given voters, which follows `b` in term 7.
+    fn report(voters: &str, last_index: u64, is_recovered: bool) -> ReplicaReport {
+        ReplicaReport {
+            vote: (Term(7), member("b").into()),
+            last_log: Some(position(7, last_index)),
+            required_log: Some(position(7, last_index)),
+            voters: vec![voters.split(' ').map(member).collect()],
+            last_incarnation: Incarnation(100),
+            is_recovered,
+            ..ReplicaReport::default()
+        }
+    }
+
+    /// The survey of `a`, with reports from `recovered` and `recovering`.
+    fn survey(voters: &str, recovered: &[&str], recovering: &[&str]) -> RecoverySurvey {
+        let mut survey = RecoverySurvey::new(member("a"));
+        survey.insert(member("a"), report(voters, 3, false));
+        for (names, is_recovered) in [(recovered, true), (recovering, false)] {
+            for name in names {
+                survey.insert(member(name), report(voters, 9, is_recovered));
+            }
+        }
+        survey
+    }
+
+    #[test]
+    fn keeps_the_incarnation_only_if_every_majority_includes_a_recovered_report() {
+        let cases: [(&str, &[&str], &[&str], bool); 8] = [
+            ("a", &[], &[], false),
+            ("a b", &["b"], &[], true),
+            ("a b c", &["b", "c"], &[], true),
+            ("a b c", &["b"], &[], false),
+            ("a b c", &["b"], &["c"], false),
+            ("a b c d e", &["b", "c", "d"], &[], true),
+            ("a b c d e", &["b", "c"], &["d", "e"], false),
+            // The leader, b, has not reported.
+            ("a b c d e", &["c", "d", "e"], &[], false),
+        ];
+        for (voters, recovered, recovering, keeps) in cases {
+            let survey = survey(voters, recovered, recovering);
+            assert!(survey.has_quorum());
+            assert_eq!(survey.rejoin().is_some(), keeps, "{voters} {recovered:?}");
+        }
+        assert!(!survey("a b c", &[], &[]).has_quorum());
+    }
+
+    #[test]
+    fn requires_the_longest_reported_log_in_either_outcome() {
+        let survey = survey("a b c", &["b", "c"], &[]);
+        let longest = Some(position(7, 9));
+        assert_eq!(survey.rejoin().unwrap().required_log, longest);
+        assert_eq!(survey.start_incarnation(NOW, 0).required_log, longest);
+    }
+
+    #[test]
+    fn skips_a_term_in_which_the_node_has_forgotten_that_it_led() {
+        let mut survey = survey("a b c", &["b"], &[]);
+        let vote = (Term(8), member("a").into());
+        let follower = ReplicaReport {
+            vote,
+            ..report("a b c", 9, true)
+        };
+        survey.insert(member("c"), follower);
+        assert_eq!(survey.rejoin().unwrap().vote, (Term(9), RaftNodeId::default()));
+    }
+
+    #[test]
+    fn a_new_incarnation_follows_the_used_ones_even_if_the_clock_is_behind() {
+        let survey = survey("a b c", &["b"], &[]);
+        let started = |earliest| survey.start_incarnation(earliest, 7).vote.0.incarnation();
+        assert_eq!(started(NOW), NOW);
+        assert_eq!(started(Incarnation(99)), Incarnation(101));
+        assert_eq!(started(Incarnation(20)), Incarnation(108));
+    }
+
+    #[test]
+    fn detects_entries_that_cannot_share_a_log() {
+        let committed = position(7, 50);
+        for (term, index, diverges) in [
+            (7, 10, false),
+            (7, 90, false),
+            (6, 49, false),
+            (8, 51, false),
+            (8, 50, true),
+            (8, 10, true),
+            (6, 50, true),
+            (6, 90, true),
+        ] {
+            let found = are_on_different_branches(committed, position(term, index));
+            assert_eq!(found, diverges, "term {term}, index {index}");
+        }
+    }
+}

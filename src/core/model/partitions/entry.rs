@@ -1,0 +1,106 @@
+//! The unit of consensus for one partition within a region (decision 0018). Applying an entry to
+//! the same rows always produces the same writes.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::model::ids::{Incarnation, LogIndex};
+use crate::model::objects::pack::PackChange;
+use crate::model::partitions::repair::RowRepair;
+use crate::model::records::change::EncodedCommit;
+use crate::model::records::idempotency::{IdempotencyRecord, IdempotencyScope};
+use crate::model::replication::retention::LogTruncation;
+use crate::model::time::hlc::WallTime;
+
+/// The outcome of an idempotent request, with the scope under which it is stored.
+pub type DecidedOutcome = (IdempotencyScope, IdempotencyRecord);
+
+/// Identifies an idempotency record that has expired, by its creation time and scope.
+pub type AgedOutcome = (WallTime, IdempotencyScope);
+
+/// A partition entry. Applying it depends only on the entry and the stored rows, never on a clock
+/// or configuration (design rule 8).
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// Time at which the entry was prepared, on the preparing node's clock.
+    pub at: WallTime,
+    /// Commits to append to the partition log, in order: remote commits first, then local commits.
+    pub commits: Vec<EncodedCommit>,
+    /// Outcomes of writes with idempotency keys, in the order in which the writes were evaluated.
+    pub decided: Vec<DecidedOutcome>,
+    /// The point up to which the log is truncated.
+    pub truncation: Option<LogTruncation>,
+    /// Expired idempotency records to purge.
+    pub aged: Vec<AgedOutcome>,
+    /// Repairs that replace divergent rows with the versions held by most regions. An entry with
+    /// repairs does nothing else.
+    pub repairs: Vec<RowRepair>,
+    /// A step of a resync from another region. An entry with a resync step does nothing else.
+    pub resync_step: Option<ResyncStep>,
+    /// A new value for the partition state's `lost_incarnation`.
+    pub lost_incarnation: Option<Incarnation>,
+    /// A change to the pack catalog. An entry with such a change does nothing else.
+    pub pack_change: Option<Box<PackChange>>,
+    /// 64-bit digest of the leader's rows before this entry. A node with a different digest has
+    /// diverged from the committed state.
+    pub digest: u64,
+}
+
+impl Entry {
+    /// Returns whether the entry only appends commits, which is the common case.
+    pub fn has_only_commits(&self) -> bool {
+        let Self {
+            decided,
+            truncation,
+            aged,
+            repairs,
+            resync_step,
+            lost_incarnation,
+            pack_change,
+            at: _,
+            commits: _,
+            digest: _,
+        } = self;
+        decided.is_empty()
+            && truncation.is_none()
+            && aged.is_empty()
+            && repairs.is_empty()
+            && resync_step.is_none()
+            && lost_incarnation.is_none()
+            && pack_change.is_none()
+    }
+}
+
+/// A step in resyncing a partition from another region's rows (decision 0027). Every replica
+/// executes the same steps and ends up with the same rows. Variant order is persisted, so only
+/// append new variants.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ResyncStep {
+    /// Stages one chunk of rows. The first chunk replaces any data left by an earlier attempt.
+    Stage {
+        /// Zero-based index of the chunk.
+        number: u32,
+        /// The chunk as sent by the source region.
+        chunk: Bytes,
+    },
+    /// Merges the staged rows into the partition once all chunks are staged.
+    Join,
+    /// Starts the partition empty, because no other region has any rows.
+    StartEmpty,
+    /// Discards the staged chunks.
+    Discard,
+    /// Redacts log entries. Requires feature level 3. This step is independent of any resync, and is
+    /// stored here because the format of [`Entry`] cannot gain fields.
+    RedactLog(Vec<Redaction>),
+}
+
+/// The changes to remove from one log entry (decision 0116).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Redaction {
+    pub index: LogIndex,
+    /// Positions of the changes in the commit.
+    pub changes: Vec<usize>,
+    /// Whether the notifications of the changes are delivered. Otherwise they remain, so that their
+    /// sinks report a gap.
+    pub is_delivered: bool,
+}

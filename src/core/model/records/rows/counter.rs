@@ -1,0 +1,519 @@
+//! Resettable PN-counter with expiration (decisions 0012 and 0070).
+//!
+//! Each replica has a *contribution* with its increment and decrement totals. A reset raises the
+//! contribution's floor, which is the part of the totals that no longer counts. An expiration is a
+//! floor that takes effect at a given time. Totals and floors only grow, so they merge by maximum.
+//!
+//! A replica never adds to a contribution that it has seen fully reset or expired. It starts a new
+//! contribution from zero instead. A fully reset contribution is therefore a tombstone, which can
+//! be purged once the reset is stable.
+//!
+//! A region *folds* the stable contributions of its retired incarnations into one contribution, so
+//! that restarts do not grow the row (decision 0072).
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::ids::{RegionId, ReplicaId};
+use crate::model::mutation::{self, Mutation};
+use crate::model::records::change::{ChangeMeta, has_expired};
+use crate::model::records::record::{RowId, Version};
+use crate::model::records::rows::{
+    Delta, JoinedVectors, LosingVersion, Operation, Purge, Row, RowRules, Summary,
+};
+use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
+use crate::model::time::hlc::WallTime;
+
+/// Sums of increments and of decrements. The totals of one contribution grow together, so the
+/// lexicographic order is their chronological order.
+type Totals = (u64, u64);
+
+/// A replica with its increment and decrement totals.
+pub type ReplicaTotals = (ReplicaId, u64, u64);
+
+/// Stored state of a counter.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct CounterRow {
+    /// One contribution per replica, sorted by replica.
+    contributions: Vec<Contribution>,
+}
+
+/// Consecutive additions by one replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Contribution {
+    /// Identifies the first addition.
+    first: Dot,
+    totals: Totals,
+    /// The highest floor and the reset that set it.
+    reset: Option<(Totals, Dot)>,
+    /// Floors that take effect at the given times. All are higher than the floor in `reset`.
+    expirations: BTreeMap<WallTime, Totals>,
+    folded: Option<Folded>,
+}
+
+/// The contributions that were folded into another contribution. Merges by maximum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Folded {
+    /// Number of contributions, including those of earlier folds.
+    count: u32,
+    value: i128,
+    /// The final totals of the receiving contribution. A reset that reaches these totals has also
+    /// observed the folded contributions.
+    totals: Totals,
+}
+
+/// Replaces several contributions of one region with a single contribution of the same value.
+///
+/// All additions involved must be stable. A concurrent reset or expiration then covers every one of
+/// the contributions completely, so it commutes with the fold. A region whose disk is rolled back
+/// can violate this condition (decision 0072).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CounterFold {
+    /// The first additions of the contributions to remove.
+    pub(super) sources: Vec<Dot>,
+    /// The first addition of the contribution that receives their value.
+    target: Dot,
+    folded: Folded,
+}
+
+/// The expiration that an addition sets or extends to itself.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CounterExpiration {
+    pub at: WallTime,
+    /// The additions of other replicas that expire together with those of the origin.
+    pub others: Vec<ReplicaTotals>,
+}
+
+/// Maximum number of contributions that a region leaves unfolded. A fold leaves at most two, so an
+/// occasional restart rewrites no counters.
+const UNFOLDED_MAX: usize = 3;
+/// BLAKE3 domain separation context for entity tags.
+const TAG_CONTEXT: &str = "atoll 2026 counter entity tag v1";
+/// Length of an entity tag in hexadecimal digits. 128 bits rule out accidental collisions.
+const TAG_DIGITS: usize = 32;
+
+/// An addition would overflow a replica's 64-bit increment or decrement total.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[error(
+    "the counter's cumulative additions in this region would reach 2^64; reset the counter, or \
+     use a different key"
+)]
+pub struct CounterOverflow;
+
+impl Contribution {
+    fn floor(&self) -> Totals {
+        self.reset.map(|(floor, _)| floor).unwrap_or_default()
+    }
+
+    fn is_reset(&self) -> bool {
+        self.totals <= self.floor()
+    }
+
+    fn value(&self) -> i128 {
+        let (totals, floor) = (self.totals, self.floor());
+        let own = i128::from(totals.0.saturating_sub(floor.0)) - i128::from(totals.1.saturating_sub(floor.1));
+        let folded = self.folded.filter(|folded| floor < folded.totals);
+        own.saturating_add(folded.map_or(0, |folded| folded.value))
+    }
+
+    fn with_replica(&self, (increments, decrements): Totals) -> ReplicaTotals {
+        (self.first.replica, increments, decrements)
+    }
+
+    /// Returns the highest floor that has taken effect by expiration at `now`.
+    fn expired_floor(&self, now: WallTime) -> Option<Totals> {
+        let expired = self
+            .expirations
+            .iter()
+            .filter(|(at, _)| has_expired(Some(**at), now));
+        expired.map(|(_, floor)| *floor).max()
+    }
+
+    fn raise_floor(&mut self, reset: Option<(Totals, Dot)>) {
+        self.reset = self.reset.max(reset);
+        let floor = self.floor();
+        self.expirations.retain(|_, expiring| *expiring > floor);
+    }
+
+    fn expire(&mut self, at: WallTime, totals: Totals) {
+        if totals > self.floor() {
+            let expiring = self.expirations.entry(at).or_default();
+            *expiring = totals.max(*expiring);
+        }
+    }
+}
+
+impl CounterRow {
+    /// Returns the sum of all additions that have not been reset. Use [`Row::visible_at`] first to
+    /// exclude expired additions.
+    #[must_use]
+    pub fn value(&self) -> i128 {
+        self.live().map(Contribution::value).fold(0, i128::saturating_add)
+    }
+
+    fn live(&self) -> impl Iterator<Item = &Contribution> {
+        self.contributions
+            .iter()
+            .filter(|contribution| !contribution.is_reset())
+    }
+
+    fn contribution_mut(&mut self, replica: ReplicaId) -> Option<&mut Contribution> {
+        let mut contributions = self.contributions.iter_mut();
+        contributions.find(|contribution| contribution.first.replica == replica)
+    }
+
+    /// Returns the contribution of `replica` if it is the one that `change` has observed.
+    fn observed_mut(&mut self, replica: ReplicaId, change: &ChangeMeta<'_>) -> Option<&mut Contribution> {
+        let is_observed = |first: &Dot| change.has_seen(first) || mutation::is_on(Mutation::ResetUnseen);
+        self.contribution_mut(replica)
+            .filter(|found| is_observed(&found.first))
+    }
+
+    /// Returns whether the counter has no additions left, because none were made or all were reset.
+    /// Such a counter is treated as absent, and resetting it is a no-op.
+    #[must_use]
+    pub fn is_reset(&self) -> bool {
+        self.live().next().is_none()
+    }
+
+    /// Returns the unquoted entity tag, or `None` if the counter is absent. The tag is a hash of
+    /// the contributions that count. Their totals only grow, so a counter that returns to an
+    /// earlier value through additions still gets a new tag.
+    #[must_use]
+    pub fn entity_tag(&self) -> Option<String> {
+        if self.is_reset() {
+            return None;
+        }
+        let mut hasher = blake3::Hasher::new_derive_key(TAG_CONTEXT);
+        for contribution in self.live() {
+            let (Dot { replica, seq }, totals) = (contribution.first, contribution.totals);
+            let (region, floor) = (replica.region.as_str().as_bytes(), contribution.floor());
+            hasher.update(&(region.len() as u64).to_le_bytes());
+            hasher.update(region);
+            for number in [
+                replica.incarnation.0.into(),
+                seq,
+                totals.0,
+                totals.1,
+                floor.0,
+                floor.1,
+            ] {
+                hasher.update(&number.to_le_bytes());
+            }
+        }
+        Some(hasher.finalize().to_hex()[..TAG_DIGITS].to_owned())
+    }
+
+    /// Returns the time at which the counter expires, or `None` if it has no TTL. If regions set a
+    /// TTL concurrently, this is the latest of their expiration times.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<WallTime> {
+        self.live()
+            .flat_map(|live| live.expirations.keys().copied())
+            .max()
+    }
+
+    /// Returns the contributions whose first addition `cutoff` covers, even if they were reset.
+    pub(super) fn started_within(&self, cutoff: &VersionVector) -> Self {
+        let mut row = self.clone();
+        row.contributions
+            .retain(|contribution| cutoff.covers(&contribution.first));
+        row
+    }
+
+    /// Returns the totals of each contribution that still counts. A reset stores them as floors,
+    /// which are subtracted from the totals to bring the locally observed value to 0.
+    #[must_use]
+    pub fn floors_for_reset(&self) -> Vec<ReplicaTotals> {
+        self.live().map(|live| live.with_replica(live.totals)).collect()
+    }
+
+    /// Raises the totals of the existing contribution of `replica` to at least the given values.
+    pub fn merge_totals(&mut self, replica: ReplicaId, increments: u64, decrements: u64) {
+        if let Some(Contribution { totals, .. }) = self.contribution_mut(replica) {
+            if mutation::is_on(Mutation::AddTotals) {
+                totals.0 += increments;
+            }
+            *totals = (increments, decrements).max(*totals);
+        }
+    }
+
+    /// Applies the expirations that have taken effect at `now`. The result is only for reading.
+    pub(super) fn hide_expired(&mut self, now: WallTime) {
+        for contribution in &mut self.contributions {
+            let floor = contribution.expired_floor(now);
+            contribution.raise_floor(floor.map(|floor| (floor, contribution.first)));
+        }
+    }
+
+    /// Returns the delta by which `origin` adds `amount`. An existing expiration takes precedence
+    /// over `expires_at`, so that additions do not extend a rate-limit window.
+    fn addition(
+        &self,
+        origin: ReplicaId,
+        amount: i64,
+        expires_at: Option<WallTime>,
+    ) -> Result<Delta, CounterOverflow> {
+        let local = self.live().find(|live| live.first.replica == origin);
+        let (mut increments, mut decrements) = local.map(|local| local.totals).unwrap_or_default();
+        let total = if amount >= 0 {
+            &mut increments
+        } else {
+            &mut decrements
+        };
+        *total = total.checked_add(amount.unsigned_abs()).ok_or(CounterOverflow)?;
+        let expiration = self.expires_at().or(expires_at).map(|at| {
+            let mut others = self.floors_for_reset();
+            others.retain(|(replica, ..)| *replica != origin);
+            CounterExpiration { at, others }
+        });
+        Ok(Delta::CounterTotals {
+            increments,
+            decrements,
+            is_first: local.is_none(),
+            expiration,
+        })
+    }
+
+    /// Starts a contribution, which replaces the previous contribution of the same replica.
+    fn start_contribution(&mut self, first: Dot) {
+        self.contributions
+            .retain(|earlier| earlier.first.replica != first.replica);
+        let position = self.contributions.partition_point(|other| other.first < first);
+        let contribution = Contribution {
+            first,
+            totals: Totals::default(),
+            reset: None,
+            expirations: BTreeMap::new(),
+            folded: None,
+        };
+        self.contributions.insert(position, contribution);
+    }
+
+    /// Iterates over the contributions of `region` that neither a reset nor a TTL will remove.
+    fn permanent(&self, region: RegionId) -> impl Iterator<Item = &Contribution> {
+        self.live()
+            .filter(move |live| live.first.replica.region == region && live.expirations.is_empty())
+    }
+
+    /// Iterates over the regions that have enough contributions for a fold.
+    pub(super) fn regions_to_fold(&self) -> impl Iterator<Item = RegionId> {
+        let by_region = self
+            .contributions
+            .chunk_by(|one, next| one.first.replica.region == next.first.replica.region);
+        by_region
+            .map(|contributions| contributions[0].first.replica.region)
+            .filter(|region| self.permanent(*region).count() > UNFOLDED_MAX)
+    }
+
+    /// Returns the delta by which `origin` folds the other incarnations of its region, or `None` if
+    /// there are too few. All changes of those incarnations must be stable.
+    #[must_use]
+    pub fn plan_fold(&self, origin: ReplicaId) -> Option<Delta> {
+        self.regions_to_fold().find(|region| *region == origin.region)?;
+        let retired = self
+            .permanent(origin.region)
+            .filter(|live| live.first.replica != origin);
+        let retired: Vec<&Contribution> = retired.collect();
+        let (&target, sources) = retired.split_last()?;
+        let counts = retired
+            .iter()
+            .map(|live| live.folded.map_or(1, |folded| folded.count));
+        let total = retired
+            .iter()
+            .map(|live| live.value())
+            .fold(0, i128::saturating_add);
+        let unfolded = Contribution {
+            folded: None,
+            ..target.clone()
+        };
+        Some(Delta::CounterFold(Box::new(CounterFold {
+            sources: sources.iter().map(|source| source.first).collect(),
+            target: target.first,
+            folded: Folded {
+                count: counts.fold(0, u32::saturating_add),
+                value: total.saturating_sub(unfolded.value()),
+                totals: target.totals,
+            },
+        })))
+    }
+
+    fn merge_fold(&mut self, fold: &CounterFold) {
+        self.contributions
+            .retain(|source| !fold.sources.contains(&source.first));
+        if let Some(target) = self
+            .contributions
+            .iter_mut()
+            .find(|target| target.first == fold.target)
+        {
+            target.folded = target.folded.max(Some(fold.folded));
+        }
+    }
+
+    /// Returns whether a later incarnation of the replica's region holds folded contributions.
+    fn has_fold_after(&self, replica: ReplicaId) -> bool {
+        let targets = self.contributions.iter().filter(|target| target.folded.is_some());
+        targets
+            .map(|target| target.first.replica)
+            .any(|target| target.region == replica.region && target > replica)
+    }
+
+    fn merge_expiration(&mut self, expiration: &CounterExpiration, totals: Totals, change: &ChangeMeta<'_>) {
+        if let Some(own) = self.contribution_mut(change.dot.replica) {
+            own.expire(expiration.at, totals);
+        }
+        for (replica, increments, decrements) in &expiration.others {
+            if let Some(other) = self.observed_mut(*replica, change) {
+                other.expire(expiration.at, (*increments, *decrements));
+            }
+        }
+    }
+
+    fn merge_floors(&mut self, floors: &[ReplicaTotals], change: &ChangeMeta<'_>) {
+        for (replica, increments, decrements) in floors {
+            if let Some(observed) = self.observed_mut(*replica, change) {
+                let floor = match mutation::is_on(Mutation::ResetUnseen) {
+                    true => observed.totals,
+                    false => (*increments, *decrements),
+                };
+                observed.raise_floor(Some((floor, change.dot)));
+            }
+        }
+    }
+}
+
+impl RowRules for CounterRow {
+    fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
+        match delta {
+            Delta::CounterTotals {
+                increments,
+                decrements,
+                is_first,
+                expiration,
+            } => {
+                // A late addition to a folded contribution is discarded, because its totals include
+                // the folded value.
+                let origin = change.dot.replica;
+                if *is_first || (self.contribution_mut(origin).is_none() && !self.has_fold_after(origin)) {
+                    self.start_contribution(change.dot);
+                }
+                self.merge_totals(change.dot.replica, *increments, *decrements);
+                if let Some(expiration) = expiration {
+                    self.merge_expiration(expiration, (*increments, *decrements), change);
+                }
+            }
+            Delta::CounterFloors { floors } => self.merge_floors(floors, change),
+            Delta::CounterFold(fold) => self.merge_fold(fold),
+            _ => return None,
+        }
+        Some(Vec::new())
+    }
+
+    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<LosingVersion>> {
+        let Row::Counter(source) = source else {
+            return None;
+        };
+        for other in &source.contributions {
+            let same = self
+                .contributions
+                .iter_mut()
+                .find(|local| local.first == other.first);
+            let Some(same) = same else { continue };
+            same.totals = same.totals.max(other.totals);
+            same.raise_floor(other.reset);
+            same.folded = same.folded.max(other.folded);
+            for (at, totals) in &other.expirations {
+                same.expire(*at, *totals);
+            }
+        }
+        let target = std::mem::take(&mut self.contributions);
+        self.contributions = vectors.join(target, source.contributions, |contribution| contribution.first);
+        self.contributions.sort_by_key(|contribution| contribution.first);
+        Some(Vec::new())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.contributions.is_empty()
+    }
+
+    fn tag(&self, _: WallTime) -> Option<String> {
+        self.entity_tag()
+    }
+
+    fn change_dots(&self) -> Vec<Dot> {
+        Vec::new()
+    }
+
+    fn summary(&self) -> Option<Summary> {
+        (!self.is_reset()).then(|| Summary::single_row(self.expires_at().is_some()))
+    }
+
+    /// Returns a fixed size, so adding to an existing counter consumes no quota.
+    fn size_bytes(&self) -> Option<u64> {
+        (!self.is_reset()).then_some(8)
+    }
+
+    fn expirations(&self) -> Vec<(Dot, WallTime)> {
+        let times = self
+            .live()
+            .flat_map(|live| live.expirations.keys().map(|at| (live.first, *at)));
+        times.collect()
+    }
+
+    fn tombstones(&self) -> Vec<Dot> {
+        let reset = self
+            .contributions
+            .iter()
+            .filter(|contribution| contribution.is_reset());
+        let mut dots: Vec<Dot> = reset
+            .filter_map(|contribution| Some(contribution.reset?.1))
+            .collect();
+        dots.sort_unstable();
+        dots.dedup();
+        dots
+    }
+
+    /// Resets expired additions first. A later purge removes the tombstones that the reset leaves.
+    fn plan_purge(&self, id: &RowId, now: WallTime, stable: &VersionVector) -> Option<Delta> {
+        let expired = self
+            .live()
+            .filter_map(|live| Some(live.with_replica(live.expired_floor(now)?)));
+        let floors: Vec<ReplicaTotals> = expired.collect();
+        match floors.is_empty() {
+            true => Purge::plan(self, id, now, stable).map(Delta::Purge),
+            false => Some(Delta::CounterFloors { floors }),
+        }
+    }
+
+    fn purge(&mut self, purge: &Purge) {
+        self.contributions.retain(|contribution| {
+            let is_stable = contribution
+                .reset
+                .is_some_and(|(_, dot)| purge.stable.contains(&dot));
+            !(is_stable && contribution.is_reset())
+        });
+    }
+
+    fn prepare(&self, write: &WriteRequest, origin: ReplicaId) -> Result<Option<Delta>, WriteRejection> {
+        Ok(match write.operation {
+            Operation::AddCounter { amount } if amount != 0 => {
+                Some(self.addition(origin, amount, write.expires_at)?)
+            }
+            Operation::ResetCounter if !self.is_reset() => Some(Delta::CounterFloors {
+                floors: self.floors_for_reset(),
+            }),
+            _ => None,
+        })
+    }
+
+    fn write_result(&self, _: Option<Version>, _: WallTime) -> (Option<String>, WriteEffect) {
+        let value = self.value();
+        (self.entity_tag(), WriteEffect::Counter { value })
+    }
+}
+
+#[cfg(test)]
+#[path = "counter_test.rs"]
+mod tests;

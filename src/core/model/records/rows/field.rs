@@ -1,0 +1,424 @@
+//! Map field with observed-remove semantics. The row stores every value that no later write or
+//! remove has observed. Each value has its own dot, so a remove affects only the values it
+//! observed, and an update wins over a concurrent remove.
+//!
+//! Readers get the value with the highest timestamp. Equal values do not conflict: each keeps its
+//! dot, and neither is reported as losing.
+//!
+//! Other record types reuse these rules with different value types through [`FieldValue`].
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::model::causality::vector::Dot;
+use crate::model::limits;
+use crate::model::mutation::{self, Mutation};
+use crate::model::records::change::ChangeMeta;
+use crate::model::records::record::Version;
+use crate::model::records::rows::{
+    Delta, JoinedVectors, LosingVersion, LossReason, LostValue, Purge, Row, RowRules,
+};
+use crate::model::time::hlc::{Hlc, WallTime};
+
+/// Value type of a row with map field semantics. Each record type uses a distinct value type.
+pub trait FieldValue: Clone + PartialEq {
+    /// Extracts the value that `delta` writes. Returns `Some(None)` for a remove, and `None` if the
+    /// delta is for another record type.
+    fn from_delta(delta: &Delta) -> Option<Option<&Self>>;
+
+    /// Unwraps `row`, or returns `None` if it is of another type.
+    fn downcast_row(row: Row) -> Option<FieldRow<Self>>;
+
+    /// Converts the value to its representation in the conflict log.
+    fn to_lost_value(&self) -> LostValue;
+
+    /// Returns the size of the client data, or `None` if neither the value nor its key counts
+    /// toward [`Row::size_bytes`].
+    fn counted_bytes(&self) -> Option<u64>;
+
+    /// Returns the value's storage overhead in bytes, which is not included in
+    /// [`Self::counted_bytes`].
+    fn overhead_bytes(&self) -> u64 {
+        limits::ROW_OVERHEAD_BYTES
+    }
+
+    /// Returns whether the value only records a deletion.
+    fn is_tombstone(&self) -> bool {
+        false
+    }
+
+    /// Implements [`Row::entity_tag`] for rows with this value type.
+    fn entity_tag(row: &FieldRow<Self>) -> Option<String> {
+        row.entity_tag()
+    }
+}
+
+impl FieldValue for Bytes {
+    fn from_delta(delta: &Delta) -> Option<Option<&Self>> {
+        match delta {
+            Delta::FieldPut { value, .. } | Delta::FieldPutUntil { value, .. } => Some(Some(value)),
+            Delta::FieldRemove { .. } => Some(None),
+            _ => None,
+        }
+    }
+
+    fn downcast_row(row: Row) -> Option<FieldRow> {
+        match row {
+            Row::Field(row) => Some(row),
+            _ => None,
+        }
+    }
+
+    fn to_lost_value(&self) -> LostValue {
+        self.clone().into()
+    }
+
+    fn counted_bytes(&self) -> Option<u64> {
+        Some(self.len() as u64)
+    }
+}
+
+/// One value of a field.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FieldVersion<V = Bytes> {
+    /// Identifies the change that wrote the value.
+    pub dot: Dot,
+    pub hlc: Hlc,
+    /// The value, which is JSON text for a map field.
+    pub value: V,
+    /// Expiration time, or `None` if the value has no TTL.
+    pub expires_at: Option<WallTime>,
+}
+
+impl<V> FieldVersion<V> {
+    /// Returns the client-visible version.
+    #[must_use]
+    pub fn version(&self) -> Version {
+        Version {
+            hlc: self.hlc,
+            region: self.dot.replica.region,
+        }
+    }
+
+    fn rank(&self) -> (Version, Dot) {
+        (self.version(), self.dot)
+    }
+}
+
+/// Stored state of a field. The row exists only while the field is in the map.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FieldRow<V = Bytes> {
+    /// Concurrent values, sorted from lowest to highest timestamp.
+    versions: Vec<FieldVersion<V>>,
+}
+
+impl<V> Default for FieldRow<V> {
+    fn default() -> Self {
+        let versions = Vec::new();
+        Self { versions }
+    }
+}
+
+impl<V: FieldValue> FieldRow<V> {
+    /// Writes a value, replacing the values that the write has observed.
+    ///
+    /// If concurrent values remain, the highest timestamp wins and the other values are hidden from
+    /// readers. Returns the value that became hidden, unless it equals the winner. A hidden value
+    /// stays in the row until a later write observes it.
+    pub fn put(&mut self, value: &V, change: &ChangeMeta<'_>) -> Option<LosingVersion> {
+        self.put_until(value, change, None)
+    }
+
+    fn put_until(
+        &mut self,
+        value: &V,
+        change: &ChangeMeta<'_>,
+        expires_at: Option<WallTime>,
+    ) -> Option<LosingVersion> {
+        self.remove(change);
+        let previously_visible = self.versions.last().map(|version| version.dot);
+        let incoming = FieldVersion {
+            dot: change.dot,
+            hlc: change.hlc,
+            value: value.clone(),
+            expires_at,
+        };
+        let position = self
+            .versions
+            .partition_point(|version| version.rank() < incoming.rank());
+        self.versions.insert(position, incoming);
+        let winner = self.versions.last()?;
+        let hidden_dot = match previously_visible {
+            None => return None,
+            // The incoming value ranks highest and hides the previously visible value.
+            Some(before) if position == self.versions.len() - 1 => before,
+            Some(_) => change.dot,
+        };
+        let hidden = self.versions.iter().find(|version| version.dot == hidden_dot)?;
+        (hidden.value != winner.value).then(|| LosingVersion {
+            winner: winner.version(),
+            version: hidden.version(),
+            value: Some(hidden.value.to_lost_value()),
+            reason: LossReason::ConcurrentField,
+        })
+    }
+
+    /// Removes the values that the change has observed.
+    pub fn remove(&mut self, change: &ChangeMeta<'_>) {
+        if !mutation::is_on(Mutation::KeepRemovedField) {
+            self.versions.retain(|version| !change.has_seen(&version.dot));
+        }
+    }
+
+    /// Keeps only the value with the highest `rank`, and returns the other values.
+    pub(super) fn keep_highest<R: Ord>(
+        &mut self,
+        rank: impl Fn(&FieldVersion<V>) -> R,
+    ) -> Vec<FieldVersion<V>> {
+        let Some(highest) = self.versions.iter().map(&rank).max() else {
+            return Vec::new();
+        };
+        self.versions
+            .extract_if(.., |version| rank(version) < highest)
+            .collect()
+    }
+
+    /// Returns the value that readers see, which is the value with the highest timestamp.
+    #[must_use]
+    pub fn visible(&self) -> Option<&FieldVersion<V>> {
+        self.versions.last()
+    }
+
+    /// Returns the unquoted entity tag, or `None` if the field is absent. The tag lists the highest
+    /// version of each distinct value in descending order, so it also changes when hidden values
+    /// change.
+    #[must_use]
+    pub fn entity_tag(&self) -> Option<String> {
+        let versions = self.versions.iter().enumerate().rev();
+        let versions = versions.filter(|(index, version)| {
+            let mut higher = self.versions[index + 1..].iter();
+            !higher.any(|higher| higher.value == version.value)
+        });
+        let versions: Vec<_> = versions
+            .map(|(_, version)| version.version().to_string())
+            .collect();
+        (!versions.is_empty()).then(|| versions.join("+"))
+    }
+
+    /// Returns all concurrent values, sorted from lowest to highest timestamp.
+    #[must_use]
+    pub fn versions(&self) -> &[FieldVersion<V>] {
+        &self.versions
+    }
+}
+
+impl<V: FieldValue> RowRules for FieldRow<V> {
+    fn merge(&mut self, delta: &Delta, change: &ChangeMeta<'_>) -> Option<Vec<LosingVersion>> {
+        match V::from_delta(delta)? {
+            Some(value) => Some(
+                self.put_until(value, change, delta.expires_at())
+                    .into_iter()
+                    .collect(),
+            ),
+            None => {
+                self.remove(change);
+                Some(Vec::new())
+            }
+        }
+    }
+
+    /// Merges another region's row into this row. Returns the values that lost: each was visible in
+    /// one of the two rows and is now hidden by a different value.
+    fn join(&mut self, source: Row, vectors: &JoinedVectors<'_>) -> Option<Vec<LosingVersion>> {
+        let source = V::downcast_row(source)?;
+        let previously_visible =
+            [self.visible(), source.visible()].map(|version| version.map(|version| version.dot));
+        let target = std::mem::take(&mut self.versions);
+        self.versions = vectors.join(target, source.versions, |version| version.dot);
+        self.versions.sort_by_key(FieldVersion::rank);
+        let mut losing_versions = Vec::new();
+        if let Some((visible, hidden)) = self.versions.split_last() {
+            let has_lost = |version: &&FieldVersion<V>| {
+                previously_visible.contains(&Some(version.dot)) && version.value != visible.value
+            };
+            losing_versions.extend(hidden.iter().filter(has_lost).map(|version| LosingVersion {
+                winner: visible.version(),
+                version: version.version(),
+                value: Some(version.value.to_lost_value()),
+                reason: LossReason::ConcurrentField,
+            }));
+        }
+        Some(losing_versions)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.versions.is_empty()
+    }
+
+    fn tag(&self, _: WallTime) -> Option<String> {
+        V::entity_tag(self)
+    }
+
+    fn change_dots(&self) -> Vec<Dot> {
+        self.versions.iter().map(|version| version.dot).collect()
+    }
+
+    fn size_bytes(&self) -> Option<u64> {
+        let versions = self.versions.iter();
+        let sizes = versions.filter_map(|version| version.value.counted_bytes());
+        // Saturate, because an object from another region can claim any size.
+        sizes.reduce(u64::saturating_add)
+    }
+
+    fn overhead_bytes(&self) -> u64 {
+        self.versions
+            .iter()
+            .map(|version| version.value.overhead_bytes())
+            .sum()
+    }
+
+    fn expirations(&self) -> Vec<(Dot, WallTime)> {
+        let versions = self.versions.iter();
+        versions
+            .filter_map(|version| Some((version.dot, version.expires_at?)))
+            .collect()
+    }
+
+    fn tombstones(&self) -> Vec<Dot> {
+        let tombstones = self
+            .versions
+            .iter()
+            .filter(|version| version.value.is_tombstone());
+        tombstones.map(|version| version.dot).collect()
+    }
+
+    fn purge(&mut self, purge: &Purge) {
+        self.versions.retain(|version| !purge.names(&version.dot));
+    }
+
+    fn values(&self) -> Vec<(Version, Option<LostValue>)> {
+        let versions = self.versions.iter();
+        versions
+            .map(|version| (version.version(), Some(version.value.to_lost_value())))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::causality::vector::VersionVector;
+    use crate::model::samples::dot;
+
+    /// Writes a value that has observed the dots in `seen`, and returns the value that became
+    /// hidden.
+    fn put(row: &mut FieldRow, region: &str, hlc: u64, seen: &[Dot]) -> Option<(Version, Bytes)> {
+        let deps: VersionVector = seen.iter().copied().collect();
+        let change = ChangeMeta {
+            dot: dot(region, hlc),
+            hlc: Hlc(hlc),
+            deps: &deps,
+        };
+        let losing_version = row.put(&Bytes::from(format!("{region}{hlc}")), &change)?;
+        assert_eq!(
+            (losing_version.winner, losing_version.reason),
+            (row.visible()?.version(), LossReason::ConcurrentField)
+        );
+        Some((losing_version.version, bytes(losing_version.value?)))
+    }
+
+    fn bytes(value: LostValue) -> Bytes {
+        match value {
+            LostValue::Bytes(bytes) => bytes,
+            value => panic!("expected a field value, got {value:?}"),
+        }
+    }
+
+    fn hidden(region: &str, hlc: u64) -> Option<(Version, Bytes)> {
+        let region_id = region.parse().unwrap();
+        let version = Version {
+            hlc: Hlc(hlc),
+            region: region_id,
+        };
+        Some((version, Bytes::from(format!("{region}{hlc}"))))
+    }
+
+    #[test]
+    fn concurrent_put_reports_hidden_value() {
+        let mut row = FieldRow::default();
+        assert_eq!(put(&mut row, "b", 5, &[]), None, "the row was empty");
+        assert_eq!(
+            put(&mut row, "a", 5, &[]),
+            hidden("a", 5),
+            "the region's name breaks ties"
+        );
+        assert_eq!(
+            put(&mut row, "c", 4, &[]),
+            hidden("c", 4),
+            "a write with an older timestamp is hidden"
+        );
+        assert_eq!(
+            put(&mut row, "d", 9, &[]),
+            hidden("b", 5),
+            "a write with a newer timestamp hides the visible value"
+        );
+        let all = [dot("a", 5), dot("b", 5), dot("c", 4), dot("d", 9)];
+        assert_eq!(put(&mut row, "e", 10, &all), None, "nothing concurrent remains");
+        assert_eq!(row.versions().len(), 1);
+    }
+
+    #[test]
+    fn equal_values_do_not_conflict_and_share_tag() {
+        let no_deps = VersionVector::new();
+        let mut row = FieldRow::default();
+        let mut put = |region: &str, hlc: u64, value: &'static [u8]| {
+            let change = ChangeMeta {
+                dot: dot(region, 1),
+                hlc: Hlc(hlc),
+                deps: &no_deps,
+            };
+            let losing_version = row.put(&Bytes::from_static(value), &change);
+            let lost = losing_version
+                .and_then(|losing_version| losing_version.value)
+                .map(bytes);
+            (lost, row.versions().len(), row.entity_tag().unwrap())
+        };
+        let (_, _, first) = put("a", 5, b"1");
+        assert_eq!(
+            put("b", 4, b"1"),
+            (None, 2, first.clone()),
+            "the visible value is unchanged"
+        );
+        let (lost, count, second) = put("c", 6, b"1");
+        assert_eq!((lost, count), (None, 3));
+        assert_ne!(second, first);
+        let (lost, _, tag) = put("d", 7, b"2");
+        assert_eq!(lost.as_deref(), Some(&b"1"[..]));
+        assert_eq!(tag, format!("0000000000000007-d+{second}"));
+    }
+
+    #[test]
+    fn equal_values_do_not_conflict_on_join() {
+        let [vector_a, vector_b] = ["a", "b"].map(|region| VersionVector::from_iter([dot(region, 1)]));
+        let losing_versions = |value: &'static [u8]| {
+            let [mut target, source] = [("a", &b"1"[..]), ("b", value)].map(|(region, value)| {
+                let change = ChangeMeta {
+                    dot: dot(region, 1),
+                    hlc: Hlc(5),
+                    deps: &VersionVector::new(),
+                };
+                let mut row = FieldRow::default();
+                row.put(&Bytes::from_static(value), &change);
+                row
+            });
+            let vectors = JoinedVectors {
+                target: &vector_a,
+                source: &vector_b,
+            };
+            let losing_versions = target.join(Row::Field(source), &vectors).unwrap();
+            assert_eq!(target.versions().len(), 2);
+            losing_versions.len()
+        };
+        assert_eq!((losing_versions(b"1"), losing_versions(b"2")), (0, 1));
+    }
+}

@@ -1,0 +1,316 @@
+//! Client write operations for each record type. The variant order is part of the storage format,
+//! so only append.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::model::causality::frontier::Frontier;
+use crate::model::causality::vector::VersionVector;
+use crate::model::ids::SubKey;
+use crate::model::limits;
+use crate::model::objects::bucket::Versioning;
+use crate::model::objects::lock::LockChange;
+use crate::model::objects::object::{ObjectVersion, null_version, pair_bytes};
+use crate::model::objects::storage_class::ObjectStorage;
+use crate::model::records::change::{Content, DOT_BYTES};
+use crate::model::records::record::{RecordType, RowId, Version};
+use crate::model::records::rows::bounded::BoundedOperation;
+use crate::model::records::rows::{Collection, Purge};
+use crate::model::time::hlc::Hlc;
+
+/// An operation on one record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Operation {
+    /// Writes a register.
+    PutRegister {
+        content: Content,
+        /// Versions that the client has read and wants to replace. `None` replaces all versions
+        /// applied in the region. If an applied version was written under `lww` and is not listed,
+        /// it loses to this write and is recorded in the conflict log.
+        context: Option<Vec<Version>>,
+    },
+    /// Deletes a register. Succeeds even if the register is absent.
+    DeleteRegister {
+        /// Versions to delete, or `None` for all applied versions. Unlisted versions remain unless
+        /// they were written under `lww`.
+        context: Option<Vec<Version>>,
+    },
+    /// Adds to a counter.
+    AddCounter {
+        /// Amount to add. May be negative.
+        amount: i64,
+    },
+    /// Resets a counter to zero. Additions that this region has not yet observed still count when
+    /// they arrive.
+    ResetCounter,
+    /// Adds and removes members of a set.
+    UpdateSet {
+        add: Vec<SubKey>,
+        /// Members to remove. `add` takes precedence for a member in both lists.
+        remove: Vec<SubKey>,
+    },
+    /// Sets and removes fields of a map.
+    UpdateMap {
+        /// Fields to set, with their values as JSON text.
+        set: Vec<(SubKey, Bytes)>,
+        /// Fields to remove. `set` takes precedence for a field in both lists.
+        remove: Vec<SubKey>,
+    },
+    /// Writes a flag.
+    PutFlag { enabled: bool },
+    /// Deletes a flag. Succeeds even if the flag is absent.
+    DeleteFlag,
+    /// Writes a new current version of an object. Any precondition is checked against the version
+    /// that was current before the write.
+    PutObject {
+        version: Arc<ObjectVersion>,
+        /// Whether to add a version instead of replacing the `null` version.
+        keeps_versions: bool,
+    },
+    /// Removes an object version with its tags and access control list. A precondition applies to
+    /// that version. Removing the `null` version leaves a tombstone.
+    RemoveObjectVersion {
+        /// Version ID.
+        id: SubKey,
+    },
+    /// Replaces the tags of an object version. Has no effect if the version no longer exists.
+    TagObject {
+        /// Version ID.
+        id: SubKey,
+        /// Expected timestamp of the version.
+        timestamp: Version,
+        /// The complete new tag set.
+        tags: Vec<(String, String)>,
+    },
+    /// Sets and removes parts of uploads.
+    UpdateUpload {
+        /// Parts to set, keyed by [`upload_part`](crate::model::objects::object::upload_part).
+        set: Vec<(SubKey, Arc<ObjectVersion>)>,
+        /// Parts to remove. `set` takes precedence for a part in both lists.
+        remove: Vec<SubKey>,
+    },
+    /// Replaces the access control list of an object version, with the same semantics as
+    /// [`Self::TagObject`].
+    SetObjectAcl {
+        /// Version ID.
+        id: SubKey,
+        /// Expected timestamp of the version.
+        timestamp: Version,
+        /// The access control list in its stored encoding.
+        acl: String,
+    },
+    /// Expires an object version under a lifecycle rule. The current version in a versioned bucket
+    /// is hidden by a delete marker. Any other version is removed.
+    ///
+    /// Has no effect if the version has been overwritten, no longer matches `is_current`, or is a
+    /// delete marker that hides other versions.
+    ExpireVersion {
+        /// Version ID.
+        id: SubKey,
+        /// Expected timestamp of the version.
+        timestamp: Version,
+        /// Whether the version was current when the rule was evaluated.
+        is_current: bool,
+        /// Whether the bucket is versioned.
+        keeps_versions: bool,
+    },
+    /// Removes all members of a set or all fields of a map. Additions that this region has not yet
+    /// observed remain.
+    Drop(Collection),
+    /// Purges dropped values or a drop marker. Only a partition's leader issues this operation.
+    Sweep(Purge),
+    /// Removes the values of one row that were written before an erasure, as described in
+    /// [`Row::erasure`](super::Row::erasure). Only the node that leads the partition submits it.
+    Erase {
+        record_type: RecordType,
+        /// The row's sub-key.
+        part: Option<SubKey>,
+        /// Covers the changes whose values are removed.
+        cutoff: VersionVector,
+    },
+    /// Writes an object version from a backup, with its original ID and timestamp.
+    RestoreObject {
+        id: SubKey,
+        hlc: Hlc,
+        version: Arc<ObjectVersion>,
+    },
+    /// Changes a bounded counter.
+    Bounded(BoundedOperation),
+    /// Changes the retention or the legal hold of an object version. Has no effect if the version
+    /// does not exist.
+    LockObject {
+        /// Version ID.
+        id: SubKey,
+        change: LockChange,
+    },
+    /// Changes the storage class or the restore of an object version, with the same semantics as
+    /// [`Self::TagObject`].
+    SetObjectStorage {
+        /// Version ID.
+        id: SubKey,
+        /// Expected timestamp of the version.
+        timestamp: Version,
+        storage: ObjectStorage,
+    },
+    /// Makes the transaction a release barrier: every region applies these changes before the
+    /// transaction's commit. Must be the last operation, and has no result. Requires feature level 3.
+    Release(Arc<Frontier>),
+}
+
+impl Operation {
+    /// Returns the operation that deletes the value of a row.
+    #[must_use]
+    pub fn deleting(id: &RowId) -> Self {
+        let mut remove = Vec::from_iter(id.sub_key.clone());
+        match id.record.record_type {
+            RecordType::Register => Self::DeleteRegister { context: None },
+            RecordType::Counter => Self::ResetCounter,
+            RecordType::BoundedCounter => Self::Bounded(BoundedOperation::Delete),
+            RecordType::Flag => Self::DeleteFlag,
+            RecordType::Set => Self::UpdateSet {
+                add: Vec::new(),
+                remove,
+            },
+            RecordType::Map => Self::UpdateMap {
+                set: Vec::new(),
+                remove,
+            },
+            RecordType::Upload => Self::UpdateUpload {
+                set: Vec::new(),
+                remove,
+            },
+            RecordType::Object => Self::RemoveObjectVersion {
+                id: remove.pop().unwrap_or_else(null_version),
+            },
+        }
+    }
+
+    /// Adapts an object write to the bucket's versioning state. In a bucket that has never been
+    /// versioned, writing a delete marker becomes removing the object.
+    #[must_use]
+    pub fn with_versioning(self, versioning: Versioning) -> Self {
+        match self {
+            Self::PutObject { version, .. } if version.is_delete_marker && versioning == Versioning::Off => {
+                Self::RemoveObjectVersion { id: null_version() }
+            }
+            Self::PutObject { version, .. } => Self::PutObject {
+                version,
+                keeps_versions: versioning == Versioning::Enabled,
+            },
+            other => other,
+        }
+    }
+
+    /// Returns the record type that the operation applies to.
+    #[must_use]
+    pub fn record_type(&self) -> RecordType {
+        match self {
+            Self::PutRegister { .. } | Self::DeleteRegister { .. } => RecordType::Register,
+            Self::AddCounter { .. } | Self::ResetCounter => RecordType::Counter,
+            Self::Bounded(_) => RecordType::BoundedCounter,
+            Self::UpdateSet { .. } => RecordType::Set,
+            Self::UpdateMap { .. } => RecordType::Map,
+            Self::PutFlag { .. } | Self::DeleteFlag => RecordType::Flag,
+            Self::PutObject { .. }
+            | Self::RemoveObjectVersion { .. }
+            | Self::TagObject { .. }
+            | Self::SetObjectAcl { .. }
+            | Self::SetObjectStorage { .. }
+            | Self::RestoreObject { .. }
+            | Self::LockObject { .. }
+            | Self::Release(_)
+            | Self::ExpireVersion { .. } => RecordType::Object,
+            Self::UpdateUpload { .. } => RecordType::Upload,
+            Self::Drop(collection) => collection.record_type(),
+            Self::Sweep(purge) => purge.record_type,
+            Self::Erase { record_type, .. } => *record_type,
+        }
+    }
+
+    /// Returns the target member, field, version or part if there is exactly one. Returns `None`
+    /// otherwise, and for single-row records.
+    #[must_use]
+    pub fn only_part(&self) -> Option<&SubKey> {
+        match self {
+            Self::UpdateSet { add, remove } => single_distinct(add.iter().chain(remove)),
+            Self::UpdateMap { set, remove } => {
+                single_distinct(set.iter().map(|(field, _)| field).chain(remove))
+            }
+            Self::UpdateUpload { set, remove } => {
+                single_distinct(set.iter().map(|(part, _)| part).chain(remove))
+            }
+            Self::RemoveObjectVersion { id }
+            | Self::TagObject { id, .. }
+            | Self::SetObjectAcl { id, .. }
+            | Self::SetObjectStorage { id, .. }
+            | Self::LockObject { id, .. }
+            | Self::ExpireVersion { id, .. } => Some(id),
+            Self::Erase { part, .. } => part.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// Returns the maximum number of changes that the operation can produce.
+    #[must_use]
+    pub fn changes_max(&self) -> usize {
+        match self {
+            Self::UpdateSet { add, remove } => add.len() + remove.len(),
+            Self::UpdateMap { set, remove } => set.len() + remove.len(),
+            Self::UpdateUpload { set, remove } => set.len() + remove.len(),
+            // The version, its tags, its ACL and its storage class.
+            Self::RemoveObjectVersion { .. } | Self::RestoreObject { .. } | Self::ExpireVersion { .. } => 4,
+            Self::Release(_) => 0,
+            _ => 1,
+        }
+    }
+
+    /// Estimates the size of the changes that the operation can produce, excluding the record ID.
+    #[must_use]
+    pub fn size_bytes(&self) -> usize {
+        let sizes = |keys: &[SubKey]| keys.iter().map(|key| key.as_str().len() + 16).sum::<usize>();
+        let dots = |context: &Option<Vec<Version>>| context.as_ref().map_or(0, Vec::len) * DOT_BYTES;
+        match self {
+            Self::PutRegister { content, context } => {
+                dots(context) + content.payload.len() + content.content_type.len()
+            }
+            Self::DeleteRegister { context } => dots(context) + 16,
+            Self::UpdateSet { add, remove } => sizes(add) + sizes(remove),
+            Self::UpdateMap { set, remove } => {
+                set.iter()
+                    .map(|(field, value)| field.as_str().len() + value.len() + 16)
+                    .sum::<usize>()
+                    + sizes(remove)
+            }
+            Self::PutObject { version, .. } => version.size_bytes() + 64,
+            Self::RestoreObject { id, version, .. } => version.size_bytes() + 4 * id.as_str().len() + 64,
+            Self::RemoveObjectVersion { id } | Self::ExpireVersion { id, .. } => 4 * id.as_str().len() + 64,
+            // The change repeats the version. A version with 10,000 parts takes less than 1 MiB.
+            Self::LockObject { .. } => limits::COMMIT_BYTES_MAX / 4,
+            Self::TagObject { id, tags, .. } => id.as_str().len() + pair_bytes(tags) + 96,
+            Self::SetObjectStorage { id, .. } => id.as_str().len() + 192,
+            Self::SetObjectAcl { id, acl, .. } => id.as_str().len() + acl.len() + 112,
+            Self::UpdateUpload { set, remove } => {
+                set.iter()
+                    .map(|(part, version)| part.as_str().len() + version.size_bytes() + 16)
+                    .sum::<usize>()
+                    + sizes(remove)
+            }
+            Self::Sweep(purge) => {
+                purge.part.as_ref().map_or(0, |part| part.as_str().len()) + purge.expired.len() * DOT_BYTES
+            }
+            Self::Erase { part, .. } => part.as_ref().map_or(0, |part| part.as_str().len()) + 64,
+            // The delta has up to one balance per region.
+            Self::Bounded(_) => limits::REGIONS_MAX * DOT_BYTES,
+            Self::Release(frontier) => frontier.size_bytes(),
+            _ => 16,
+        }
+    }
+}
+
+/// Returns the first subkey if all subkeys are equal.
+fn single_distinct<'a>(mut parts: impl Iterator<Item = &'a SubKey>) -> Option<&'a SubKey> {
+    let first = parts.next()?;
+    parts.all(|part| part == first).then_some(first)
+}

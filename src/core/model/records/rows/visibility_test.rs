@@ -1,0 +1,269 @@
+//! Tests that TTLs, drops, sweeps and purges converge under log shipping and resyncs, and that the
+//! visible values follow from the causal history alone.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use proptest::sample::Index;
+
+use super::*;
+use crate::format::values;
+use crate::model::causality::stability::Stability;
+use crate::model::ids::SubKey;
+use crate::model::records::record::{RecordId, RecordType, RowId};
+use crate::model::records::rows::actions_test::record;
+use crate::model::records::rows::harness_test::{Acknowledged, Event, Replica, World};
+use crate::model::records::rows::{Collection, Delta, Summary};
+use crate::model::request::{Operation, Precondition, WriteRequest};
+
+/// The largest offset of a replica's clock in the harness.
+const SKEW_MS: u64 = 350;
+
+#[derive(Debug, Clone)]
+enum Step {
+    /// Executes an operation with an optional TTL in milliseconds.
+    Write(Index, Operation, Option<u64>),
+    /// Delivers the commits that the first replica has applied to the second.
+    Sync(Index, Index),
+    /// Delivers every commit to every replica, which makes all changes stable.
+    Settle,
+    Wait(u64),
+    /// Sweeps at most this many rows of a dropped record, and removes its marker if that suffices.
+    Sweep(Index, Collection, usize),
+    Purge(Index),
+    /// Checks a resync of the first replica from the second.
+    Join(Index, Index),
+}
+
+fn part(number: u8) -> SubKey {
+    SubKey::new(&number.to_string()).unwrap()
+}
+
+fn collections() -> impl Strategy<Value = Collection> {
+    prop_oneof![Just(Collection::Set), Just(Collection::Map)]
+}
+
+fn operations() -> impl Strategy<Value = Operation> {
+    let parts = |max: usize| prop::collection::vec((0_u8..3).prop_map(part), 0..max);
+    prop_oneof![
+        5 => (-3_i64..9).prop_map(|amount| Operation::AddCounter { amount }),
+        1 => Just(Operation::ResetCounter),
+        3 => (parts(4), parts(2)).prop_map(|(add, remove)| Operation::UpdateSet { add, remove }),
+        3 => (parts(4), parts(2), any::<u8>()).prop_map(|(set, remove, value)| {
+            let set = set.into_iter().map(|field| (field, Bytes::from(value.to_string()))).collect();
+            Operation::UpdateMap { set, remove }
+        }),
+        3 => collections().prop_map(Operation::Drop),
+        2 => any::<bool>().prop_map(|enabled| Operation::PutFlag { enabled }),
+        1 => Just(Operation::DeleteFlag),
+    ]
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let index = any::<Index>;
+    let step = prop_oneof![
+        14 => (index(), operations(), prop::option::of(1_u64..900))
+            .prop_map(|(at, operation, ttl)| Step::Write(at, operation, ttl)),
+        5 => (index(), index()).prop_map(|(source, target)| Step::Sync(source, target)),
+        1 => Just(Step::Settle),
+        3 => (0_u64..500).prop_map(Step::Wait),
+        3 => (index(), collections(), 1_usize..5).prop_map(|(at, which, rows)| Step::Sweep(at, which, rows)),
+        3 => index().prop_map(Step::Purge),
+        3 => (index(), index()).prop_map(|(target, source)| Step::Join(target, source)),
+    ];
+    prop::collection::vec(step, 1..70)
+}
+
+fn write(world: &mut World, replica: usize, operation: Operation, ttl_ms: Option<u64>) {
+    let RecordId { namespace, key, .. } = record(operation.record_type(), 0);
+    let expires_at = ttl_ms.map(|ttl| WallTime::from_millis(world.now_ms + ttl));
+    let request = WriteRequest::new(namespace, key, Precondition::None, operation);
+    world.write(replica, &[request.expiring_at(expires_at)]);
+}
+
+fn sweep(world: &mut World, replica: usize, collection: Collection, rows_max: usize) {
+    let (local, id) = (
+        &world.replicas[replica],
+        record(collection.record_type(), 0).row(),
+    );
+    let Some(marker) = DropMarker::from_row(local.row(&id)) else {
+        return;
+    };
+    let parts = local
+        .tables
+        .rows
+        .keys()
+        .filter(|part| part.record == id.record && **part != id);
+    let purges = parts.filter_map(|part| marker.sweep(part.clone(), &local.row(part).unwrap()));
+    let writes: Vec<_> = purges
+        .chain([marker.finish_sweep(id.clone())])
+        .take(rows_max)
+        .collect();
+    world.write(replica, &writes);
+}
+
+fn purge(world: &mut World, replica: usize) {
+    let others = world
+        .replicas
+        .iter()
+        .enumerate()
+        .filter(|(index, _)| *index != replica);
+    let reports = others.map(|(_, other)| (other.id.region, Some(other.state.vector.clone())));
+    let stable = Stability::default().observe(&world.replicas[replica].state.vector, reports.collect());
+    world.purge(replica, &stable.vector);
+}
+
+fn run(replicas: usize, steps: &[Step]) -> World {
+    let mut world = World::new(replicas);
+    for step in steps {
+        match step {
+            Step::Write(at, operation, ttl) => write(&mut world, at.index(replicas), operation.clone(), *ttl),
+            Step::Sync(source, target) => {
+                for commit in world.replicas[source.index(replicas)].applied.clone() {
+                    world.deliver(target.index(replicas), commit);
+                }
+            }
+            Step::Settle => world.settle(),
+            Step::Wait(ms) => world.now_ms += ms,
+            Step::Sweep(at, collection, rows) => sweep(&mut world, at.index(replicas), *collection, *rows),
+            Step::Purge(at) => purge(&mut world, at.index(replicas)),
+            Step::Join(target, source) => {
+                let mut joined = world.replicas[target.index(replicas)].fork();
+                joined.join(&world.replicas[source.index(replicas)]);
+                let commits: Vec<usize> = joined.applied.iter().copied().collect();
+                assert_eq!(joined.tables, world.observer(&commits).tables);
+            }
+        }
+    }
+    world.settle();
+    world
+}
+
+fn visible(replica: &Replica, id: &RowId, now_ms: u64) -> Row {
+    let marker = DropMarker::from_row(replica.row(&id.record.clone().row()));
+    let row = replica
+        .row(id)
+        .unwrap_or_else(|| Row::empty(id.record.record_type));
+    row.visible_at(WallTime::from_millis(now_ms), marker.as_ref())
+        .into_owned()
+}
+
+fn counter_value(replica: &Replica, now_ms: u64) -> i128 {
+    match visible(replica, &record(RecordType::Counter, 0).row(), now_ms) {
+        Row::Counter(row) => row.value(),
+        other => panic!("expected a counter, got {other:?}"),
+    }
+}
+
+/// Returns the sum of the additions that no client reset and no expired window has observed.
+fn specified_value(world: &World, events: &[Event<'_>], now: WallTime) -> i128 {
+    let event_of = |write: &Acknowledged| events.iter().find(|event| event.commit == write.commit).unwrap();
+    let is_canceled = |addition: &Event<'_>| {
+        let resets = world
+            .acknowledged
+            .iter()
+            .filter(|write| write.request.operation == Operation::ResetCounter);
+        let windows = events.iter().filter(|event| {
+            matches!(event.delta, Delta::CounterTotals { expiration: Some(window), .. } if window.at <= now)
+        });
+        let mut canceling = resets.map(event_of).chain(windows);
+        canceling.any(|later| later.dot == addition.dot || world.has_observed(later, addition))
+    };
+    let amounts = world
+        .acknowledged
+        .iter()
+        .filter_map(|write| match write.request.operation {
+            Operation::AddCounter { amount } if !is_canceled(event_of(write)) => Some(i128::from(amount)),
+            _ => None,
+        });
+    amounts.sum()
+}
+
+fn assert_visible_values_match_specification(world: &World) {
+    // Every purge so far was based on an earlier time.
+    let now_ms = world.now_ms + SKEW_MS;
+    let (now, replica, all) = (WallTime::from_millis(now_ms), &world.replicas[0], world.events());
+    for (id, events) in &all {
+        if id.record.record_type == RecordType::Counter {
+            assert_eq!(
+                counter_value(replica, now_ms),
+                specified_value(world, events, now)
+            );
+        } else if id.sub_key.is_some() || id.record.record_type == RecordType::Flag {
+            let drops = all.get(&id.record.clone().row()).into_iter().flatten();
+            let by_clients = events
+                .iter()
+                .chain(drops)
+                .filter(|event| !matches!(event.delta, Delta::Purge(_)));
+            let survives = |event: &&Event<'_>| {
+                !event.delta.is_removal()
+                    && !has_expired(event.delta.expires_at(), now)
+                    && !by_clients.clone().any(|later| world.has_observed(later, event))
+            };
+            let mut expected: Vec<_> = events.iter().filter(survives).map(|event| event.dot).collect();
+            let mut found = visible(replica, id, now_ms).dots();
+            expected.sort_unstable();
+            found.sort_unstable();
+            assert_eq!(found, expected, "{id:?}");
+        }
+    }
+}
+
+fn assert_summaries_match_rows(replica: &Replica) {
+    let mut rebuilt = BTreeMap::new();
+    for id in replica.tables.rows.keys() {
+        let summary = Summary::with_row(rebuilt.remove(&id.record), id, &replica.row(id).unwrap());
+        rebuilt.extend(summary.map(|summary| (id.record.clone(), summary)));
+    }
+    let encoded = rebuilt
+        .into_iter()
+        .map(|(id, summary)| (id, values::encode_summary(&summary)));
+    assert_eq!(replica.tables.summaries, encoded.collect::<BTreeMap<_, _>>());
+}
+
+proptest! {
+    #[test]
+    fn expiration_and_drops_converge_and_leave_nothing_behind(replicas in 2_usize..4, steps in steps()) {
+        let mut world = run(replicas, &steps);
+        let reversed: Vec<usize> = (0..world.commits.len()).rev().collect();
+        for replica in world.replicas.iter().chain([&world.observer(&reversed)]) {
+            prop_assert_eq!(&replica.tables, &world.replicas[0].tables);
+            prop_assert_eq!(&replica.digest, &replica.scanned_digest());
+        }
+        assert_summaries_match_rows(&world.replicas[0]);
+        assert_visible_values_match_specification(&world);
+
+        world.now_ms += 10_000;
+        for collection in [Collection::Set, Collection::Map] {
+            sweep(&mut world, 0, collection, usize::MAX);
+        }
+        // The first purge resets expired counters, and the second removes them.
+        for _ in 0..2 {
+            purge(&mut world, 0);
+            world.settle();
+        }
+        assert_visible_values_match_specification(&world);
+        for id in world.replicas[1].tables.rows.keys() {
+            let row = world.replicas[1].row(id).unwrap();
+            prop_assert!(row.has_value() && !row.is_transient(), "{:?}", row);
+            prop_assert_eq!(visible(&world.replicas[1], id, world.now_ms), row);
+        }
+    }
+}
+
+#[test]
+fn late_addition_to_an_expired_window_does_not_count_in_the_next_window() {
+    let mut world = World::new(2);
+    let add = |amount| Operation::AddCounter { amount };
+    write(&mut world, 0, add(1), Some(1000));
+    world.settle();
+    write(&mut world, 1, add(10), None);
+    world.now_ms += 1000;
+    write(&mut world, 0, add(100), Some(1000));
+    world.settle();
+    for replica in &world.replicas {
+        assert_eq!(counter_value(replica, world.now_ms), 100);
+        assert_eq!(counter_value(replica, world.now_ms + 1000), 0);
+    }
+}

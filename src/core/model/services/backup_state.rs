@@ -1,0 +1,206 @@
+//! The maintenance state of a backup, which is stored next to its manifest (decision 0098).
+//!
+//! Version 1.0.0 ignores this state. Losing it delays deletions and repeats a verification, but
+//! never loses data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::ids::PartitionId;
+use crate::model::services::backup::{BackupBatch, BatchId, BatchKind};
+use crate::model::services::ownership::Tenure;
+use crate::model::time::hlc::{Hlc, WallTime};
+
+/// Time for which a batch that the manifest does not list is kept.
+pub const QUARANTINE: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Number of checkpoints at which the older half is thinned out. It keeps the state below 40 KiB.
+const CHECKPOINTS_MAX: usize = 2048;
+
+/// A completed round of archiving.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// The time at which the round started.
+    pub time: WallTime,
+    /// The highest timestamp of any change in the region at that time.
+    pub latest: Hlc,
+}
+
+/// The state of a batch with a missing or corrupt file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Damage {
+    /// The newest restore point may depend on the batch.
+    Found,
+    /// The cluster's data has been copied again, so only earlier restore points depend on the batch.
+    Bypassed,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupState {
+    /// The [writer](BatchId::writer) that stored this state.
+    pub writer: u32,
+    /// The [generation](crate::model::services::ownership::TargetOwner::generation) that the archived log continues.
+    pub generation: u64,
+    /// The retention that a confirmed owner last applied.
+    pub retention_ms: Option<u64>,
+    pub last_round: Option<Checkpoint>,
+    /// The timestamp through which the changes of every region are archived.
+    pub confirmed: Hlc,
+    /// The rounds in which timestamps were ahead of the time, because a clock had been fast.
+    pub checkpoints: Vec<Checkpoint>,
+    /// The last repair of each partition that a snapshot covers or will cover.
+    pub repaired_at: BTreeMap<PartitionId, WallTime>,
+    /// Deletion records for the directories that the writer has removed from the manifest.
+    pub released: BTreeSet<String>,
+    /// Unlisted directories without a deletion record, with the time of their discovery.
+    pub quarantined: BTreeMap<String, WallTime>,
+    pub damaged: BTreeMap<BatchId, Damage>,
+    /// The time at which the last full verification finished.
+    pub verified_at: Option<WallTime>,
+    /// The next batch of the running verification, which proceeds in descending order of IDs.
+    pub verify_next: Option<BatchId>,
+}
+
+impl BackupState {
+    /// Returns the retention to apply. An owner that may be a clone cannot shorten it. Version 1.0
+    /// recorded no retention, so the age of its oldest restore point is used instead.
+    pub fn retention(&mut self, configured: Duration, tenure: Tenure, oldest_age_ms: u64) -> Duration {
+        if tenure == Tenure::Confirmed {
+            self.retention_ms = Some(configured.as_millis() as u64);
+        }
+        configured.max(Duration::from_millis(
+            *self.retention_ms.get_or_insert(oldest_age_ms),
+        ))
+    }
+
+    pub fn add_checkpoint(&mut self, checkpoint: Checkpoint) {
+        if self.checkpoints.len() >= CHECKPOINTS_MAX {
+            let newer = self.checkpoints.split_off(CHECKPOINTS_MAX / 2);
+            self.checkpoints = self.checkpoints.iter().step_by(2).copied().chain(newer).collect();
+        }
+        self.checkpoints.push(checkpoint);
+    }
+
+    /// Returns the last round up to `time` whose changes have timestamps after `time`.
+    #[must_use]
+    pub fn checkpoint_at(&self, time: WallTime) -> Option<Checkpoint> {
+        let last = self
+            .checkpoints
+            .iter()
+            .rfind(|checkpoint| checkpoint.time <= time);
+        last.copied().filter(|checkpoint| checkpoint.latest.wall() > time)
+    }
+
+    /// Returns the timestamp that corresponds to a time.
+    #[must_use]
+    pub fn cut_at(&self, time: WallTime) -> Hlc {
+        self.checkpoint_at(time)
+            .map_or(Hlc::from_wall(time), |checkpoint| checkpoint.latest)
+    }
+
+    /// Returns the earliest time whose cut includes a timestamp.
+    #[must_use]
+    pub fn time_of(&self, cut: Hlc) -> WallTime {
+        let first = self
+            .checkpoints
+            .iter()
+            .find(|checkpoint| checkpoint.latest >= cut);
+        first.map_or(cut.wall(), |checkpoint| checkpoint.time.min(cut.wall()))
+    }
+
+    #[must_use]
+    pub fn needs_repair(&self) -> bool {
+        self.damaged.values().any(|damage| *damage == Damage::Found)
+    }
+
+    /// Records the directories that the manifest does not list. Releases those whose quarantine
+    /// ended before `passed`, and dates new ones with `latest`.
+    pub fn on_unlisted(&mut self, unlisted: &BTreeSet<String>, passed: WallTime, latest: WallTime) {
+        self.released.retain(|name| unlisted.contains(name));
+        for name in unlisted {
+            if self
+                .quarantined
+                .entry(name.clone())
+                .or_insert(latest)
+                .plus(QUARANTINE)
+                < passed
+            {
+                self.released.insert(name.clone());
+            }
+        }
+        self.quarantined
+            .retain(|name, _| unlisted.contains(name) && !self.released.contains(name));
+    }
+
+    /// Removes the restore points that need a damaged snapshot or log batch from inclusive ranges.
+    #[must_use]
+    pub fn intact_ranges(&self, batches: &[BackupBatch], mut ranges: Vec<(Hlc, Hlc)>) -> Vec<(Hlc, Hlc)> {
+        for (index, batch) in batches.iter().enumerate() {
+            if !self.damaged.contains_key(&batch.id) {
+                continue;
+            }
+            let next: BTreeMap<_, _> = batches[index + 1..]
+                .iter()
+                .rev()
+                .filter_map(snapshot_of)
+                .collect();
+            let replaced_at = |partition| next.get(&partition).copied().unwrap_or(Hlc(u64::MAX));
+            let (start, end) = match batch.kind {
+                BatchKind::Snapshot {
+                    partition, through, ..
+                } => (through, replaced_at(partition)),
+                BatchKind::Log { from } => {
+                    let ends = batches
+                        .iter()
+                        .filter_map(snapshot_of)
+                        .map(|(id, _)| replaced_at(id));
+                    (from, ends.max().unwrap_or_default())
+                }
+                BatchKind::Chunks => continue,
+            };
+            if start < end {
+                let before = Hlc(start.0.saturating_sub(1));
+                let split =
+                    |(from, through): (Hlc, Hlc)| [(from, through.min(before)), (from.max(end), through)];
+                ranges = ranges
+                    .into_iter()
+                    .flat_map(split)
+                    .filter(|(from, through)| from <= through)
+                    .collect();
+            }
+        }
+        ranges
+    }
+}
+
+fn snapshot_of(batch: &BackupBatch) -> Option<(PartitionId, Hlc)> {
+    match batch.kind {
+        BatchKind::Snapshot {
+            partition, through, ..
+        } => Some((partition, through)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unlisted_directory_is_released_only_after_a_full_quarantine() {
+        let day = |day: u64| WallTime::from_millis(day * 86_400_000);
+        let unlisted = BTreeSet::from(["unknown".to_owned()]);
+        let mut state = BackupState::default();
+        state.on_unlisted(&unlisted, day(0), day(0));
+        // The manifest lists the directory again, which restarts its quarantine.
+        state.on_unlisted(&BTreeSet::new(), day(5), day(5));
+        for (passed, latest) in [(6, 6), (12, 400)] {
+            state.on_unlisted(&unlisted, day(passed), day(latest));
+            assert!(state.released.is_empty());
+        }
+        state.on_unlisted(&unlisted, day(14), day(14));
+        assert_eq!(state.released, unlisted);
+        assert!(state.quarantined.is_empty());
+    }
+}

@@ -1,0 +1,5 @@
+//! Hybrid logical clocks, monotonic time and cluster-wide time estimates.
+
+pub mod hlc;
+pub mod steady_time;
+pub mod tick;

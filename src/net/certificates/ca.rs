@@ -1,0 +1,194 @@
+//! Creates a cluster's certificate authority (CA) and issues certificates. Performs no file I/O.
+//!
+//! Keys are ECDSA P-256, which signs handshakes quickly and is supported by all common TLS tools.
+
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, SanType, date_time_ymd,
+};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+
+use super::identity::{ca_cluster, ca_common_name, validity_of};
+use super::{CertificateError, NodeName};
+
+/// How far certificates are backdated, so that peers with a slow clock accept them.
+pub(super) const BACKDATED: Duration = Duration::from_secs(60 * 60);
+
+/// Maximum validity of 100 years, well within the range of X.509 dates.
+const VALID_DAYS_MAX: u32 = 36_500;
+
+/// Common name of the HTTPS certificate. Clients check only the subject alternative names.
+const HTTPS_COMMON_NAME: &str = "Atoll HTTPS";
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A certificate's validity period.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Validity {
+    pub from: SystemTime,
+    pub until: SystemTime,
+}
+
+impl Validity {
+    /// Returns the period from one hour before `now` until `days` days after `now`.
+    pub fn days(now: SystemTime, days: u32) -> Result<Self, CertificateError> {
+        if !(1..=VALID_DAYS_MAX).contains(&days) {
+            return Err(CertificateError::ValidDays {
+                days,
+                max: VALID_DAYS_MAX,
+            });
+        }
+        Ok(Self {
+            from: now - BACKDATED,
+            until: now + DAY * days,
+        })
+    }
+}
+
+/// A PEM-encoded certificate and private key. Does not implement `Debug`, to keep keys out of logs.
+pub struct PemPair {
+    pub certificate: String,
+    /// The private key in PKCS #8 format.
+    pub key: String,
+    /// When the certificate expires.
+    pub expires: SystemTime,
+}
+
+/// Creates a self-signed CA certificate and key for a cluster.
+pub fn create_ca(cluster: ClusterName, validity: Validity) -> Result<PemPair, CertificateError> {
+    let mut params = params(&ca_common_name(cluster), validity);
+    // Path length 0: the CA signs only leaf certificates.
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let key = KeyPair::generate()?;
+    let certificate = params.self_signed(&key)?;
+    Ok(PemPair {
+        certificate: certificate.pem(),
+        key: key.serialize_pem(),
+        expires: validity.until,
+    })
+}
+
+/// A CA certificate and its private key, used to issue certificates.
+pub struct CertificateAuthority {
+    cluster: ClusterName,
+    expires: SystemTime,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+impl CertificateAuthority {
+    /// Creates a CA from its certificate and key. `subject` names the certificate in errors,
+    /// usually by its path.
+    pub fn new(
+        subject: &str,
+        certificate: &CertificateDer<'_>,
+        key: &PrivateKeyDer<'_>,
+    ) -> Result<Self, CertificateError> {
+        let cluster = ca_cluster(subject, certificate)?;
+        let (_, expires) = validity_of(subject, certificate)?;
+        let issuer = Issuer::from_ca_cert_der(certificate, KeyPair::try_from(key)?)?;
+        Ok(Self {
+            cluster,
+            expires,
+            issuer,
+        })
+    }
+
+    /// Returns the cluster that this CA issues certificates for.
+    pub fn cluster(&self) -> ClusterName {
+        self.cluster
+    }
+
+    /// Returns the expiry time of the CA certificate.
+    pub fn expires(&self) -> SystemTime {
+        self.expires
+    }
+
+    /// Generates a key and issues a node certificate that expires no later than the CA.
+    pub fn issue(
+        &self,
+        region: RegionId,
+        node: NodeId,
+        validity: Validity,
+    ) -> Result<PemPair, CertificateError> {
+        let name = NodeName {
+            cluster: self.cluster,
+            region,
+            node,
+        };
+        let names = vec![host_san(&name.dns_name())?, SanType::URI(name.uri().try_into()?)];
+        // Every node both dials and accepts.
+        let usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
+        // Use only the node ID, because the full name may exceed the 64-byte limit for common
+        // names.
+        self.sign(node.as_str(), names, usages, validity)
+    }
+
+    /// Issues the HTTPS certificate for the given host names and IP addresses. It contains no node
+    /// identity and is not valid for client authentication, so it cannot be used to impersonate a
+    /// node.
+    pub fn issue_https(&self, hosts: &[String], validity: Validity) -> Result<PemPair, CertificateError> {
+        let names: Result<_, _> = hosts.iter().map(|name| host_san(name)).collect();
+        let usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        self.sign(HTTPS_COMMON_NAME, names?, usages, validity)
+    }
+
+    /// Generates a key and signs a certificate that expires no later than the CA.
+    fn sign(
+        &self,
+        common_name: &str,
+        names: Vec<SanType>,
+        usages: Vec<ExtendedKeyUsagePurpose>,
+        validity: Validity,
+    ) -> Result<PemPair, CertificateError> {
+        let validity = Validity {
+            until: validity.until.min(self.expires),
+            ..validity
+        };
+        let mut params = params(common_name, validity);
+        params.subject_alt_names = names;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = usages;
+        params.use_authority_key_identifier_extension = true;
+        let key = KeyPair::generate()?;
+        let certificate = params.signed_by(&key, &self.issuer)?;
+        Ok(PemPair {
+            certificate: certificate.pem(),
+            key: key.serialize_pem(),
+            expires: validity.until,
+        })
+    }
+}
+
+/// Converts a host name or IP address to a subject alternative name. A leading `*.` wildcard is
+/// allowed.
+fn host_san(name: &str) -> Result<SanType, CertificateError> {
+    if let Ok(address) = name.parse::<IpAddr>() {
+        return Ok(SanType::IpAddress(address));
+    }
+    if ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_err() {
+        return Err(CertificateError::NotAHostName {
+            name: name.to_owned(),
+        });
+    }
+    Ok(SanType::DnsName(name.try_into()?))
+}
+
+fn params(common_name: &str, validity: Validity) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    let epoch = date_time_ymd(1970, 1, 1);
+    let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    params.not_before = epoch + since_epoch(validity.from);
+    params.not_after = epoch + since_epoch(validity.until);
+    params
+}

@@ -1,0 +1,368 @@
+//! The object chunks on this node, and the handler for chunk requests from peers.
+//!
+//! Nodes accept chunk writes only from their own region. Other regions fetch chunks by hash
+//! (decision 0034).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::metadata::quotas::Quotas;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::format::requests::{ChunkRequest, encode_response};
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::limits;
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::admission::Admissions;
+use atoll_runtime::env::chunks::ChunkError;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::store::StoreError;
+use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_storage::chunk_sweeps::InDoubt;
+use atoll_storage::{Database, NodeChunks, compression};
+use bytes::Bytes;
+
+use crate::erasure_coding::PackReader;
+
+/// Maximum wait for another region's writes. A healthy link needs a few heartbeats.
+const REMOTE_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which a waiting request checks whether the disk is stalled.
+const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a read checks whether a background pull has stored its chunk.
+const PULL_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The zstd level for chunks that are sent to other regions. One core compresses several Gbit/s.
+const LINK_COMPRESSION_LEVEL: i32 = 1;
+
+/// Prevents background pulls of chunks while they are fetched for a client.
+pub struct ChunkClaim<'a> {
+    chunks: &'a NodeChunks,
+    ids: Vec<ChunkId>,
+}
+
+impl Drop for ChunkClaim<'_> {
+    fn drop(&mut self) {
+        let mut backlog = self.chunks.backlog();
+        for id in &self.ids {
+            backlog.claimed.remove(id);
+        }
+    }
+}
+
+/// Stores, reads and serves this node's chunks.
+pub struct LocalChunks {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub database: Database,
+    pub chunks: Arc<NodeChunks>,
+    pub packs: Arc<PackReader>,
+    pub peers: Arc<PeerRegions>,
+    pub groups: Arc<GroupTable>,
+    pub partitions: Arc<PartitionTable>,
+    pub admissions: Arc<Admissions>,
+    pub quotas: Arc<Quotas>,
+    pub violations: Arc<Violations>,
+}
+
+impl LocalChunks {
+    /// Awaits a chunk store operation, but fails if the operation is slow while the disk is stalled.
+    async fn unless_stalled<T>(
+        &self,
+        mut operation: impl Future<Output = T> + Unpin,
+    ) -> Result<T, RequestError> {
+        let mut was_stalled = self.chunks.stored().is_stalled();
+        loop {
+            if let Ok(output) = tokio::time::timeout(STALL_POLL_INTERVAL, &mut operation).await {
+                return Ok(output);
+            }
+            // One observation is not sufficient, because the whole process may have been paused.
+            let is_stalled = self.chunks.stored().is_stalled();
+            if is_stalled && was_stalled {
+                let node = self.identity.node;
+                return Err(RequestError::unavailable(format!(
+                    "an object disk of {node} is not responding: use another node or region"
+                )));
+            }
+            was_stalled = is_stalled;
+        }
+    }
+
+    /// Returns, for each chunk, whether this node has it. Also protects the chunks from removal by
+    /// any garbage collection sweep that is already running.
+    pub async fn has_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RequestError> {
+        let stored = self.chunks.stored();
+        self.chunks.sweeps.protect(stored, ids);
+        self.unless_stalled(stored.has(ids))
+            .await?
+            .map_err(|error| unavailable(&error))
+    }
+
+    /// Returns, for each chunk, whether this node has it or can read it from a pack.
+    async fn has_in_region(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RequestError> {
+        let mut found = self.has_chunks(ids).await?;
+        if found.contains(&false) {
+            let packed = self.packs.available(ids).await?;
+            found
+                .iter_mut()
+                .zip(packed)
+                .for_each(|(found, is_packed)| *found |= is_packed);
+        }
+        Ok(found)
+    }
+
+    pub async fn in_use_locally(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RequestError> {
+        let chunks = &self.chunks;
+        // A write's chunks are protected first by a pin, and later by the in-doubt list or a row.
+        // Check in the same order, so that a chunk is not missed during the transition.
+        let (mut in_use, rest): (Vec<_>, Vec<_>) =
+            ids.into_iter().partition(|id| chunks.stored().is_pinned(id));
+        let in_doubt = self.chunks_in_doubt();
+        in_use.extend(rest.iter().filter(|id| in_doubt.contains(id)));
+        in_use.extend(
+            chunks
+                .referenced(rest)
+                .await
+                .map_err(|error| unavailable(&error))?,
+        );
+        Ok(in_use)
+    }
+
+    /// Returns the chunks among `ids` that rows on this node reference.
+    pub async fn referenced(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RequestError> {
+        self.chunks
+            .referenced(ids)
+            .await
+            .map_err(|error| unavailable(&error))
+    }
+
+    /// Waits until this node's partitions have applied every write that another region committed
+    /// before the call.
+    pub async fn wait_for_remote_writes(&self) -> Result<(), RequestError> {
+        let now = Some(self.clock.tick());
+        let regions: Vec<_> = self.peers.iter().map(|peer| peer.region()).collect();
+        for region in regions {
+            for partition in self.partitions.ids() {
+                let applied = self.partitions.wait_until(partition, |view| {
+                    view.is_elsewhere || view.coverage.as_of(region) >= now
+                });
+                tokio::time::timeout(REMOTE_WRITES_TIMEOUT, applied)
+                    .await
+                    .map_err(|_| {
+                        RequestError::unavailable(format!(
+                            "the latest writes of region {region} have not arrived"
+                        ))
+                    })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the chunks of writes whose outcome is unknown and that may still commit. Also stops
+    /// tracking writes that can no longer commit.
+    pub fn chunks_in_doubt(&self) -> BTreeSet<ChunkId> {
+        self.chunks.sweeps.in_doubt(|write: &InDoubt, deadline: Tick| {
+            if self.peers.region(&write.region).is_none() {
+                return self.clock.tick() >= deadline;
+            }
+            // If this node does not hold the write's partition, use the replication progress of the
+            // system partition, which every node holds.
+            let partition = match self.groups.holds(write.partition) {
+                true => write.partition,
+                false => SYSTEM_PARTITION,
+            };
+            let received = self
+                .partitions
+                .read(partition, |view| view.coverage.as_of(write.region));
+            received.is_some_and(|received| received >= deadline)
+        })
+    }
+
+    /// Stores an uploaded chunk on this node. Fails if the chunk's owner is far over its disk space
+    /// limit on this node.
+    pub async fn store_uploaded_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, RequestError> {
+        let owner = chunk.id().owner();
+        if let Some(budget) = self.quotas.chunk_budget(owner) {
+            let stored = self.chunks.charged_bytes(owner);
+            if stored.map_err(|error| unavailable(&error))? > budget.reject_above {
+                self.chunks.sweeps.request(owner, false);
+                return Err(RequestError::no_room_for_upload());
+            }
+        }
+        self.unless_stalled(Box::pin(self.store_local_chunk(chunk)))
+            .await?
+            .map_err(|error| unavailable(&error))
+    }
+
+    /// Stores a chunk on this node. For a manifest, also schedules a fetch of any missing chunks
+    /// that it references.
+    pub async fn store_local_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, ChunkError> {
+        let this = Arc::clone(self);
+        let unsynced = mutation::is_on(Mutation::RespondBeforeChunkSync).then(|| chunk.id());
+        // Spawned to survive cancellation by the sender. Once a manifest is stored, its references
+        // must be indexed and the referenced chunks fetched.
+        let task = tokio::spawn(async move {
+            this.chunks.sweeps.protect(this.chunks.stored(), &[chunk.id()]);
+            let (id, referenced) = this.chunks.put(chunk).await?;
+            if this.quotas.chunk_budget(id.owner()).is_some() {
+                this.chunks.sweeps.request(id.owner(), false);
+            }
+            this.chunks.new_references.push(referenced);
+            Ok::<_, ChunkError>(id)
+        });
+        if let Some(id) = unsynced {
+            return Ok(id);
+        }
+        // The result is missing only after a panic or during runtime shutdown.
+        task.await.unwrap_or(Err(ChunkError::Store(StoreError::Closed)))
+    }
+
+    /// Stores a chunk from another node, and removes it from the backlog.
+    pub async fn store_fetched_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<(), ChunkError> {
+        let len = chunk.bytes().len();
+        let id = self.store_local_chunk(chunk).await?;
+        self.chunks.backlog().record_pull(&id, len);
+        Ok(())
+    }
+
+    /// Waits briefly for a background pull that has just started. Returns the chunk if it arrives.
+    pub async fn wait_for_pull(&self, id: ChunkId) -> Option<Bytes> {
+        let is_arriving = || self.chunks.backlog().is_arriving(&id, self.clock.tick());
+        if !is_arriving() {
+            return None;
+        }
+        while is_arriving() {
+            tokio::time::sleep(PULL_POLL_INTERVAL).await;
+        }
+        self.read_local_chunk(id).await
+    }
+
+    /// Claims chunks that the caller is about to fetch.
+    pub fn claim(&self, ids: &[ChunkId]) -> ChunkClaim<'_> {
+        self.chunks.backlog().claimed.extend(ids);
+        ChunkClaim {
+            chunks: &self.chunks,
+            ids: ids.to_vec(),
+        }
+    }
+
+    /// Reads a local chunk. Returns `None` if it is missing or unreadable. A corrupt chunk is
+    /// scheduled to be fetched again.
+    pub async fn read_local_chunk(&self, id: ChunkId) -> Option<Bytes> {
+        match self.unless_stalled(self.chunks.stored().get(id)).await.ok()? {
+            Ok(chunk) => chunk,
+            Err(error) => {
+                tracing::error!(region = %self.identity.region, %error, "failed to read object chunk; falling back to other nodes");
+                if matches!(error, ChunkError::Corrupt { .. }) {
+                    self.chunks.backlog().corrupt += 1;
+                    self.chunks.new_references.push(vec![id]);
+                }
+                None
+            }
+        }
+    }
+
+    async fn expects_chunks(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RequestError> {
+        // In this order, a download that completes between the two checks is not missed.
+        let mut expected: Vec<bool> = ids
+            .iter()
+            .map(|id| self.chunks.backlog().is_expected(id))
+            .collect();
+        let stored = self.has_chunks(ids).await?;
+        for (is_expected, is_stored) in expected.iter_mut().zip(stored) {
+            *is_expected |= is_stored;
+        }
+        Ok(expected)
+    }
+
+    pub async fn handle_chunk_request(self: &Arc<Self>, from: &PeerNode, request: ChunkRequest) -> Bytes {
+        // The nodes of this region read the packs themselves.
+        let includes_packs = from.region != self.identity.region;
+        match request {
+            ChunkRequest::Get(ids) => {
+                let response = self.serve_chunks(&ids, includes_packs, encode_plain).await;
+                response.unwrap_or_else(|error| encode_response(&Err::<(), _>(error)))
+            }
+            ChunkRequest::Pull(ids) | ChunkRequest::Read(ids) => {
+                let response = self.serve_chunks(&ids, includes_packs, encode_compressed).await;
+                response.unwrap_or_else(|error| encode_response(&Err::<(), _>(error)))
+            }
+            ChunkRequest::Has(ids) if includes_packs => {
+                encode_response(&Box::pin(self.has_in_region(&ids)).await)
+            }
+            ChunkRequest::Has(ids) => encode_response(&self.has_chunks(&ids).await),
+            ChunkRequest::Expects(ids) => encode_response(&self.expects_chunks(&ids).await),
+            ChunkRequest::InUse(ids) => encode_response(&self.in_use_locally(ids).await),
+            ChunkRequest::Referenced(ids) => encode_response(&self.referenced(ids).await),
+            ChunkRequest::Put(..) if from.region != self.identity.region => {
+                let reason = format!(
+                    "region {} is not allowed to store object chunks in another region: nothing \
+                     was changed",
+                    from.region
+                );
+                self.violations.record(Violation::Administration, from, &reason);
+                encode_response(&Err::<(), _>(RequestError::Invalid(reason)))
+            }
+            ChunkRequest::Put(scope, bytes) => {
+                encode_response(&self.store_uploaded_chunk(Chunk::new(scope, bytes)).await)
+            }
+            ChunkRequest::Missing(ids) => {
+                let missing = self.chunks.missing(ids).await;
+                let missing = missing.map(|missing| missing.into_values().flatten().collect::<Vec<_>>());
+                encode_response(&missing.map_err(|error| unavailable(&error)))
+            }
+        }
+    }
+
+    /// Reads the requested chunks in order until their total size reaches the maximum chunk size,
+    /// and returns the encoded response.
+    async fn serve_chunks(
+        &self,
+        ids: &[ChunkId],
+        includes_packs: bool,
+        encode: fn(Vec<Option<Bytes>>) -> Bytes,
+    ) -> Result<Bytes, RequestError> {
+        // Serve chunks even if this node was removed from its region. They are still valid, and
+        // other nodes may be missing them.
+        let admission = self.admissions.admit(0, None)?;
+        let (mut chunks, mut bytes) = (Vec::new(), 0);
+        for id in ids {
+            let mut chunk = self.read_local_chunk(*id).await;
+            if chunk.is_none() && includes_packs {
+                chunk = Box::pin(self.packs.read(*id))
+                    .await
+                    .map(|chunk| chunk.bytes().clone());
+            }
+            bytes += chunk.as_ref().map_or(0, Bytes::len);
+            chunks.push(chunk);
+            // With `>=`, a full-size chunk ends the response.
+            if bytes >= limits::CHUNK_BYTES_MAX {
+                break;
+            }
+        }
+        let encoded = self.database.blocking.run(move || encode(chunks)).await;
+        admission.count_response(encoded.map_err(|error| RequestError::unavailable(error.to_string()))?)
+    }
+}
+
+fn encode_plain(chunks: Vec<Option<Bytes>>) -> Bytes {
+    encode_response(&Ok::<_, RequestError>(chunks))
+}
+
+fn encode_compressed(chunks: Vec<Option<Bytes>>) -> Bytes {
+    let compress = |bytes: Bytes| (bytes.len(), compression::compress(&bytes, LINK_COMPRESSION_LEVEL));
+    let chunks: Vec<_> = chunks.into_iter().map(|chunk| chunk.map(compress)).collect();
+    encode_response(&Ok::<_, RequestError>(chunks))
+}
+
+/// Maps a failed chunk read or write to an unavailability error.
+fn unavailable(error: &ChunkError) -> RequestError {
+    RequestError::unavailable(error.to_string())
+}

@@ -1,0 +1,496 @@
+//! Placement, storage and retrieval of object chunks across nodes (decision 0034).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::rpc::{CallError, query};
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::node_table::NodeTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::format::requests::{ChunkRequest, PeerRequest, decode_response};
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{NodeId, PartitionId};
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_replication::multiraft::{FailedAttempts, RaftHandles};
+use atoll_runtime::admission::pools::Permit;
+use atoll_runtime::env::link::{Connection, Priority};
+use atoll_storage::{Database, compression};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use crate::chunks::local::LocalChunks;
+
+const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
+/// Stall timeout for a download that yields to all other traffic, or that a leader or hub must fetch
+/// first. A lost connection fails the download sooner.
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for storing a chunk on another node. Up to [`limits::STORED_CHUNKS_MAX`] transfers share
+/// the link and finish together, so a short timeout would fail all of them on a busy node. It is
+/// below the 60 seconds after which S3 clients give up. A lost connection fails the transfer sooner.
+const STORE_TIMEOUT: Duration = Duration::from_secs(50);
+/// Maximum number of nodes to try per remote region when fetching a chunk. The partition leader is
+/// tried first, because the other nodes may not have received the chunk from the leader yet.
+const SOURCES_PER_REGION_MAX: usize = 3;
+/// How long to wait for the remaining nodes once a majority has stored a chunk. After this time,
+/// the write's permit is released for other uploads, and slower nodes fetch the chunk later.
+const STRAGGLER_GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+/// A place from which chunks can be fetched.
+#[derive(Clone)]
+pub enum ChunkSource {
+    /// A node in this region.
+    Node(NodeId),
+    /// The packs of this region.
+    Packs,
+    /// A connection to a node in another region.
+    Link(Arc<dyn Connection>),
+}
+
+impl ChunkSource {
+    /// Returns the node that serves the chunks, or `None` for the packs.
+    pub fn node(&self) -> Option<NodeId> {
+        match self {
+            Self::Node(node) => Some(*node),
+            Self::Packs => None,
+            Self::Link(connection) => Some(connection.peer().node),
+        }
+    }
+
+    pub fn is_remote(&self) -> bool {
+        matches!(self, Self::Link(_))
+    }
+}
+
+/// A chunk's length and its possibly compressed bytes, or `None` if the source does not have it.
+type ReceivedChunk = Option<(usize, Bytes)>;
+
+/// Decompresses the chunks of a response. Returns `None` unless they match a prefix of `ids`.
+fn verify(ids: &[ChunkId], received: Vec<ReceivedChunk>) -> Option<Vec<Option<Chunk>>> {
+    if !(1..=ids.len()).contains(&received.len()) {
+        return None;
+    }
+    let verify_one = |(id, received): (&ChunkId, ReceivedChunk)| {
+        let Some((len, bytes)) = received else {
+            return Some(None);
+        };
+        if len > limits::CHUNK_BYTES_MAX {
+            return None;
+        }
+        let chunk = Chunk::new(id.scope(), compression::decompress(bytes, len)?);
+        (chunk.id() == *id).then_some(Some(chunk))
+    };
+    ids.iter().zip(received).map(verify_one).collect()
+}
+
+fn call_failed(error: CallError) -> RequestError {
+    RequestError::unavailable(error.reason)
+}
+
+/// Decodes a peer's response to a chunk request.
+fn decode<T: DeserializeOwned>(response: Result<Bytes, CallError>) -> Result<T, RequestError> {
+    decode_response::<Result<T, RequestError>>(&response.map_err(call_failed)?)?
+}
+
+/// Sends an encoded [`ChunkRequest::Put`], and waits until the peer has stored the chunk.
+async fn store_on_peer(connection: &dyn Connection, request: Bytes) -> Result<ChunkId, RequestError> {
+    decode(query::send_request(connection, request, STORE_TIMEOUT).await)
+}
+
+/// Waits until a majority of nodes report storing the same chunk, and returns the chunk's ID.
+/// `nodes` is the number of nodes that the chunk was sent to.
+async fn stored_by_majority(
+    nodes: usize,
+    mut stored: mpsc::Receiver<Result<ChunkId, RequestError>>,
+) -> Result<ChunkId, RequestError> {
+    let (mut chunk, mut count, mut last_error) = (None, 0, None);
+    while let Some(put) = stored.recv().await {
+        match put {
+            Ok(id) if *chunk.get_or_insert(id) == id => count += 1,
+            Ok(_) => {}
+            Err(error) => last_error = Some(error),
+        }
+        // Return as soon as there is a strict majority.
+        if let Some(chunk) = chunk.filter(|_| count > nodes / 2) {
+            return Ok(chunk);
+        }
+    }
+    let no_quorum =
+        || RequestError::unavailable("too few nodes in this region stored the object data: try again");
+    Err(last_error.unwrap_or_else(no_quorum))
+}
+
+/// Stores chunks on a majority of a partition's nodes, and finds chunks on other nodes.
+pub struct ChunkReplicator {
+    pub identity: NodeIdentity,
+    pub database: Database,
+    pub peers: Arc<PeerRegions>,
+    pub nodes: Arc<NodeTable>,
+    /// `None` in a single-node region.
+    pub raft: Option<RaftHandles>,
+    pub local_chunks: Arc<LocalChunks>,
+}
+
+impl ChunkReplicator {
+    /// Returns the nodes in this region that should store a partition's chunks.
+    pub fn chunk_holders(&self, partition: PartitionId) -> Vec<NodeId> {
+        match &self.raft {
+            Some(raft) => raft.router.planned_voters(partition),
+            None => vec![self.identity.node],
+        }
+    }
+
+    /// Returns the nodes from which to fetch a partition's chunks, in order of preference.
+    ///
+    /// The partition's replicas come first. The region's other nodes are next, because they may
+    /// have held the partition earlier. The region's packs follow, and then, if `include_remote` is
+    /// set, other regions, nearest first.
+    pub fn chunk_sources(&self, partition: PartitionId, include_remote: bool) -> Vec<ChunkSource> {
+        let raft = self.raft.as_ref();
+        let mut nodes = raft.map_or_else(Vec::new, |raft| {
+            raft.router
+                .remaining_candidates(partition, &FailedAttempts::new())
+        });
+        nodes.extend(self.nodes.ids());
+        let mut seen = BTreeSet::new();
+        nodes.retain(|node| seen.insert(*node));
+        let mut sources: Vec<ChunkSource> = nodes.into_iter().map(ChunkSource::Node).collect();
+        sources.extend(self.local_chunks.chunks.has_packs().then_some(ChunkSource::Packs));
+        if !include_remote {
+            return sources;
+        }
+        let mut regions = Vec::new();
+        for peer in self.peers.iter() {
+            let links = peer.links().iter();
+            let is_down = self.peers.is_down(peer);
+            let mut links: Vec<(bool, Arc<dyn Connection>)> = links
+                .filter(|link| is_down || self.peers.is_responsive(link))
+                .filter_map(|link| Some((link.leads().contains(partition), link.outbound()?)))
+                .collect();
+            links.sort_by_key(|(leads, _)| !leads);
+            links.truncate(SOURCES_PER_REGION_MAX);
+            let round_trips = links.iter().map(|(_, connection)| connection.round_trip());
+            if let Some(round_trip) = round_trips.min() {
+                regions.push(((is_down, round_trip), links));
+            }
+        }
+        regions.sort_by_key(|(rank, _)| *rank);
+        let links = regions.into_iter().flat_map(|(_, links)| links);
+        sources.extend(links.map(|(_, connection)| ChunkSource::Link(connection)));
+        sources
+    }
+
+    /// Returns whether `source` is reached through a hub.
+    pub fn is_behind_hub(&self, source: &ChunkSource) -> bool {
+        let (layout, local) = (&self.peers.routing.layout, self.identity.region);
+        matches!(source, ChunkSource::Link(link) if !layout.are_neighbors(local, link.peer().region))
+    }
+
+    /// Returns every other node of the cluster, grouped by region with the local region first. A
+    /// disconnected node has no source. Omits disconnected nodes that are not members of this region.
+    pub fn all_sources(&self) -> Vec<Vec<(NodeId, Option<ChunkSource>)>> {
+        let members = self.raft.as_ref().map(|raft| raft.router.region_nodes());
+        let local = self.nodes.ids().filter_map(|node| {
+            let source = Some(ChunkSource::Node(node)).filter(|source| self.connection_to(source).is_ok());
+            let is_member = members.iter().flatten().any(|member| *member == node);
+            (is_member || source.is_some()).then_some((node, source))
+        });
+        let mut regions = vec![local.collect()];
+        for peer in self.peers.iter() {
+            let links = peer.links().iter();
+            regions.push(
+                links
+                    .map(|link| (link.peer().node, link.outbound().map(ChunkSource::Link)))
+                    .collect(),
+            );
+        }
+        regions
+    }
+
+    fn connection_to(&self, source: &ChunkSource) -> Result<Arc<dyn Connection>, RequestError> {
+        match (source, &self.raft) {
+            (ChunkSource::Link(connection), _) => Ok(Arc::clone(connection)),
+            (ChunkSource::Packs, _) => Err(RequestError::unexpected()),
+            (ChunkSource::Node(node), Some(raft)) => raft.client.connection(*node).map_err(call_failed),
+            (ChunkSource::Node(node), None) => Err(RequestError::unavailable(format!(
+                "{node} is not a node of this region"
+            ))),
+        }
+    }
+
+    pub async fn send_chunk_request<T: DeserializeOwned>(
+        &self,
+        source: &ChunkSource,
+        request: Bytes,
+    ) -> Result<T, RequestError> {
+        let connection = self.connection_to(source)?;
+        decode(query::send_request(connection.as_ref(), request, TIMEOUT).await)
+    }
+
+    /// Fetches and verifies chunks from another node. Results are in the order of `ids`, with
+    /// `None` for chunks that the node does not have. The list may end early, but always has at
+    /// least one entry.
+    pub async fn get_chunks(
+        &self,
+        source: &ChunkSource,
+        ids: &[ChunkId],
+        priority: Priority,
+    ) -> Result<Vec<Option<Chunk>>, RequestError> {
+        if let (ChunkSource::Packs, Some(first)) = (source, ids.first()) {
+            return Ok(vec![Box::pin(self.local_chunks.packs.read(*first)).await]);
+        }
+        let is_plain = !source.is_remote() || self.peers.levels.active() < FeatureLevel::V3;
+        let request: fn(Vec<ChunkId>) -> ChunkRequest = match priority {
+            _ if is_plain => ChunkRequest::Get,
+            Priority::Background => ChunkRequest::Pull,
+            _ => ChunkRequest::Read,
+        };
+        self.request_chunks(source, ids, request).await
+    }
+
+    /// Like [`Self::get_chunks`], with a specific kind of download request.
+    pub async fn request_chunks(
+        &self,
+        source: &ChunkSource,
+        ids: &[ChunkId],
+        request: fn(Vec<ChunkId>) -> ChunkRequest,
+    ) -> Result<Vec<Option<Chunk>>, RequestError> {
+        let request = request(ids.to_vec());
+        let is_compressed = !matches!(request, ChunkRequest::Get(_));
+        let layout = &self.peers.routing.layout;
+        let is_direct = matches!(source, ChunkSource::Link(link) if !layout.is_hub(link.peer().region));
+        let stall_timeout = match request {
+            _ if self.is_behind_hub(source) => LONG_TIMEOUT,
+            ChunkRequest::Get(_) => TIMEOUT,
+            ChunkRequest::Read(_) if is_direct => TIMEOUT,
+            _ => LONG_TIMEOUT,
+        };
+        let request = PeerRequest::Chunks(request).encode();
+        let connection = self.connection_to(source)?;
+        let response = query::download(connection.as_ref(), request, stall_timeout).await;
+        let received: Vec<ReceivedChunk> = if is_compressed {
+            decode(response)?
+        } else {
+            let plain: Vec<Option<Bytes>> = decode(response)?;
+            plain
+                .into_iter()
+                .map(|chunk| chunk.map(|bytes| (bytes.len(), bytes)))
+                .collect()
+        };
+        let ids = ids.to_vec();
+        // Hashing takes about 0.3 ms per megabyte, so it runs as blocking work.
+        let checked = self.database.blocking.run(move || verify(&ids, received)).await;
+        let mismatch =
+            || RequestError::unavailable("another node returned chunks that do not match the request");
+        let chunks: Vec<Option<Chunk>> = checked.ok().flatten().ok_or_else(mismatch)?;
+        if source.is_remote() {
+            let mut exposure = self.local_chunks.chunks.exposure();
+            for chunk in chunks.iter().flatten() {
+                exposure.on_received(chunk.id(), chunk.bytes().len());
+            }
+        }
+        Ok(chunks)
+    }
+
+    /// Makes a node in another region fetch the chunks of a write now, and waits until it has them.
+    pub async fn replicate_to(connection: &dyn Connection, ids: &[ChunkId]) -> Result<(), RequestError> {
+        for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
+            let request = PeerRequest::Replicate(page.to_vec()).encode();
+            decode::<()>(query::send_request(connection, request, STORE_TIMEOUT).await)?;
+        }
+        Ok(())
+    }
+
+    /// Returns, for each chunk, whether `source` has it. The source may be this node.
+    pub async fn probe_chunks(
+        &self,
+        source: &ChunkSource,
+        ids: &[ChunkId],
+    ) -> Result<Vec<bool>, RequestError> {
+        if matches!(source, ChunkSource::Node(node) if *node == self.identity.node) {
+            return self.local_chunks.has_chunks(ids).await;
+        }
+        if matches!(source, ChunkSource::Packs) {
+            return Box::pin(self.local_chunks.packs.available(ids)).await;
+        }
+        let request = PeerRequest::Chunks(ChunkRequest::Has(ids.to_vec())).encode();
+        self.send_chunk_request(source, request).await
+    }
+
+    /// Returns whether `source` has or is fetching each chunk. Returns an empty list if that is unknown.
+    pub async fn probe_expected(&self, source: &ChunkSource, ids: &[ChunkId]) -> Vec<bool> {
+        if self.peers.levels.active() < FeatureLevel::V3 {
+            return Vec::new();
+        }
+        let request = PeerRequest::Chunks(ChunkRequest::Expects(ids.to_vec())).encode();
+        self.send_chunk_request(source, request).await.unwrap_or_default()
+    }
+
+    /// Returns the chunks among `ids` that other nodes in this region still need, for example after
+    /// taking over a partition from this node. A reachable node that fails to respond is assumed to
+    /// need all of them.
+    pub async fn missing_on_other_nodes(&self, ids: &[ChunkId]) -> BTreeSet<ChunkId> {
+        self.claimed_by_others(ids, ChunkRequest::Missing).await
+    }
+
+    /// Returns the chunks among `ids` that are in use on any reachable node of the region,
+    /// including this node. A chunk is in use if a row, a reader or an unfinished write refers to
+    /// it.
+    pub async fn in_use_in_region(&self, ids: &[ChunkId]) -> Result<BTreeSet<ChunkId>, RequestError> {
+        let mut in_use = self.claimed_by_others(ids, ChunkRequest::InUse).await;
+        in_use.extend(self.local_chunks.in_use_locally(ids.to_vec()).await?);
+        Ok(in_use)
+    }
+
+    /// Returns the chunks among `ids` that no row on a reachable node of the region references.
+    pub async fn unreferenced_in_region(&self, mut ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RequestError> {
+        let local: BTreeSet<ChunkId> = self
+            .local_chunks
+            .referenced(ids.clone())
+            .await?
+            .into_iter()
+            .collect();
+        ids.retain(|id| !local.contains(id));
+        let raft = self.raft.as_ref().filter(|_| !ids.is_empty());
+        for node in raft.map_or_else(Vec::new, |raft| raft.router.reachable_peers()) {
+            let request = PeerRequest::Chunks(ChunkRequest::Referenced(ids.clone())).encode();
+            let remote: BTreeSet<ChunkId> =
+                self.send_chunk_request(&ChunkSource::Node(node), request).await?;
+            ids.retain(|id| !remote.contains(id));
+        }
+        Ok(ids)
+    }
+
+    /// Queries the other reachable nodes of the region for the chunks that they need, and returns
+    /// the union of the responses. A node that fails to respond is assumed to need all of `ids`.
+    async fn claimed_by_others(
+        &self,
+        ids: &[ChunkId],
+        query: fn(Vec<ChunkId>) -> ChunkRequest,
+    ) -> BTreeSet<ChunkId> {
+        let raft = self.raft.as_ref();
+        let others = raft.map_or_else(Vec::new, |raft| raft.router.reachable_peers());
+        let sources: Vec<ChunkSource> = others.into_iter().map(ChunkSource::Node).collect();
+        let request = PeerRequest::Chunks(query(ids.to_vec())).encode();
+        let queries = sources
+            .iter()
+            .map(|source| self.send_chunk_request::<Vec<ChunkId>>(source, request.clone()));
+        let responses = join_all(queries).await.into_iter();
+        responses
+            .flat_map(|claimed| claimed.unwrap_or_else(|_| ids.to_vec()))
+            .collect()
+    }
+
+    /// Starts storing a chunk on `holders`.
+    ///
+    /// The returned future resolves once a majority has stored the chunk durably. The remaining
+    /// writes get a short grace period, and the permit is released when all have ended.
+    pub fn store_chunk(
+        self: &Arc<Self>,
+        holders: &[NodeId],
+        chunk: &Chunk,
+        permit: Permit,
+    ) -> impl Future<Output = Result<ChunkId, RequestError>> + Send + use<> {
+        let (local, permit) = (self.identity.node, Arc::new(permit));
+        let request = match holders {
+            [only] if *only == local => Bytes::new(),
+            _ => PeerRequest::Chunks(ChunkRequest::Put(chunk.id().scope(), chunk.bytes().clone())).encode(),
+        };
+        let (result_tx, stored) = mpsc::channel(holders.len().max(1));
+        for node in holders.iter().copied() {
+            let (this, permit, result_tx) = (Arc::clone(self), Arc::clone(&permit), result_tx.clone());
+            let (chunk, request) = (chunk.clone(), request.clone());
+            tokio::spawn(async move {
+                let putting = async {
+                    if node == local {
+                        return this.local_chunks.store_uploaded_chunk(chunk).await;
+                    }
+                    let connection = this.connection_to(&ChunkSource::Node(node))?;
+                    store_on_peer(connection.as_ref(), request).await
+                };
+                let grace_period = async {
+                    result_tx.closed().await;
+                    sleep(STRAGGLER_GRACE_PERIOD).await;
+                };
+                tokio::select! {
+                    biased;
+                    // The receiver may already be dropped.
+                    put = putting => drop(result_tx.send(put).await),
+                    () = grace_period => {}
+                }
+                drop(permit);
+            });
+        }
+        // Count in a separate task. The upload awaits earlier chunks first, but the grace period
+        // must start as soon as a majority is reached.
+        let counting = tokio::spawn(stored_by_majority(holders.len(), stored));
+        async move {
+            match counting.await {
+                Ok(counted) => counted,
+                Err(join_error) => Err(RequestError::unavailable(join_error.to_string())),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_cluster::rpc::streams::priority;
+    use atoll_cluster::rpc::test_kit::MemoryConnection;
+    use atoll_core::format::messages::Message;
+    use atoll_core::model::cluster::hubs::routes::PeerNode;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn reads_overtake_background_pulls_and_yield_to_queries() {
+        let ids = vec![ChunkId::in_default_scope(b"x"); limits::CHUNK_PAGE_MAX];
+        for (request, expected) in [
+            (ChunkRequest::Pull(ids.clone()), Priority::Background),
+            (ChunkRequest::Read(ids.clone()), Priority::Foreground),
+            (ChunkRequest::Has(ids), Priority::Normal),
+        ] {
+            let first = Message::StreamRequest(PeerRequest::Chunks(request).encode());
+            assert_eq!(priority(&first), expected);
+        }
+    }
+
+    #[test]
+    fn response_must_match_the_requested_chunks() {
+        let text = Bytes::from("compressible ".repeat(10_000));
+        let ids = [ChunkId::in_default_scope(&text)];
+        let packed = compression::compress(&text, 1);
+        for (len, bytes, is_valid) in [
+            (text.len(), &text, true),
+            (text.len(), &packed, true),
+            (packed.len(), &packed, false),
+            (usize::MAX, &packed, false),
+        ] {
+            assert_eq!(verify(&ids, vec![Some((len, bytes.clone()))]).is_some(), is_valid);
+        }
+        assert!(verify(&ids, Vec::new()).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn store_waits_for_a_busy_node_but_fails_before_s3_clients_time_out() {
+        let (connection, streams) = MemoryConnection::to(PeerNode {
+            region: "us-east".parse().unwrap(),
+            node: "us-east-2".parse().unwrap(),
+        });
+        let started = Instant::now();
+        assert!(store_on_peer(connection.as_ref(), Bytes::new()).await.is_err());
+        let waited = started.elapsed();
+        assert!((45..60).contains(&waited.as_secs()), "{waited:?}");
+
+        drop(streams);
+        assert!(store_on_peer(connection.as_ref(), Bytes::new()).await.is_err());
+        assert_eq!(started.elapsed(), waited, "a lost connection fails immediately");
+    }
+}

@@ -1,0 +1,683 @@
+//! Moves chunks out of packs that are mostly garbage, in the wrong tier or in an obsolete scheme,
+//! and deletes the packs that are no longer needed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::limits;
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
+use atoll_core::model::objects::pack::{Extent, Pack, PackChange, PackContents, PackId, PackState, Stripe};
+use atoll_core::model::objects::quarantine::{Amount, ChunkRelease, Remainder, UnknownKind};
+use atoll_core::model::objects::storage_class::{Demand, Tier};
+use atoll_core::model::objects::storage_report::{Reclaimable, StorageReport, TierUsage, is_low_on_space};
+use atoll_core::model::services::ownership::Tenure;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
+use tokio::time::Instant;
+
+use crate::erasure_coding::catalog_repair::{Entries, check_pack};
+use crate::erasure_coding::layout::RegionLayout;
+use crate::erasure_coding::orphans::Orphans;
+use crate::erasure_coding::region::{PackRegion, TIMEOUT, unavailable};
+use crate::erasure_coding::survey::{self, Finding};
+use crate::erasure_coding::writer::{PackQueue, PackWriter, Queued};
+use crate::erasure_coding::{next_scan, sweeper};
+
+/// Time without progress after which an erasure also rewrites the packs of other custodians.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
+
+/// Interval between scans while a node is low on space.
+const URGENT_INTERVAL: Duration = Duration::from_secs(2);
+/// Limits those scans to a fifth of the time.
+const URGENT_THROTTLE: Throttle = Throttle::new(4);
+/// Grace period while a node is low on space. Outlasts a copy of the deleted object that has timed
+/// out, but may still commit.
+const URGENT_GRACE: Duration = Duration::from_millis(2 * limits::REQUEST_TIMEOUT_MS_DEFAULT);
+
+/// A pack, and the region's demand for its chunks.
+struct Inspection {
+    pack: Pack,
+    /// Size of all chunks in the pack.
+    stored_bytes: u64,
+    /// The chunks for which this pack is the indexed location.
+    chunks: Vec<(ChunkId, Extent, Demand)>,
+    /// The chunks in `chunks` that no node uses, each with the time since its release if known.
+    garbage: BTreeMap<ChunkId, Option<Duration>>,
+    /// Owners of the chunks that no node uses, whether or not they are indexed.
+    garbage_owners: BTreeSet<ChunkOwner>,
+    /// The chunks that are kept only because a lost manifest may list them.
+    possibly_listed: Vec<ChunkId>,
+}
+
+impl Inspection {
+    fn physical_bytes(&self) -> u64 {
+        self.pack
+            .stripe
+            .as_ref()
+            .map_or(self.stored_bytes, Stripe::physical_bytes)
+    }
+
+    /// Returns the size of the garbage whose age satisfies `filter`.
+    fn garbage_bytes(&self, filter: impl Fn(Option<Duration>) -> bool) -> u64 {
+        let matching = self
+            .chunks
+            .iter()
+            .filter(|(id, ..)| self.garbage.get(id).is_some_and(|age| filter(*age)));
+        matching.map(|(_, extent, _)| u64::from(extent.stored_len)).sum()
+    }
+
+    /// Returns the time since the last release, or `None` if some garbage has no release record.
+    fn garbage_age(&self) -> Option<Duration> {
+        self.garbage
+            .values()
+            .try_fold(Duration::MAX, |youngest, age| Some(youngest.min((*age)?)))
+    }
+
+    fn live(&self) -> impl Iterator<Item = &(ChunkId, Extent, Demand)> + Clone {
+        self.chunks.iter().filter(|(_, _, demand)| is_live(demand))
+    }
+}
+
+fn is_live(demand: &Demand) -> bool {
+    demand.is_referenced() || demand.needs_pack
+}
+
+/// The state of one scan of the catalog.
+struct Scan {
+    layout: RegionLayout,
+    queue: PackQueue,
+    quarantined: Amount,
+    tiers: [TierUsage; 3],
+    moving_bytes: u64,
+    lost: u64,
+    has_worked: bool,
+    reclaimable: Reclaimable,
+    /// The nodes that are low on space.
+    low_nodes: BTreeSet<NodeId>,
+}
+
+impl Scan {
+    /// Reports the totals of a finished scan.
+    fn publish(&self, region: &PackRegion) {
+        region
+            .chunks
+            .quarantine
+            .set_amount(UnknownKind::Packs, self.quarantined);
+        region
+            .conditions
+            .set("packs/conversion", self.layout.conversion_condition());
+        {
+            let mut tally = region.stats.tally.lock();
+            (tally.tiers, tally.moving_bytes, tally.health.lost) = (self.tiers, self.moving_bytes, self.lost);
+        }
+        *region.stats.reclaimable_packs.lock() = self.reclaimable;
+    }
+
+    /// Returns the delay before the next scan.
+    fn next(&self, interval: Duration, started: Instant) -> Next {
+        let urgent = interval.min(URGENT_INTERVAL);
+        match (self.low_nodes.is_empty(), self.has_worked) {
+            (true, true) => Next::After(interval),
+            (true, false) => next_scan(interval, started, false),
+            (false, true) => Next::After(urgent),
+            (false, false) => Next::After(urgent.max(URGENT_THROTTLE.delay(started))),
+        }
+    }
+
+    /// Returns whether a pack has a shard on a node that is low on space.
+    fn is_urgent(&self, pack: &Pack) -> bool {
+        pack.shards()
+            .iter()
+            .any(|shard| self.low_nodes.contains(&shard.node))
+    }
+}
+
+fn low_nodes(reports: &[(NodeId, Option<StorageReport>)]) -> BTreeSet<NodeId> {
+    let low = reports.iter().filter(|(_, report)| {
+        report
+            .as_ref()
+            .is_some_and(|report| is_low_on_space(&report.disks))
+    });
+    low.map(|(node, _)| *node).collect()
+}
+
+/// The progress of one erasure on this node.
+#[derive(Clone)]
+pub struct ErasureProgress {
+    /// One of the packed chunks that are kept for a lost manifest.
+    possibly_listed: Option<ChunkId>,
+    /// Packs that may contain erased chunks.
+    packs: BTreeSet<PackId>,
+    /// Whether the catalog must be scanned again, because `packs` was truncated or is outdated.
+    has_more: bool,
+    /// Number of adoptions on this node before `packs` was collected.
+    adopted: u64,
+    advanced_at: Instant,
+}
+
+/// Compacts the packs of which this node is the custodian.
+#[derive(Clone)]
+pub struct Compactor {
+    pub writer: Arc<PackWriter>,
+}
+
+impl Compactor {
+    /// Returns all chunks of a pack, and the chunks for which it is the indexed location.
+    async fn contents(&self, id: PackId) -> Result<(PackContents, PackContents), RequestError> {
+        let read = self.writer.region.catalog(move |catalog| {
+            let contents = catalog.contents(id)?;
+            catalog.indexed(id, &contents).map(|indexed| (contents, indexed))
+        });
+        read.await
+    }
+
+    /// Surveys the chunks of several packs together.
+    async fn inspect(&self, packs: Vec<Pack>) -> Result<Vec<Inspection>, RequestError> {
+        let mut listed = Vec::new();
+        for pack in packs {
+            listed.push((self.contents(pack.id).await?, pack));
+        }
+        self.inspect_listed(listed).await
+    }
+
+    /// Like [`Self::inspect`], given the result of [`Self::contents`] for each pack.
+    async fn inspect_listed(
+        &self,
+        listed: Vec<((PackContents, PackContents), Pack)>,
+    ) -> Result<Vec<Inspection>, RequestError> {
+        let ids: Vec<ChunkId> = listed
+            .iter()
+            .flat_map(|((all, _), _)| all)
+            .map(|(id, _)| *id)
+            .collect();
+        let mut findings = survey::run(&self.writer.region, &ids, false).await?.into_iter();
+        let inspections = listed.into_iter().map(|((all, indexed), pack)| {
+            let mut indexed = indexed.into_iter().peekable();
+            let mut inspection = Inspection {
+                pack,
+                stored_bytes: all.iter().map(|(_, extent)| u64::from(extent.stored_len)).sum(),
+                chunks: Vec::new(),
+                garbage: BTreeMap::new(),
+                garbage_owners: BTreeSet::new(),
+                possibly_listed: Vec::new(),
+            };
+            for ((id, extent), finding) in all.into_iter().zip(&mut findings) {
+                let Finding {
+                    demand,
+                    release,
+                    may_be_listed,
+                } = finding;
+                inspection.possibly_listed.extend(may_be_listed.then_some(id));
+                inspection
+                    .garbage_owners
+                    .extend((!is_live(&demand)).then(|| id.owner()));
+                if indexed.next_if_eq(&(id, extent)).is_some() {
+                    inspection.chunks.push((id, extent, demand));
+                    if !is_live(&demand) {
+                        inspection.garbage.insert(id, release.map(ChunkRelease::age));
+                    }
+                }
+            }
+            inspection
+        });
+        Ok(inspections.collect())
+    }
+
+    /// Queues the live chunks that belong in another tier, or all live chunks if `is_forced`.
+    /// Returns their size.
+    fn queue_moves(&self, inspection: &Inspection, is_forced: bool, queue: &mut PackQueue) -> u64 {
+        let (region, pack, mut bytes) = (&self.writer.region, &inspection.pack, 0);
+        for (id, extent, demand) in inspection.live() {
+            let target = demand.target(region.clock.now(), region.objects.lifecycle_day);
+            let tier = self.writer.effective_tier(target.unwrap_or(pack.tier));
+            if is_forced || tier != pack.tier {
+                let (source, len) = (Some(pack.id), extent.len);
+                self.writer.push(queue, tier, Queued { id: *id, source, len });
+                bytes += u64::from(len);
+            }
+        }
+        bytes
+    }
+
+    /// Returns the time for which a pack's garbage is kept after its release.
+    fn grace(&self, inspection: &Inspection, scan: &Scan) -> Duration {
+        let region = &self.writer.region;
+        if scan.is_urgent(&inspection.pack) && region.reaches_all_members() {
+            URGENT_GRACE
+        } else if self.has_quota(inspection) {
+            region.options.pack_after.min(region.objects.garbage_grace)
+        } else {
+            region.objects.garbage_grace + region.clock.uncertainty()
+        }
+    }
+
+    /// Writes under a quota verify their chunks after the commit (decision 0049).
+    fn has_quota(&self, inspection: &Inspection) -> bool {
+        inspection.chunks.iter().all(|(id, ..)| self.writer.has_quota(id))
+    }
+
+    /// Returns the time until the garbage in a pack that was retired at `since` may be deleted.
+    fn remaining(&self, inspection: &Inspection, since: WallTime, scan: &Scan) -> Duration {
+        let region = &self.writer.region;
+        let now = region.clock.passed_time();
+        let grace = if self.has_quota(inspection) {
+            region.options.pack_after.min(region.objects.garbage_grace)
+        } else {
+            region
+                .consumers
+                .extend_for_backups(region.objects.garbage_grace, now)
+        };
+        let by_retirement = Duration::from_millis(since.plus(grace).millis_since(now));
+        match inspection
+            .garbage_age()
+            .filter(|_| inspection.live().next().is_none())
+        {
+            Some(age) => by_retirement.min(self.grace(inspection, scan).saturating_sub(age)),
+            None => by_retirement,
+        }
+    }
+
+    /// Returns whether a retired pack is kept because no deletion explains some of its garbage.
+    async fn is_quarantined(&self, inspection: &Inspection, scan: &mut Scan) -> Result<bool, RequestError> {
+        let garbage = inspection.chunks.iter().filter(|(_, _, demand)| !is_live(demand));
+        let garbage: Vec<ChunkId> = garbage.map(|(id, ..)| *id).collect();
+        let pack = &inspection.pack;
+        let is_held = Orphans::new(&self.writer, None)
+            .holds_retired(pack.id, &garbage)
+            .await?;
+        if is_held {
+            scan.quarantined.record(inspection.physical_bytes());
+        }
+        Ok(is_held)
+    }
+
+    /// Deletes a retired or abandoned pack unless a node depends on it. Returns whether it did.
+    async fn delete(&self, pack: &Pack) -> Result<bool, RequestError> {
+        let (region, reader) = (&self.writer.region, &self.writer.reader);
+        match Box::pin(check_pack(&Orphans::new(&self.writer, None), pack)).await? {
+            Entries::Intact => {}
+            Entries::Reindexed => return Ok(false),
+            Entries::Unusable => {
+                return Err(RequestError::unavailable(format!(
+                    "the catalog entries of pack {} are incomplete: run `atoll storage rebuild`",
+                    pack.id
+                )));
+            }
+        }
+        let released: Vec<ChunkId> = self
+            .contents(pack.id)
+            .await?
+            .1
+            .into_iter()
+            .map(|(id, _)| id)
+            .collect();
+        if !mutation::is_on(Mutation::DeletePackWithoutSurvey)
+            && region
+                .survey(&released, true)
+                .await?
+                .iter()
+                .any(|demand| demand.needs_pack)
+        {
+            return Ok(false);
+        }
+        let id = pack.id;
+        if !region.destroy(id, pack.revision, released).await? {
+            return Ok(false);
+        }
+        region.discard(pack.shards()).await;
+        if pack.tier == Tier::Cold {
+            let (cold, path) = reader.cold_path(id).await?;
+            let tenure = reader.on_cold(TIMEOUT, cold.store.prove()).await;
+            // Otherwise, the cold sweeper quarantines the object.
+            if tenure.map_err(unavailable)? == Tenure::Confirmed {
+                reader
+                    .on_cold(TIMEOUT, cold.store.remove(&path))
+                    .await
+                    .map_err(unavailable)?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Unlists a pack whose writer has failed. If the writer is still running, it cannot activate
+    /// the pack afterward. The data is kept, because a rollback may have undone the activation.
+    async fn abort_if_abandoned(&self, pack: &Pack) -> Result<(), RequestError> {
+        let region = &self.writer.region;
+        match pack.state {
+            PackState::Writing(node) if node == region.identity.node => {
+                drop(self.writer.generation.lock().await);
+            }
+            PackState::Writing(node)
+                if region.is_custodian(pack.id) && !region.reachable().contains(&node) => {}
+            _ => return Ok(()),
+        }
+        let (id, revision, released) = (pack.id, pack.revision, Vec::new());
+        region
+            .commit(PackChange::Delete {
+                id,
+                revision,
+                released,
+            })
+            .await
+            .map(drop)
+    }
+
+    async fn compact(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RequestError> {
+        let pack = &inspection.pack;
+        let usage = &mut scan.tiers[pack.tier as usize];
+        usage.physical += inspection.physical_bytes();
+        if pack.is_active() {
+            for (_, extent, demand) in inspection.live() {
+                usage.add_chunk(extent.len, extent.stored_len, demand.rows);
+            }
+        }
+        if !pack.is_active() || inspection.live().next().is_none() {
+            return self.dispose(inspection, scan).await;
+        }
+        let should_convert = |stripe| scan.layout.should_convert(pack.tier, pack.id, stripe);
+        let is_converted = pack.stripe.as_ref().is_some_and(should_convert);
+        let live_bytes: u64 = inspection
+            .live()
+            .map(|(_, extent, _)| u64::from(extent.stored_len))
+            .sum();
+        let dead_bytes = inspection.stored_bytes.saturating_sub(live_bytes);
+        let grace = self.grace(inspection, scan);
+        let wait = grace.saturating_sub(inspection.garbage_age().unwrap_or_default());
+        let is_worthwhile = |bytes: u64| bytes * limits::LOW_SPACE_GARBAGE_DIVISOR >= inspection.stored_bytes;
+        let unknown_bytes = inspection.garbage_bytes(|age| age.is_none());
+        let recent_bytes = inspection.garbage_bytes(|age| age.is_some_and(|age| age < grace));
+        let released_bytes = dead_bytes.saturating_sub(unknown_bytes);
+        let is_urgent = scan.is_urgent(pack) && is_worthwhile(released_bytes);
+        // An erasure would miss the garbage that moves to a new pack.
+        let may_shrink = unknown_bytes + recent_bytes == 0 || !self.writer.region.chunks.sweeps.is_erasing();
+        if is_urgent
+            && may_shrink
+            && is_worthwhile(released_bytes.saturating_sub(recent_bytes))
+            && !is_converted
+        {
+            return self.shrink(inspection, grace, scan).await;
+        }
+        let physical_bytes = inspection.physical_bytes() * dead_bytes / inspection.stored_bytes.max(1);
+        if is_urgent || dead_bytes > live_bytes {
+            scan.reclaimable.schedule(physical_bytes, wait);
+        } else {
+            scan.reclaimable.fragmented_bytes += physical_bytes;
+        }
+        // Copying the live chunks before the pack can be deleted would only add to the space in use.
+        let kept_bytes = live_bytes + recent_bytes;
+        let is_forced = is_converted || (!is_urgent && 2 * kept_bytes < inspection.stored_bytes);
+        scan.moving_bytes += self.queue_moves(inspection, is_forced, &mut scan.queue);
+        Ok(())
+    }
+
+    /// Retires a pack without live chunks, and deletes a retired pack once that is due.
+    async fn dispose(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RequestError> {
+        let mut pack = inspection.pack.clone();
+        if pack.is_active()
+            && let Some(retired) = self.writer.region.retire(&pack, false).await?
+        {
+            pack = retired;
+            scan.has_worked = true;
+        }
+        let PackState::Retired { since, is_lost } = pack.state else {
+            return Ok(());
+        };
+        // Nodes fetch replicas of the live chunks, which the packer then packs again.
+        let is_needed = inspection.live().any(|(_, _, demand)| demand.needs_pack);
+        scan.lost += u64::from(is_lost && is_needed);
+        let wait = self.remaining(inspection, since, scan);
+        // Unless space is low, readers get until the next scan to finish with a retired pack.
+        let is_due = wait.is_zero() && (!inspection.pack.is_active() || scan.is_urgent(&pack));
+        if (mutation::is_on(Mutation::DeletePackWithoutSurvey) && !inspection.pack.is_active())
+            || (!is_needed && is_due && !self.is_quarantined(inspection, scan).await?)
+        {
+            scan.has_worked |= self.delete(&pack).await?;
+        } else if !is_needed && !is_due {
+            scan.reclaimable.schedule(inspection.physical_bytes(), wait);
+        }
+        Ok(())
+    }
+
+    /// Replaces a stripe with a stripe without the chunks that were released at least `grace` ago.
+    /// Needs room for just one shard on each holder.
+    async fn shrink(
+        &self,
+        inspection: &Inspection,
+        grace: Duration,
+        scan: &mut Scan,
+    ) -> Result<(), RequestError> {
+        let pack = &inspection.pack;
+        let kept: Vec<Queued> = inspection
+            .chunks
+            .iter()
+            .filter(|(id, ..)| inspection.garbage.get(id).is_none_or(|age| *age < Some(grace)))
+            .map(|(id, extent, _)| Queued {
+                id: *id,
+                source: Some(pack.id),
+                len: extent.len,
+            })
+            .collect();
+        Box::pin(self.writer.write_beside(pack, &kept, &scan.queue)).await?;
+        for emptied in self.inspect(vec![pack.clone()]).await? {
+            if emptied.live().next().is_none() {
+                Box::pin(self.dispose(&emptied, scan)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn scan(&self, activity: &Activity) -> Result<Next, RequestError> {
+        let scan_started = Instant::now();
+        let (writer, region) = (&self.writer, &self.writer.region);
+        let reports = region.reports().await;
+        let mut scan = Scan {
+            layout: region.layout(&reports),
+            low_nodes: low_nodes(&reports),
+            reclaimable: Reclaimable::default(),
+            queue: writer.new_queue().await,
+            quarantined: Amount::default(),
+            tiers: Default::default(),
+            moving_bytes: 0,
+            lost: 0,
+            has_worked: false,
+        };
+        // A failure for one pack or tier does not end the scan.
+        let (mut after, mut result) = (None, Ok(()));
+        while let Some(mut packs) = region.next_page(&mut after).await? {
+            let started = Instant::now();
+            for pack in &packs {
+                result = result.and(self.abort_if_abandoned(pack).await);
+            }
+            packs.retain(|pack| !matches!(pack.state, PackState::Writing(_)) && region.is_custodian(pack.id));
+            let mut listed = Vec::new();
+            for pack in packs {
+                match self.contents(pack.id).await {
+                    Ok(contents) => listed.push((contents, pack)),
+                    Err(error) => result = Err(error),
+                }
+            }
+            for inspection in self.inspect_listed(listed).await? {
+                result = result.and(Box::pin(self.compact(&inspection, &mut scan)).await);
+            }
+            activity.set_progress(after.map_or(0, |id| u64::from(id.bucket()) + 1), Some(256));
+            region.throttle(started).await;
+            if scan.queue.len() >= limits::PACK_QUEUE_MAX {
+                result = result.and(
+                    writer
+                        .flush(&mut scan.queue)
+                        .await
+                        .map(|written| scan.has_worked |= written),
+                );
+            }
+        }
+        activity.set_progress(256, Some(256));
+        scan.publish(region);
+        let has_written = writer.flush(&mut scan.queue).await?;
+        result?;
+        scan.has_worked |= has_written;
+        Ok(scan.next(region.options.pack_interval, scan_started))
+    }
+
+    /// Rewrites or deletes the packs that contain unreferenced chunks of `owners`. Nothing remains
+    /// once no such pack from before the first call exists, on this node or in the cold store.
+    ///
+    /// `progress` must start as `None`.
+    pub async fn erase(
+        &self,
+        owners: &BTreeSet<ChunkOwner>,
+        progress: &mut Option<ErasureProgress>,
+    ) -> Result<Remainder, RequestError> {
+        let (writer, region) = (&self.writer, &self.writer.region);
+        let state = match progress {
+            Some(state) => state,
+            None => progress.insert(self.find_erased(owners).await?),
+        };
+        let adopted = state.adopted;
+        let mut remainder = self.erase_tracked(state).await?;
+        if let Some(id) = state.possibly_listed {
+            let findings = survey::run(region, &[id], false).await?;
+            if findings.iter().any(|finding| finding.may_be_listed) {
+                remainder = remainder.max(Remainder::PossiblyListed);
+            }
+        }
+        if remainder == Remainder::Removable
+            || (remainder == Remainder::Nothing && progress.take_if(|state| state.has_more).is_some())
+        {
+            return Ok(Remainder::Removable);
+        }
+        writer.reader.clear_cache();
+        let swept = Box::pin(sweeper::erase(writer, owners)).await;
+        if region.stats.sweeps.report().adopted != adopted {
+            // An adopted pack may contain erased chunks.
+            *progress = None;
+            return Ok(Remainder::Removable);
+        }
+        Ok(remainder.max(swept?))
+    }
+
+    async fn erase_tracked(&self, state: &mut ErasureProgress) -> Result<Remainder, RequestError> {
+        let region = &self.writer.region;
+        let is_stalled = state.advanced_at.elapsed() >= TAKEOVER_DELAY;
+        let mut total = Remainder::Nothing;
+        let mut result = Ok(());
+        for id in state.packs.clone() {
+            let listed = region
+                .catalog(move |catalog| catalog.packs_if_complete(&[id]))
+                .await?;
+            let erased = match listed.as_deref() {
+                Some([None]) => Ok(Remainder::Nothing),
+                Some([Some(pack)]) if is_stalled || region.is_custodian(id) => {
+                    Box::pin(self.erase_pack(pack.clone())).await
+                }
+                _ => Ok(Remainder::Removable),
+            };
+            match erased {
+                Ok(Remainder::Nothing) => {
+                    state.packs.remove(&id);
+                    state.advanced_at = Instant::now();
+                }
+                Ok(remainder) => total = total.max(remainder),
+                // One damaged pack must not keep erased data in the remaining packs.
+                Err(error) => result = Err(error),
+            }
+        }
+        // Another erasure can move the chunks while this erasure waits.
+        state.has_more |= total == Remainder::Quarantined;
+        result.map(|()| total)
+    }
+
+    async fn find_erased(&self, owners: &BTreeSet<ChunkOwner>) -> Result<ErasureProgress, RequestError> {
+        let (region, mut found, mut after) = (&self.writer.region, BTreeSet::new(), None);
+        let adopted = region.stats.sweeps.report().adopted;
+        let mut possibly_listed = None;
+        *self.writer.generation.lock().await += 1;
+        region.catch_up().await?;
+        while found.len() < limits::PACK_QUEUE_MAX
+            && let Some(packs) = region.next_page(&mut after).await?
+        {
+            for pack in &packs {
+                self.abort_if_abandoned(pack).await?;
+            }
+            for inspection in self.inspect(packs).await? {
+                if !inspection.garbage_owners.is_disjoint(owners) {
+                    found.insert(inspection.pack.id);
+                }
+                let kept = inspection
+                    .possibly_listed
+                    .iter()
+                    .find(|id| owners.contains(&id.owner()));
+                possibly_listed = possibly_listed.or(kept.copied());
+            }
+        }
+        Ok(ErasureProgress {
+            possibly_listed,
+            has_more: found.len() >= limits::PACK_QUEUE_MAX || possibly_listed.is_some(),
+            packs: found,
+            adopted,
+            advanced_at: Instant::now(),
+        })
+    }
+
+    /// Moves the live chunks out of a pack and deletes the pack, unless it has unknown chunks.
+    async fn erase_pack(&self, mut pack: Pack) -> Result<Remainder, RequestError> {
+        let mut queue = self.writer.new_queue().await;
+        for inspection in self.inspect(vec![pack.clone()]).await? {
+            self.queue_moves(&inspection, true, &mut queue);
+            // The garbage of other owners keeps its grace period, because a backup may need it.
+            let sweeps = &self.writer.region.chunks.sweeps;
+            for (id, extent, demand) in &inspection.chunks {
+                if !is_live(demand) && !sweeps.is_erased(id.owner()) {
+                    let (source, len) = (Some(pack.id), extent.len);
+                    let tier = self.writer.effective_tier(pack.tier);
+                    self.writer
+                        .push(&mut queue, tier, Queued { id: *id, source, len });
+                }
+            }
+        }
+        let low = low_nodes(&self.writer.region.reports().await);
+        let reachable = self.writer.region.reachable();
+        let has_all_holders = pack.shards().iter().all(|shard| reachable.contains(&shard.node));
+        if has_all_holders && pack.shards().iter().any(|shard| low.contains(&shard.node)) {
+            let chunks = queue.take_all();
+            Box::pin(self.writer.write_beside(&pack, &chunks, &queue)).await?;
+        }
+        self.writer.flush(&mut queue).await?;
+        if pack.is_active() {
+            let Some(retired) = self.writer.region.retire(&pack, false).await? else {
+                return Ok(Remainder::Removable);
+            };
+            pack = retired;
+        }
+        for inspection in self.inspect(vec![pack.clone()]).await? {
+            let garbage: Vec<ChunkId> = inspection.garbage.into_keys().collect();
+            let orphans = Orphans::new(&self.writer, None);
+            if orphans.holds_retired(pack.id, &garbage).await? {
+                return Ok(Remainder::Quarantined);
+            }
+        }
+        let is_deleted = self.delete(&pack).await?;
+        Ok(if is_deleted {
+            Remainder::Nothing
+        } else {
+            Remainder::Removable
+        })
+    }
+}
+
+impl Worker for Compactor {
+    async fn notified(&mut self) {
+        self.writer.region.stats.repair_needed.notified().await;
+    }
+
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        if !self.writer.region.should_scan_catalog() {
+            return Ok(Next::Scheduled);
+        }
+        Box::pin(self.scan(activity)).await.map_err(external)
+    }
+}

@@ -1,0 +1,120 @@
+//! Determines the redundancy that packs give to chunks, for durability surveys.
+
+use std::collections::BTreeMap;
+
+use atoll_core::model::durability::{Elsewhere, Holders, Redundancy};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::health::Subject;
+use atoll_core::model::objects::chunk::ChunkId;
+use atoll_core::model::objects::pack::{Pack, PackId, ShardId, ShardState};
+use atoll_core::model::objects::striping::ShardHealth;
+
+use crate::erasure_coding::layout::RegionLayout;
+use crate::erasure_coding::reader::PackReader;
+
+/// Number of packs whose shards a survey probes only once. Takes up to about 30 MiB.
+const CACHED_PACKS_MAX: usize = 50_000;
+/// Number of parity shards below which a pending conversion to more parity counts as a repair.
+const SAFE_PARITY: u8 = 2;
+
+/// The protection that one pack provides.
+#[derive(Clone)]
+pub struct PackedCopy {
+    pub redundancy: Redundancy,
+    /// Whether the pack replaces the replicas of its chunks.
+    pub is_active: bool,
+}
+
+/// Probes the packs of one survey.
+pub struct PackInspector<'a> {
+    reader: &'a PackReader,
+    layout: RegionLayout,
+    inspected: BTreeMap<PackId, PackedCopy>,
+}
+
+impl<'a> PackInspector<'a> {
+    pub fn new(reader: &'a PackReader, layout: RegionLayout) -> Self {
+        Self {
+            reader,
+            layout,
+            inspected: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the pack of each chunk, for at most one page of chunks.
+    pub async fn inspect(&mut self, ids: &[ChunkId]) -> Result<Vec<Option<PackedCopy>>, RequestError> {
+        // Chunks arrive in the order of their hashes, so all packs are equally likely to recur.
+        while self.inspected.len() > CACHED_PACKS_MAX {
+            self.inspected.pop_last();
+        }
+        let located = self.reader.locate(ids).await?;
+        let mut new: BTreeMap<PackId, &Pack> = located
+            .iter()
+            .flatten()
+            .map(|(pack, _)| (pack.id, pack))
+            .collect();
+        new.retain(|id, _| !self.inspected.contains_key(id));
+        let shards: Vec<_> = new.values().flat_map(|pack| pack.shards()).copied().collect();
+        let states = self.reader.probe(shards).await;
+        for (id, pack) in new {
+            let copy = PackedCopy {
+                redundancy: self.redundancy(pack, &states),
+                is_active: pack.is_active(),
+            };
+            self.inspected.insert(id, copy);
+        }
+        let copies = located
+            .iter()
+            .map(|location| self.inspected.get(&location.as_ref()?.0.id).cloned());
+        Ok(copies.collect())
+    }
+
+    fn redundancy(&mut self, pack: &Pack, states: &BTreeMap<ShardId, ShardState>) -> Redundancy {
+        let mut data = Redundancy {
+            subject: Subject::Cold,
+            forms: Vec::new(),
+            quorum: None,
+            elsewhere: Elsewhere::Nowhere,
+            target: 0,
+            is_rebuilding: false,
+        };
+        let Some(stripe) = &pack.stripe else {
+            // Reads and the scrubber mark a missing or corrupt cold pack as lost.
+            if self.reader.cold.is_none() {
+                data.elsewhere = Elsewhere::Unknown;
+            } else if !pack.is_lost() {
+                data.elsewhere = Elsewhere::ColdStore;
+            }
+            return data;
+        };
+        let shards = stripe.shards.iter();
+        let health: Vec<_> = shards
+            .clone()
+            .map(|shard| self.layout.health(shard.node, states.get(&shard.id).copied()))
+            .collect();
+        let present = shards
+            .zip(&health)
+            .filter(|(_, health)| **health == ShardHealth::Healthy);
+        data.subject = Subject::Shards;
+        data.target = stripe.scheme.parity.into();
+        data.forms.push(Holders {
+            nodes: present.map(|(shard, _)| shard.node).collect(),
+            needed: stripe.scheme.data.into(),
+        });
+        if health.contains(&ShardHealth::Waiting) {
+            data.elsewhere = Elsewhere::Unknown;
+        }
+        let is_leaving = stripe
+            .shards
+            .iter()
+            .any(|shard| self.layout.is_leaving(shard.node));
+        let needs_shards = is_leaving || health.contains(&ShardHealth::Lost);
+        let best_parity = self.layout.scheme(pack.tier).map_or(0, |scheme| scheme.parity);
+        let needs_parity = stripe.scheme.parity < best_parity.min(SAFE_PARITY);
+        data.is_rebuilding = pack.is_active()
+            && ((needs_shards && !self.layout.plan(pack.tier, pack.id, stripe, &health).is_empty())
+                || ((needs_shards || needs_parity)
+                    && self.layout.should_convert(pack.tier, pack.id, stripe)));
+        data
+    }
+}

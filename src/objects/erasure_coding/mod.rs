@@ -1,0 +1,92 @@
+//! Erasure coding, repair and tiering of object data (decisions 0092 and 0093).
+//!
+//! Uploads store replicas. Once a chunk has settled, it is copied into a
+//! [pack](atoll_core::model::objects::pack), and its replicas are released.
+//!
+//! - `region` commits catalog changes, and sends and serves the requests between nodes.
+//! - `survey` determines which chunks the region still needs.
+//! - `layout` tracks the nodes that can hold shards, and `codec` encodes and decodes stripes.
+//! - `reader` and `writer` read chunks from packs and create packs.
+//! - `packer` packs and releases replicas. `compactor` moves chunks between packs and deletes
+//!   packs.
+//! - `repairer` rebuilds and rebalances shards, and `inspector` reports their redundancy.
+//! - `sweeper` runs `shard_sweep` and `cold_sweep`, which find the data that the catalog does not
+//!   list. `orphans` adopts, quarantines or deletes that data.
+//! - `catalog_repair` handles corrupt and missing entries of the catalog.
+//! - `scrubber` verifies stored data.
+//!
+//! Each pack has a *custodian*, the node that compacts and repairs it. Nodes can briefly disagree
+//! about custodians. That only wastes work, because every catalog change is conditional.
+//!
+//! Three rules prevent data loss:
+//!
+//! 1. A replica is released only while an active pack has its chunk.
+//! 2. A pack is deleted only after it was retired, and a later linearizable survey of the region
+//!    found no node that depends on it.
+//! 3. A shard or cold object is deleted only after its deletion or replacement was committed.
+//!    Data that is merely missing from the catalog is quarantined (decision 0096).
+
+mod catalog_repair;
+mod codec;
+mod compactor;
+mod inspector;
+mod layout;
+pub mod orphans;
+mod packer;
+pub mod reader;
+pub mod region;
+mod repairer;
+mod scrubber;
+mod shard_sweep;
+mod survey;
+mod sweep_state;
+mod sweeper;
+pub mod writer;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+pub use self::compactor::{Compactor, ErasureProgress};
+pub use self::inspector::{PackInspector, PackedCopy};
+pub use self::reader::PackReader;
+pub use self::region::PackRegion;
+pub use self::region::StorageStats;
+use atoll_cluster::metadata::quotas::Quotas;
+use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::supervision::{Next, Schedule, Spec, Supervisor, Throttle};
+
+use self::writer::PackWriter;
+
+/// Limits scans that find no work to 5% of the time, however much data the region has.
+const IDLE_THROTTLE: Throttle = Throttle::new(19);
+
+/// Returns the delay after a scan that began at `started`.
+fn next_scan(interval: Duration, started: Instant, has_worked: bool) -> Next {
+    match has_worked {
+        true => Next::Scheduled,
+        false => Next::After(interval.max(IDLE_THROTTLE.delay(started))),
+    }
+}
+
+/// Starts the workers under `supervisor`. Returns the compactor, which erasures also use.
+pub fn start(
+    reader: &Arc<PackReader>,
+    quotas: Arc<Quotas>,
+    entropy: Arc<dyn Entropy>,
+    supervisor: &Supervisor,
+) -> Compactor {
+    let region = Arc::clone(&reader.region);
+    let schedule = Schedule::every(region.options.pack_interval);
+    let writer = Arc::new(PackWriter::new(Arc::clone(reader), quotas, entropy));
+    let packer = packer::Packer(Arc::clone(&writer));
+    let compactor = Compactor { writer };
+    let (compacting, repairer) = (compactor.clone(), repairer::Repairer(Arc::clone(reader)));
+    supervisor.spawn_worker(Spec::new("packer"), schedule, move || packer.clone());
+    supervisor.spawn_worker(Spec::new("compactor"), schedule, move || compacting.clone());
+    supervisor.spawn_worker(Spec::new("repairer"), schedule, move || repairer.clone());
+    sweeper::start(&compactor.writer, supervisor);
+    scrubber::start(reader, supervisor);
+    compactor
+}

@@ -1,0 +1,617 @@
+//! Access to the pack catalog, the shards and the reference indexes of the region's nodes.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::health::conditions::Conditions;
+use atoll_cluster::metadata::consumers::ConsumerCatalog;
+use atoll_cluster::state::counterparts::Counterparts;
+use atoll_cluster::state::feature_levels::FeatureLevels;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_core::config::{ObjectsOptions, RegionConfig, StorageOptions};
+use atoll_core::format::packs::{PackRequest, ReferenceSurvey};
+use atoll_core::format::requests::{PeerRequest, decode_response, encode_response};
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{NodeId, PartitionId};
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::ChunkId;
+use atoll_core::model::objects::pack::{
+    Pack, PackChange, PackDescription, PackId, PackState, Shard, ShardId, Stripe,
+};
+use atoll_core::model::objects::quarantine::{Evidence, QuarantineAction, QuarantineReport};
+use atoll_core::model::objects::storage_class::{Demand, Tier};
+use atoll_core::model::objects::storage_report::{Reclaimable, StorageReport, StorageTally, is_low_on_space};
+use atoll_core::model::objects::striping::weighted_score;
+use atoll_core::model::partitions::partition_set::PartitionSet;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_replication::multiraft::{CallKind, RaftHandles};
+use atoll_replication::partition::{Maintenance, PartitionHandle, PartitionMessage};
+use atoll_runtime::admission::Admissions;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::error_chain;
+use atoll_runtime::env::shards::ShardStore;
+use atoll_runtime::supervision::Throttle;
+use atoll_storage::chunk_demand::DemandReader;
+use atoll_storage::pack_catalog::PackCatalog;
+use atoll_storage::partition::ReadError;
+use atoll_storage::{Database, NodeChunks, crc64};
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+
+use crate::erasure_coding::layout::Outages;
+use crate::erasure_coding::survey;
+use crate::erasure_coding::sweep_state::SweepState;
+
+/// Timeout for a request to another node, and for catching up with a leader.
+pub const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
+
+/// Converts a local storage error.
+pub fn unavailable(error: impl std::error::Error + 'static) -> RequestError {
+    RequestError::unavailable(error_chain(&error))
+}
+
+/// The results of one engine's latest scans.
+#[derive(Default)]
+pub struct StorageStats {
+    pub tally: Mutex<StorageTally>,
+    pub sweeps: SweepState,
+    /// Empty in a placement's engine.
+    pub placements: Counterparts<Self>,
+    /// Notified when a durability survey finds stripes that can be repaired.
+    pub repair_needed: tokio::sync::Notify,
+    pub reclaimable_replicas: Mutex<Reclaimable>,
+    pub reclaimable_packs: Mutex<Reclaimable>,
+}
+
+impl StorageStats {
+    /// Returns this node's share of the engine's reclaimable space.
+    pub fn reclaimable(&self) -> Reclaimable {
+        let mut total = *self.reclaimable_replicas.lock();
+        total.merge(*self.reclaimable_packs.lock());
+        total
+    }
+}
+
+/// This node's client and server for [`PackRequest`]s.
+pub struct PackRegion {
+    pub identity: NodeIdentity,
+    pub config: RegionConfig,
+    pub options: StorageOptions,
+    pub objects: ObjectsOptions,
+    pub clock: Arc<ClusterClock>,
+    pub database: Database,
+    pub chunks: Arc<NodeChunks>,
+    pub shards: Arc<dyn ShardStore>,
+    pub consumers: Arc<ConsumerCatalog>,
+    pub groups: Arc<GroupTable>,
+    pub admissions: Arc<Admissions>,
+    pub stats: Arc<StorageStats>,
+    pub conditions: Arc<Conditions>,
+    /// `None` in a single-node region.
+    pub raft: Option<RaftHandles>,
+    /// The system partition. The lock is held for each change, because the partition's queue keeps
+    /// only the latest change.
+    pub system: tokio::sync::Mutex<PartitionHandle>,
+    pub outages: Mutex<Outages>,
+    pub levels: Arc<FeatureLevels>,
+    /// Serializes the adoption and the deletion of local shards that the catalog does not list.
+    pub unlisted_shards: tokio::sync::Mutex<()>,
+}
+
+impl PackRegion {
+    /// Reads this node's replica of the catalog, which may be outdated.
+    pub async fn catalog<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(PackCatalog<'_>) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, RequestError> {
+        Ok(self.database.run(|store| read(PackCatalog(store))).await??)
+    }
+
+    /// Returns the page of the catalog that follows `after`, and advances the cursor.
+    pub async fn next_page(&self, after: &mut Option<PackId>) -> Result<Option<Vec<Pack>>, RequestError> {
+        let cursor = *after;
+        let page = self.catalog(move |catalog| catalog.page(cursor)).await?;
+        *after = page.last().map(|pack| pack.id);
+        Ok(after.map(|_| page))
+    }
+
+    /// Waits until the local catalog has every change that was committed before the call.
+    pub async fn catch_up(&self) -> Result<(), RequestError> {
+        self.catch_up_with(SYSTEM_PARTITION).await
+    }
+
+    pub async fn catch_up_with(&self, partition: PartitionId) -> Result<(), RequestError> {
+        let Some(raft) = &self.raft else { return Ok(()) };
+        let caught_up = timeout(TIMEOUT, Box::pin(raft.reads.catch_up_with_leader(partition))).await;
+        caught_up.map_err(|_| {
+            RequestError::unavailable(format!("partition {partition} has no responsive leader"))
+        })?
+    }
+
+    /// Returns the reachable members of the region, starting with this node.
+    pub fn reachable(&self) -> Vec<NodeId> {
+        let others = self.raft.iter().flat_map(|raft| raft.router.reachable_peers());
+        [self.identity.node].into_iter().chain(others).collect()
+    }
+
+    /// Returns whether this node is the custodian of a pack.
+    pub fn is_custodian(&self, pack: PackId) -> bool {
+        let score = |node: &NodeId| weighted_score(pack.0, node.as_str().as_bytes(), 1);
+        self.reachable()
+            .into_iter()
+            .max_by(|a, b| score(a).total_cmp(&score(b)))
+            == Some(self.identity.node)
+    }
+
+    /// Returns whether the region has packs, and this node is a member.
+    pub fn should_scan_catalog(&self) -> bool {
+        self.chunks.has_packs() && self.is_member()
+    }
+
+    pub fn is_member(&self) -> bool {
+        let is_member = |raft: &RaftHandles| raft.router.region_nodes().contains(&self.identity.node);
+        self.groups.expelled().is_none() && self.raft.as_ref().is_none_or(is_member)
+    }
+
+    /// Pauses for as long as a step has taken, if client requests are in flight.
+    pub async fn throttle(&self, started: Instant) {
+        if self.admissions.in_flight() > 0 {
+            Throttle::HALF.pause(started).await;
+        }
+    }
+
+    pub async fn call<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: PackRequest,
+    ) -> Result<T, RequestError> {
+        let response = match &self.raft {
+            _ if node == self.identity.node => {
+                let handled = timeout(TIMEOUT, Box::pin(self.handle(request))).await;
+                handled.map_err(|_| {
+                    RequestError::unavailable(format!("the storage of {node} does not respond"))
+                })?
+            }
+            Some(raft) => {
+                let request = PeerRequest::Packs(Box::new(request)).encode();
+                let called = Box::pin(raft.router.call(node, CallKind::AnyReplica, request, TIMEOUT)).await;
+                called.map_err(|error| RequestError::unavailable(error.reason))?
+            }
+            None => {
+                return Err(RequestError::unavailable(format!(
+                    "{node} is not a node of this region"
+                )));
+            }
+        };
+        decode_response::<Result<T, RequestError>>(&response)?
+    }
+
+    /// Serves a request from a node of this region.
+    pub async fn handle(&self, request: PackRequest) -> Bytes {
+        match request {
+            PackRequest::Commit(change) => encode_response(&self.propose(change).await),
+            PackRequest::PutShard(shard, tier, bytes) => {
+                encode_response(&self.store_shard(shard, tier, bytes, None).await)
+            }
+            PackRequest::PutDescribedShard(shard, description, bytes) => encode_response(
+                &self
+                    .store_shard(shard, description.tier, bytes, Some(description))
+                    .await,
+            ),
+            PackRequest::ListShards(bucket) => {
+                encode_response(&self.shards.list(bucket).await.map_err(unavailable))
+            }
+            PackRequest::Evidence(ids) => {
+                encode_response(&self.chunks.evidence(ids).await.map_err(unavailable))
+            }
+            PackRequest::ReleaseUpload { chunks, age_ms } => {
+                let released = self.chunks.release_unknown(chunks, Duration::from_millis(age_ms));
+                encode_response(&released.await.map_err(unavailable))
+            }
+            PackRequest::Quarantine(action) => {
+                encode_response(&Ok::<_, RequestError>(self.quarantine_locally(action)))
+            }
+            PackRequest::ReadShard(id, range) => {
+                encode_response(&self.shards.read(id, range).await.map_err(unavailable))
+            }
+            PackRequest::ProbeShards(ids) => {
+                encode_response(&self.shards.probe(ids).await.map_err(unavailable))
+            }
+            PackRequest::DeleteShard(id) => encode_response(&self.delete_discarded(id).await),
+            PackRequest::Survey {
+                chunks,
+                is_linearizable,
+            } => {
+                let found = survey::respond(self, chunks, is_linearizable).await;
+                encode_response(&found.map(|found| found.survey))
+            }
+            PackRequest::SurveyReleases {
+                chunks,
+                is_linearizable,
+            } => encode_response(&survey::respond(self, chunks, is_linearizable).await),
+            PackRequest::Reclaimable => {
+                let mut total = self.stats.reclaimable();
+                for (_, placement) in self.stats.placements.running() {
+                    total.merge(placement.reclaimable());
+                }
+                encode_response(&Ok::<_, RequestError>(total))
+            }
+            PackRequest::HasMissingChunks => encode_response(&self.has_missing_chunks().await),
+            PackRequest::Report => encode_response(&Ok::<_, RequestError>(self.report())),
+        }
+    }
+
+    async fn has_missing_chunks(&self) -> Result<bool, RequestError> {
+        let mut after = None;
+        loop {
+            let missing = self.chunks.missing_after(after).await.map_err(unavailable)?;
+            after = missing.next;
+            if after.is_none() || !missing.ids.is_empty() {
+                return Ok(!missing.ids.is_empty());
+            }
+        }
+    }
+
+    async fn propose(&self, change: PackChange) -> Result<(), RequestError> {
+        let (system, (done, result)) = (self.system.lock().await, oneshot::channel());
+        system.send(PartitionMessage::Maintain(
+            Maintenance::ChangePack(Box::new(change)),
+            Some(done),
+        ));
+        let result = result
+            .await
+            .unwrap_or_else(|_| Err("the partition has stopped".to_owned()));
+        result
+            .map_err(|reason| RequestError::unavailable(format!("cannot change the pack catalog: {reason}")))
+    }
+
+    /// Commits a change. Returns `false` if another change has preceded or superseded it.
+    pub async fn commit(&self, change: PackChange) -> Result<bool, RequestError> {
+        let (id, expected) = match &change {
+            PackChange::Put(pack, _) => (pack.id, Some(pack.clone())),
+            PackChange::Delete { id, .. } | PackChange::Destroy { id, .. } => (*id, None),
+            PackChange::Discard { .. } => return self.submit(change).await.map(|()| true),
+        };
+        self.submit(change).await?;
+        let stored = self
+            .catalog(move |catalog| catalog.packs_if_complete(&[id]))
+            .await?;
+        Ok(stored == Some(vec![expected]))
+    }
+
+    /// Sends a change to the leader, and waits until this node has applied it.
+    async fn submit(&self, change: PackChange) -> Result<(), RequestError> {
+        let leader = match &self.raft {
+            Some(raft) => timeout(TIMEOUT, raft.router.leader_of(SYSTEM_PARTITION)).await,
+            None => Ok(Ok(self.identity.node)),
+        };
+        let leader = leader.map_err(|_| RequestError::NotLeader { leader: None })??;
+        self.call::<()>(leader, PackRequest::Commit(change)).await?;
+        self.catch_up().await
+    }
+
+    /// Returns whether a node can decode the requests of feature level 3, even before finalization.
+    pub fn is_upgraded(&self, node: NodeId) -> bool {
+        let peer = PeerNode {
+            region: self.identity.region,
+            node,
+        };
+        let supported = if node == self.identity.node {
+            Some(self.levels.supported)
+        } else {
+            self.levels.release_of(&peer).map(|release| release.supported)
+        };
+        self.describes_packs() || supported >= Some(FeatureLevel::V3)
+    }
+
+    /// Returns whether the catalog accepts the changes of feature level 3.
+    pub fn describes_packs(&self) -> bool {
+        self.levels.active() >= FeatureLevel::V3
+    }
+
+    /// Commits the deletion of a pack. Returns whether its data may be deleted.
+    pub async fn destroy(
+        &self,
+        id: PackId,
+        revision: u32,
+        released: Vec<ChunkId>,
+    ) -> Result<bool, RequestError> {
+        if !self.describes_packs() {
+            return self
+                .commit(PackChange::Delete {
+                    id,
+                    revision,
+                    released,
+                })
+                .await;
+        }
+        self.commit(PackChange::Destroy {
+            id,
+            revision,
+            released,
+        })
+        .await?;
+        self.catalog(move |catalog| catalog.is_deleted(id)).await
+    }
+
+    pub async fn catalog_id(&self) -> Result<PackId, RequestError> {
+        let totals = self.catalog(|catalog| catalog.totals()).await?;
+        let totals =
+            totals.ok_or_else(|| RequestError::unavailable("the pack catalog is being installed"))?;
+        Ok(totals.id)
+    }
+
+    /// Returns the description for the shards of a listed pack.
+    pub async fn description_of(
+        &self,
+        pack: &Pack,
+        stripe: &Stripe,
+    ) -> Result<PackDescription, RequestError> {
+        let id = pack.id;
+        let contents = self.catalog(move |catalog| catalog.contents(id)).await?;
+        if contents.is_empty() {
+            return Err(RequestError::unavailable(format!(
+                "pack {id} is no longer in the catalog"
+            )));
+        }
+        Ok(PackDescription {
+            catalog: self.catalog_id().await?,
+            tier: pack.tier,
+            stripe: stripe.clone(),
+            contents,
+        })
+    }
+
+    /// Retires a pack. Returns the new record, or `None` if the record has changed.
+    pub async fn retire(&self, pack: &Pack, is_lost: bool) -> Result<Option<Pack>, RequestError> {
+        let since = self.clock.latest_time();
+        let retired = pack.with_state(PackState::Retired { since, is_lost });
+        Ok(self
+            .commit(PackChange::Put(retired.clone(), Vec::new()))
+            .await?
+            .then_some(retired))
+    }
+
+    pub async fn read_shard(&self, shard: &Shard, range: Range<u32>) -> Result<Bytes, RequestError> {
+        let len = range.len();
+        let bytes: Bytes = self
+            .call(shard.node, PackRequest::ReadShard(shard.id, range))
+            .await?;
+        (bytes.len() == len)
+            .then_some(bytes)
+            .ok_or_else(RequestError::unexpected)
+    }
+
+    /// Stores shards on their holders.
+    pub async fn put_shards(
+        &self,
+        description: &PackDescription,
+        shards: &[Shard],
+        data: Vec<Bytes>,
+    ) -> Result<(), RequestError> {
+        let puts = shards.iter().zip(data);
+        let puts = puts.map(|(shard, bytes)| {
+            let request = if self.is_upgraded(shard.node) {
+                PackRequest::PutDescribedShard(*shard, description.clone(), bytes)
+            } else {
+                PackRequest::PutShard(*shard, description.tier, bytes)
+            };
+            self.call::<()>(shard.node, request)
+        });
+        join_all(puts).await.into_iter().collect()
+    }
+
+    async fn store_shard(
+        &self,
+        shard: Shard,
+        tier: Tier,
+        bytes: Bytes,
+        description: Option<PackDescription>,
+    ) -> Result<(), RequestError> {
+        let range = 0..bytes.len() as u32;
+        self.shards
+            .put(shard.id, tier, bytes, description)
+            .await
+            .map_err(unavailable)?;
+        let stored = self.shards.read(shard.id, range).await.map_err(unavailable)?;
+        let mismatch =
+            || RequestError::unavailable(format!("shard {} does not match its checksum", shard.id));
+        (crc64(&[&stored]) == shard.checksum)
+            .then_some(())
+            .ok_or_else(mismatch)
+    }
+
+    /// Requests the deletion of obsolete shards. The holders' sweeps make up for any failure.
+    pub async fn discard(&self, shards: &[Shard]) {
+        let deletions = shards
+            .iter()
+            .map(|shard| self.call::<()>(shard.node, PackRequest::DeleteShard(shard.id)));
+        join_all(deletions).await;
+    }
+
+    /// Deletes a local shard whose removal the sender has committed, unless it was adopted since.
+    async fn delete_discarded(&self, id: ShardId) -> Result<(), RequestError> {
+        let _guard = self.unlisted_shards.lock().await;
+        self.catch_up().await?;
+        let packs = self
+            .catalog(move |catalog| catalog.packs_if_complete(&[id.pack]))
+            .await?;
+        let is_claimed = |pack: &Pack| pack.claims(id, self.identity.node);
+        if packs.is_some_and(|packs| !packs.iter().flatten().any(is_claimed)) {
+            self.shards.remove(id).await.map_err(unavailable)?;
+        }
+        Ok(())
+    }
+
+    /// Releases the chunks of a failed upload on `node`. Returns `false` if the call must be repeated.
+    pub async fn release_upload(&self, node: NodeId, chunks: &[ChunkId], age: Duration) -> bool {
+        if !self.reachable().contains(&node) {
+            return false;
+        }
+        if !self.is_upgraded(node) {
+            // Atoll 1.0 has no quarantine.
+            return true;
+        }
+        for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
+            let request = PackRequest::ReleaseUpload {
+                chunks: page.to_vec(),
+                age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+            };
+            if self.call::<()>(node, request).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns the evidence of all reachable nodes for up to [`limits::CHUNK_PAGE_MAX`] chunks.
+    pub async fn evidence(&self, ids: &[ChunkId]) -> Result<Vec<Evidence>, RequestError> {
+        let mut combined = vec![Evidence::default(); ids.len()];
+        let calls = self
+            .reachable()
+            .into_iter()
+            .map(|node| self.evidence_of(node, ids.to_vec()));
+        for response in try_join_all(calls).await? {
+            for (total, evidence) in combined.iter_mut().zip(response) {
+                total.merge(evidence);
+            }
+        }
+        Ok(combined)
+    }
+
+    async fn evidence_of(&self, node: NodeId, chunks: Vec<ChunkId>) -> Result<Vec<Evidence>, RequestError> {
+        if self.is_upgraded(node) {
+            return self.call(node, PackRequest::Evidence(chunks)).await;
+        }
+        let survey: ReferenceSurvey = self
+            .call(
+                node,
+                PackRequest::Survey {
+                    chunks,
+                    is_linearizable: false,
+                },
+            )
+            .await?;
+        let convert = |demand: &Demand| Evidence {
+            is_referenced: demand.is_referenced(),
+            has_replica: demand.is_referenced() && !demand.needs_pack,
+            is_released: false,
+        };
+        Ok(survey.demands.iter().map(convert).collect())
+    }
+
+    /// Performs an action on all reachable nodes, and combines their reports. Skips the nodes
+    /// that run version 1.0.
+    pub async fn quarantine(&self, action: QuarantineAction) -> QuarantineReport {
+        let mut nodes = self.reachable();
+        nodes.retain(|node| self.is_upgraded(*node));
+        let calls = nodes
+            .iter()
+            .map(|node| self.call(*node, PackRequest::Quarantine(action)));
+        let responses = join_all(calls).await;
+        let mut total = QuarantineReport::default();
+        for (node, response) in nodes.iter().zip(responses) {
+            match response {
+                Ok(report) => total.merge(report),
+                Err(error) => total.error = Some(format!("{node} did not respond: {error}")),
+            }
+        }
+        total
+    }
+
+    fn quarantine_locally(&self, action: QuarantineAction) -> QuarantineReport {
+        let placements = self
+            .stats
+            .placements
+            .running()
+            .into_iter()
+            .map(|(_, stats)| stats);
+        let mut total = QuarantineReport::default();
+        for stats in placements.chain([Arc::clone(&self.stats)]) {
+            stats.sweeps.request(action);
+            total.merge(stats.sweeps.report());
+        }
+        total
+    }
+
+    /// Returns the reclaimable space of all reachable nodes that have been upgraded from 1.0.
+    pub async fn reclaimable(&self) -> Reclaimable {
+        let mut nodes = self.reachable();
+        nodes.retain(|node| self.is_upgraded(*node));
+        let calls = nodes
+            .into_iter()
+            .map(|node| self.call::<Reclaimable>(node, PackRequest::Reclaimable));
+        let mut total = Reclaimable::default();
+        for share in join_all(calls).await.into_iter().flatten() {
+            total.merge(share);
+        }
+        total
+    }
+
+    /// Returns the combined demand of the region's nodes for each chunk, as [`survey::run`] does.
+    pub async fn survey(&self, ids: &[ChunkId], is_linearizable: bool) -> Result<Vec<Demand>, RequestError> {
+        let findings = survey::run(self, ids, is_linearizable).await?;
+        Ok(findings.into_iter().map(|finding| finding.demand).collect())
+    }
+
+    pub fn is_low_on_space(&self) -> bool {
+        is_low_on_space(&self.shards.disks())
+    }
+
+    pub fn reaches_all_members(&self) -> bool {
+        let reachable = self.reachable();
+        let mut members = self.raft.iter().flat_map(|raft| raft.router.region_nodes());
+        members.all(|node| reachable.contains(&node))
+    }
+
+    /// Returns the demand of this node's rows for each chunk.
+    pub async fn demands(&self, ids: Vec<ChunkId>) -> Result<Vec<Demand>, RequestError> {
+        let led: PartitionSet = self
+            .identity
+            .partitions
+            .ids()
+            .filter(|id| self.groups.leads_group(*id))
+            .collect();
+        let now = self.clock.now();
+        let read = self.database.run(move |store| {
+            let reader = DemandReader { store, now };
+            ids.iter()
+                .map(|id| reader.demand(id, &led))
+                .collect::<Result<Vec<_>, _>>()
+        });
+        Ok(read.await??)
+    }
+
+    fn report(&self) -> StorageReport {
+        let mut tally = self.stats.tally.lock().clone();
+        for (_, placement) in self.stats.placements.running() {
+            tally.merge(placement.tally.lock().clone());
+        }
+        let disks = self.shards.disks();
+        StorageReport { disks, tally }
+    }
+
+    /// Returns the report of each member of the region, or `None` for a node that does not respond.
+    pub async fn reports(&self) -> Vec<(NodeId, Option<StorageReport>)> {
+        let members = self.raft.as_ref().map(|raft| raft.router.region_nodes());
+        let reachable = &self.reachable();
+        let calls = members
+            .unwrap_or_else(|| reachable.clone())
+            .into_iter()
+            .map(|node| async move {
+                match reachable.contains(&node) {
+                    true => (node, self.call(node, PackRequest::Report).await.ok()),
+                    false => (node, None),
+                }
+            });
+        join_all(calls).await
+    }
+}

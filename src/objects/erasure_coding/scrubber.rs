@@ -1,0 +1,150 @@
+//! Detects corrupt shards and failed disks on this node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_core::model::health::{Condition, Severity, Subject};
+use atoll_core::model::objects::pack::Pack;
+use atoll_core::model::objects::storage_report::{DiskReport, DiskState};
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::shards::ShardError;
+use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
+use tokio::time::Instant;
+
+use crate::erasure_coding::reader::PackReader;
+use crate::erasure_coding::region::PackRegion;
+use crate::erasure_coding::sweeper::list_shards;
+use crate::tiering::cold_scrubber::ColdScrubber;
+
+/// Limits scrubbing to 1/16 of the disks' time, like the scrubbing of replicas.
+const THROTTLE: Throttle = Throttle::new(15);
+/// Interval at which the chunk store adapts to changed disks.
+const DISK_INTERVAL: Duration = Duration::from_secs(2);
+
+pub fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
+    let region = &reader.region;
+    let interval = region.options.scrub_interval;
+    let schedule = Schedule::every(interval).first_after(interval.min(region.options.pack_interval));
+    supervisor.spawn_periodic(Spec::new("shard-scrubber"), schedule, Arc::clone(region), scrub);
+    let reader = Arc::clone(reader);
+    supervisor.spawn_worker(Spec::new("cold-scrubber"), schedule, move || {
+        ColdScrubber::new(Arc::clone(&reader))
+    });
+    supervisor.spawn_periodic(
+        Spec::new("disks"),
+        Schedule::every(DISK_INTERVAL),
+        Arc::clone(region),
+        reconcile_disks,
+    );
+}
+
+/// Reads every shard. The store then reports the corrupt shards to the repairer's probes.
+async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failure> {
+    // A pass can take days, so a node that restarts often must not always start at the same place.
+    let first = (region.clock.now().as_millis() / 1000) as u8;
+    for step in (0..=u8::MAX).filter(|_| region.should_scan_catalog()) {
+        for (id, pack) in list_shards(&region, first.wrapping_add(step))
+            .await
+            .map_err(external)?
+        {
+            let Some(
+                pack @ Pack {
+                    stripe: Some(stripe), ..
+                },
+            ) = &pack
+            else {
+                continue;
+            };
+            let started = Instant::now();
+            if let Err(error @ ShardError::Corrupt { .. }) =
+                region.shards.read(id, 0..stripe.shard_bytes).await
+            {
+                tracing::error!(%error, "found a corrupt shard; rebuilding it from the other shards");
+            } else if region.shards.description(id).await == Ok(None)
+                && let Ok(description) = region.description_of(pack, stripe).await
+                && let Err(error) = region.shards.describe(id, description).await
+            {
+                tracing::debug!(%error, "failed to restore the description of a shard");
+            }
+            THROTTLE.pause(started).await;
+        }
+        activity.set_progress(u64::from(step) + 1, Some(256));
+    }
+    Ok(())
+}
+
+/// Refetches the replicas of lost disks and drains disks. Fails while a disk has failed, which
+/// degrades the node's health.
+async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Failure> {
+    let is_cold_failing = region.stats.tally.lock().cold_error.is_some();
+    region
+        .conditions
+        .set("cold/unavailable", is_cold_failing.then(cold_store_failing));
+    let disks = region.shards.disks();
+    region.conditions.set("disks/full", out_of_space(&disks));
+    let unusable = unusable_disks(&disks);
+    region.conditions.set("disks/failed", unusable.clone());
+    // Draining fails if the other disks are full, which must not hide the conditions.
+    loop {
+        let changes = region.chunks.stored().reconcile_disks().await.map_err(external)?;
+        if changes.has_lost_chunks {
+            region.chunks.new_references.request_rescan();
+        }
+        if !changes.is_moving {
+            break;
+        }
+    }
+    match unusable {
+        Some(condition) => Err(condition.remedy.into()),
+        None => Ok(()),
+    }
+}
+
+/// Returns a warning about the failed and read-only disks. Only the remedy has their paths, because
+/// health probes show the summary without authentication.
+fn unusable_disks(disks: &[DiskReport]) -> Option<Condition> {
+    let describe = |disk: &DiskReport| {
+        let cause = disk.error.as_deref().unwrap_or_default();
+        format!("The disk {} is unusable: {cause}.", disk.path)
+    };
+    let causes: Vec<String> = disks
+        .iter()
+        .filter(|disk| matches!(disk.state, DiskState::Failed | DiskState::ReadOnly))
+        .map(describe)
+        .collect();
+    let summary = if disks.iter().any(|disk| disk.state == DiskState::Healthy) {
+        "an object disk has failed"
+    } else {
+        "an object disk has failed and no other disk has room, so uploads and restores can fail"
+    };
+    (!causes.is_empty()).then(|| Condition {
+        subject: Subject::Disks,
+        severity: Severity::Warning,
+        summary: summary.to_owned(),
+        remedy: format!(
+            "{} Keep a failed disk until `atoll node check destroy NODE:PATH` succeeds.",
+            causes.join(" ")
+        ),
+    })
+}
+
+fn cold_store_failing() -> Condition {
+    Condition {
+        subject: Subject::Cold,
+        severity: Severity::Warning,
+        summary: "the last request to the cold store failed".to_owned(),
+        remedy: "Run `atoll storage status` to see the error.".to_owned(),
+    }
+}
+
+/// Returns a warning if no disk can store new object data.
+fn out_of_space(disks: &[DiskReport]) -> Option<Condition> {
+    let has_room = disks.iter().any(|disk| disk.state == DiskState::Healthy);
+    let is_any_full = disks.iter().any(|disk| disk.state == DiskState::Full);
+    (is_any_full && !has_room).then(|| Condition {
+        subject: Subject::Disks,
+        severity: Severity::Warning,
+        summary: "the object disks are full, so uploads and repairs can fail".to_owned(),
+        remedy: "Add a disk or a node, or delete objects. See `atoll storage status`.".to_owned(),
+    })
+}

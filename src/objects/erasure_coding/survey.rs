@@ -1,0 +1,214 @@
+//! Determines the region's demand for chunks from the reference indexes of its nodes.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use atoll_core::format::packs::{PackRequest, ReferenceSurvey, ReleaseSurvey};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::NodeId;
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
+use atoll_core::model::objects::quarantine::ChunkRelease;
+use atoll_core::model::objects::storage_class::Demand;
+use atoll_core::model::partitions::partition_set::PartitionSet;
+use futures_util::future::try_join_all;
+use tokio::time::{Instant, sleep};
+
+use crate::erasure_coding::region::{PackRegion, TIMEOUT, unavailable};
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The combined responses for one chunk.
+#[derive(Clone, Copy, Default)]
+pub struct Finding {
+    pub demand: Demand,
+    pub release: Option<ChunkRelease>,
+    /// Whether the chunk is kept only because a lost manifest may list it.
+    pub may_be_listed: bool,
+}
+
+impl Finding {
+    fn keep_if_possibly_listed(
+        &mut self,
+        owner: ChunkOwner,
+        lost: &BTreeSet<ChunkOwner>,
+        quarantined: &BTreeSet<ChunkOwner>,
+    ) {
+        let is_deleted = self.release.is_some_and(|release| release.is_deleted);
+        let kept_owners = if is_deleted { quarantined } else { lost };
+        self.may_be_listed = !self.demand.is_referenced() && kept_owners.contains(&owner);
+        self.demand.needs_pack |= self.may_be_listed;
+    }
+}
+
+/// Returns one finding per chunk. A chunk that a lost manifest may list needs its pack.
+///
+/// # Errors
+/// Fails unless all reachable nodes respond, and together have the rows of all partitions.
+pub async fn run(
+    region: &PackRegion,
+    ids: &[ChunkId],
+    is_linearizable: bool,
+) -> Result<Vec<Finding>, RequestError> {
+    let mut findings = Vec::with_capacity(ids.len());
+    for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
+        findings.extend(run_page(region, page, is_linearizable).await?);
+    }
+    Ok(findings)
+}
+
+/// Repeats a survey until each partition has been settled on some node. A partition is unsettled
+/// while a manifest is in transit, which is common during uploads to other regions.
+async fn run_page(
+    region: &PackRegion,
+    ids: &[ChunkId],
+    is_linearizable: bool,
+) -> Result<Vec<Finding>, RequestError> {
+    let started = Instant::now();
+    let mut findings = vec![Finding::default(); ids.len()];
+    let mut unsettled = PartitionSet::all(region.identity.partitions);
+    let mut incomplete = unsettled;
+    let mut lost_owners = BTreeSet::new();
+    let mut quarantined_owners = BTreeSet::new();
+    loop {
+        let calls = region
+            .reachable()
+            .into_iter()
+            .map(|node| query(region, node, ids.to_vec(), is_linearizable));
+        for response in try_join_all(calls).await? {
+            if response.survey.demands.len() != ids.len() || response.releases.len() != ids.len() {
+                return Err(RequestError::unexpected());
+            }
+            unsettled = unsettled.difference(&response.settled);
+            incomplete = incomplete.difference(&response.survey.complete);
+            lost_owners.extend(response.lost_owners);
+            quarantined_owners.extend(response.quarantined_owners);
+            for ((finding, demand), release) in findings
+                .iter_mut()
+                .zip(response.survey.demands)
+                .zip(response.releases)
+            {
+                finding.demand.merge(demand);
+                finding.release = finding
+                    .release
+                    .into_iter()
+                    .chain(release)
+                    .reduce(ChunkRelease::merge);
+            }
+        }
+        let Some(partition) = unsettled.iter().next() else {
+            break;
+        };
+        if started.elapsed() >= TIMEOUT {
+            return Err(RequestError::unavailable(format!(
+                "no reachable node has all rows and chunk lists of partition {partition}: if this \
+                 persists, start the region's nodes and finalize any pending upgrade"
+            )));
+        }
+        // The next responses count the same rows again.
+        for finding in &mut findings {
+            finding.demand.rows = 0;
+        }
+        sleep(RETRY_DELAY).await;
+    }
+    if !incomplete.is_empty() {
+        quarantined_owners.retain(|owner| !region.chunks.sweeps.is_erased(*owner));
+        for (id, finding) in ids.iter().zip(&mut findings) {
+            finding.keep_if_possibly_listed(id.owner(), &lost_owners, &quarantined_owners);
+        }
+    }
+    Ok(findings)
+}
+
+async fn query(
+    region: &PackRegion,
+    node: NodeId,
+    chunks: Vec<ChunkId>,
+    is_linearizable: bool,
+) -> Result<ReleaseSurvey, RequestError> {
+    if region.is_upgraded(node) {
+        return region
+            .call(
+                node,
+                PackRequest::SurveyReleases {
+                    chunks,
+                    is_linearizable,
+                },
+            )
+            .await;
+    }
+    let releases = vec![None; chunks.len()];
+    let survey: ReferenceSurvey = region
+        .call(
+            node,
+            PackRequest::Survey {
+                chunks,
+                is_linearizable,
+            },
+        )
+        .await?;
+    Ok(ReleaseSurvey {
+        settled: survey.complete,
+        survey,
+        lost_owners: BTreeSet::new(),
+        quarantined_owners: BTreeSet::new(),
+        releases,
+    })
+}
+
+/// Returns this node's part of a survey.
+pub async fn respond(
+    region: &PackRegion,
+    ids: Vec<ChunkId>,
+    is_linearizable: bool,
+) -> Result<ReleaseSurvey, RequestError> {
+    let generations = || {
+        region
+            .identity
+            .partitions
+            .ids()
+            .map(|id| (id, region.groups.replica_generation(id)))
+    };
+    let held: BTreeSet<_> = generations()
+        .filter(|(_, generation)| generation.is_some())
+        .collect();
+    // A write holds its pins until its row is committed, so pins are checked before rows.
+    let stored = region.chunks.stored();
+    let mut pinned: Vec<bool> = ids.iter().map(|id| stored.is_pinned(id)).collect();
+    if is_linearizable {
+        let in_doubt = region.chunks.sweeps.in_doubt(|_, _| false);
+        for (is_pinned, id) in pinned.iter_mut().zip(&ids) {
+            *is_pinned |= in_doubt.contains(id);
+        }
+        region.catch_up().await?;
+        try_join_all(held.iter().map(|(id, _)| region.catch_up_with(*id))).await?;
+    }
+    let missing = region.chunks.missing_manifests().await.map_err(unavailable)?;
+    let mut demands = region.demands(ids.clone()).await?;
+    let has_replicas = stored.has(&ids).await.map_err(unavailable)?;
+    for ((demand, is_pinned), has_replica) in demands.iter_mut().zip(pinned).zip(has_replicas) {
+        demand.needs_pack = (is_pinned || demand.is_referenced()) && !has_replica;
+    }
+    let now = region.clock.latest_time();
+    let mut releases = region.chunks.releases(ids, now).await.map_err(unavailable)?;
+    let backup_delay = region.consumers.backup_delay(now);
+    for release in releases
+        .iter_mut()
+        .flatten()
+        .filter(|release| release.age() < backup_delay)
+    {
+        release.age_ms = 0;
+    }
+    let unchanged: PartitionSet = generations()
+        .filter(|entry| held.contains(entry))
+        .map(|(id, _)| id)
+        .collect();
+    let complete = unchanged.difference(&missing.partitions);
+    Ok(ReleaseSurvey {
+        survey: ReferenceSurvey { complete, demands },
+        settled: unchanged.difference(&missing.in_transit),
+        lost_owners: missing.lost_owners,
+        quarantined_owners: missing.quarantined_owners,
+        releases,
+    })
+}

@@ -1,0 +1,89 @@
+//! The state through which operators start the sweepers and follow their scans.
+
+use std::collections::BTreeMap;
+
+use atoll_core::model::objects::quarantine::{Amount, QuarantineAction, QuarantineReport, UnknownKind};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// One of the two sweepers.
+#[derive(Clone, Copy)]
+pub enum Sweep {
+    Shards,
+    Cold,
+}
+
+/// A scan in progress.
+pub struct ScanTicket {
+    sweep: Sweep,
+    /// Number of requests before the scan started.
+    requests: u64,
+    pub is_requested: bool,
+    /// Whether the sweeper must first end the quarantine period.
+    pub should_expire: bool,
+}
+
+#[derive(Default)]
+struct State {
+    requests: u64,
+    /// Number of requests that each sweeper has served.
+    served: [u64; 2],
+    errors: [Option<String>; 2],
+    should_expire: bool,
+    adopted: u64,
+    held: BTreeMap<UnknownKind, Amount>,
+}
+
+/// The requests to one engine's sweepers, and their results.
+#[derive(Default)]
+pub struct SweepState {
+    state: Mutex<State>,
+    requested: [Notify; 2],
+}
+
+impl SweepState {
+    pub fn request(&self, action: QuarantineAction) {
+        if action == QuarantineAction::Report {
+            return;
+        }
+        let mut state = self.state.lock();
+        state.requests += 1;
+        state.should_expire |= action == QuarantineAction::Expire;
+        self.requested.iter().for_each(Notify::notify_one);
+    }
+
+    pub async fn requested(&self, sweep: Sweep) {
+        self.requested[sweep as usize].notified().await;
+    }
+
+    pub fn start(&self, sweep: Sweep) -> ScanTicket {
+        let mut state = self.state.lock();
+        ScanTicket {
+            sweep,
+            requests: state.requests,
+            is_requested: state.served[sweep as usize] < state.requests,
+            should_expire: std::mem::take(&mut state.should_expire),
+        }
+    }
+
+    pub fn finish(&self, ticket: &ScanTicket, held: BTreeMap<UnknownKind, Amount>, error: Option<String>) {
+        let mut state = self.state.lock();
+        state.served[ticket.sweep as usize] = ticket.requests;
+        state.errors[ticket.sweep as usize] = error;
+        state.held = held;
+    }
+
+    pub fn on_adopted(&self) {
+        self.state.lock().adopted += 1;
+    }
+
+    pub fn report(&self) -> QuarantineReport {
+        let state = self.state.lock();
+        QuarantineReport {
+            held: state.held.clone(),
+            adopted: state.adopted,
+            is_scanning: state.served.iter().any(|served| *served < state.requests),
+            error: state.errors.iter().flatten().next().cloned(),
+        }
+    }
+}

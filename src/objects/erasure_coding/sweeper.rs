@@ -1,0 +1,286 @@
+//! The workers that compare this node's disks and the cold store with the catalog.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_core::format::keys::chunks as keys;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::health::{Condition, Severity, Subject};
+use atoll_core::model::objects::chunk::ChunkOwner;
+use atoll_core::model::objects::pack::{Pack, PackState, ShardId};
+use atoll_core::model::objects::quarantine::{Amount, Remainder, UnknownKind};
+use atoll_core::model::objects::storage_class::{COLD_AFTER_DAYS, Tier};
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::store::{Durability, commit};
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use atoll_storage::chunk_demand::expired_accesses;
+use tokio::time::Instant;
+
+use crate::erasure_coding::orphans::Orphans;
+use crate::erasure_coding::region::{PackRegion, unavailable};
+use crate::erasure_coding::shard_sweep::ShardSweep;
+use crate::erasure_coding::sweep_state::{ScanTicket, Sweep};
+use crate::erasure_coding::writer::PackWriter;
+use crate::erasure_coding::{IDLE_THROTTLE, catalog_repair, next_scan};
+use crate::tiering::cold_sweep::{ColdSweep, Directories};
+
+/// Number of pack intervals between listings of the cold store, whose requests cost money.
+const COLD_INTERVALS: u32 = 30;
+/// Number of pack intervals between listings while chunks are missing.
+const URGENT_COLD_INTERVALS: u32 = 3;
+
+pub fn start(writer: &Arc<PackWriter>, supervisor: &Supervisor) {
+    let schedule = Schedule::every(writer.region.options.pack_interval);
+    let shards = ShardSweeper(Arc::clone(writer));
+    supervisor.spawn_worker(Spec::new("shard-sweeper"), schedule, move || shards.clone());
+    let cold = ColdSweeper {
+        writer: Arc::clone(writer),
+        scanned_at: None,
+        pause: Duration::ZERO,
+    };
+    supervisor.spawn_worker(Spec::new("cold-sweeper"), schedule, move || cold.clone());
+}
+
+/// Lists the local shards in a bucket, each with its pack if the local catalog lists that shard.
+pub async fn list_shards(
+    region: &PackRegion,
+    bucket: u8,
+) -> Result<Vec<(ShardId, Option<Pack>)>, RequestError> {
+    let ids = region.shards.list(bucket).await.map_err(unavailable)?;
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let local = region.identity.node;
+    let read = region.catalog(move |catalog| {
+        let is_listed = |pack: &Pack, id| {
+            pack.shards()
+                .iter()
+                .any(|shard| (shard.id, shard.node) == (id, local))
+        };
+        ids.into_iter()
+            .map(|id| Ok((id, catalog.pack(id.pack)?.filter(|pack| is_listed(pack, id)))))
+            .collect()
+    });
+    read.await
+}
+
+/// Deletes the unlisted data that contains released chunks of `owners` and no unknown chunks.
+pub async fn erase(writer: &PackWriter, owners: &BTreeSet<ChunkOwner>) -> Result<Remainder, RequestError> {
+    let orphans = Orphans::new(writer, Some(owners));
+    ShardSweep::run(&orphans).await?;
+    ColdSweep::run(&orphans, Directories::OfRegion, &mut None).await?;
+    // The markers contain the hashes of the erased chunks.
+    writer.region.chunks.purge_markers().await.map_err(unavailable)?;
+    Ok(orphans.remainder.into_inner())
+}
+
+fn start_scan(region: &PackRegion, sweep: Sweep) -> ScanTicket {
+    let ticket = region.stats.sweeps.start(sweep);
+    if ticket.should_expire {
+        tracing::warn!("an operator has ended the quarantine of unknown object data");
+        region.chunks.quarantine.expire_all();
+    }
+    ticket
+}
+
+fn finish_scan(
+    region: &PackRegion,
+    ticket: &ScanTicket,
+    result: Result<(), RequestError>,
+) -> Result<(), Failure> {
+    let node = region.identity.node;
+    let error = result.as_ref().err().map(|error| format!("{node}: {error}"));
+    region
+        .stats
+        .sweeps
+        .finish(ticket, region.chunks.quarantine.amounts(), error);
+    // Every crash during an upload leaves chunks, so chunks alone are not worth a notice.
+    let mut held = region.chunks.quarantine.amounts().into_iter();
+    let has_packs = held.any(|(kind, amount)| kind != UnknownKind::Chunks && amount.count > 0);
+    let notice = has_packs.then(|| Condition {
+        subject: Subject::Shards,
+        severity: Severity::Notice,
+        summary: "unknown object data is in quarantine".to_owned(),
+        remedy: "See `atoll storage status`. Data that an object needs is adopted automatically.".to_owned(),
+    });
+    region.conditions.set("quarantine", notice);
+    result.map_err(external)
+}
+
+/// Updates this node's quarantine records from the catalog. Another node may have adopted or
+/// deleted a pack for which this node used to be responsible.
+async fn update_records(region: &PackRegion) -> Result<(), RequestError> {
+    let quarantine = &region.chunks.quarantine;
+    if quarantine.amounts().values().any(|amount| amount.count > 0) {
+        quarantine.save_uptime().await;
+    }
+    let Some(totals) = region.catalog(|catalog| catalog.totals()).await? else {
+        return Ok(());
+    };
+    quarantine.add_catalog(totals.id).await?;
+    for id in quarantine.held(UnknownKind::Packs).await? {
+        let pack = region.catalog(move |catalog| catalog.pack(id)).await?;
+        if !pack.is_some_and(|pack| matches!(pack.state, PackState::Retired { .. })) {
+            quarantine.remove(UnknownKind::Packs, id).await;
+        }
+    }
+    for id in quarantine.held(UnknownKind::ColdObjects).await? {
+        if region.catalog(move |catalog| catalog.pack(id)).await?.is_some() {
+            quarantine.remove(UnknownKind::ColdObjects, id).await;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the access times that are too old to keep a chunk out of the cold tier.
+async fn expire_accesses(region: &PackRegion) -> Result<(), RequestError> {
+    let limit = region
+        .clock
+        .now()
+        .minus(region.objects.lifecycle_day * COLD_AFTER_DAYS);
+    let mut rest = Some(keys::accesses());
+    while let Some(range) = rest.take() {
+        let deletions;
+        (deletions, rest) = region
+            .database
+            .run(move |store| expired_accesses(store, &range, limit))
+            .await??;
+        if !deletions.is_empty() {
+            commit(
+                region.database.committer.as_ref(),
+                deletions,
+                Durability::Deferred,
+            )
+            .await
+            .map_err(unavailable)?;
+        }
+    }
+    Ok(())
+}
+
+#[derive(Clone)]
+struct ShardSweeper(Arc<PackWriter>);
+
+impl ShardSweeper {
+    async fn sweep(&self, ticket: &ScanTicket) -> Result<(), RequestError> {
+        let region = &self.0.region;
+        let mut repaired = Ok(());
+        if ticket.is_requested && region.is_member() {
+            repaired = Box::pin(catalog_repair::run(&Orphans::new(&self.0, None))).await;
+        }
+        repaired.and(self.compare().await)
+    }
+
+    async fn compare(&self) -> Result<(), RequestError> {
+        let region = &self.0.region;
+        update_records(region).await?;
+        if region.is_member() {
+            ShardSweep::run(&Orphans::new(&self.0, None)).await?;
+        }
+        expire_accesses(region).await
+    }
+}
+
+impl Worker for ShardSweeper {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let region = &self.0.region;
+        let started = Instant::now();
+        let adopted = region.stats.sweeps.report().adopted;
+        let ticket = start_scan(region, Sweep::Shards);
+        finish_scan(region, &ticket, Box::pin(self.sweep(&ticket)).await)?;
+        let report = region.stats.sweeps.report();
+        let may_be_needed =
+            report.amount(UnknownKind::Shards).count > 0 && Orphans::new(&self.0, None).is_data_missing();
+        let is_urgent = may_be_needed || report.adopted > adopted;
+        Ok(next_scan(region.options.pack_interval, started, is_urgent))
+    }
+
+    async fn notified(&mut self) {
+        self.0.region.stats.sweeps.requested(Sweep::Shards).await;
+    }
+}
+
+/// Compares the cold store with the catalog, on the leader of the system partition.
+#[derive(Clone)]
+struct ColdSweeper {
+    writer: Arc<PackWriter>,
+    /// The end of the last successful scan.
+    scanned_at: Option<Instant>,
+    /// Minimum time between regular scans, which depends on their duration.
+    pause: Duration,
+}
+
+impl ColdSweeper {
+    async fn compare(&self, directories: Directories) -> Result<(), RequestError> {
+        let mut found = None;
+        let swept = ColdSweep::run(&Orphans::new(&self.writer, None), directories, &mut found).await;
+        // An object that cannot be adopted or deleted must not hide the loss of other objects.
+        if let Some(found) = found {
+            self.retire_missing(found).await?;
+        }
+        swept
+    }
+
+    /// Retires the packs whose objects are missing, unless `found` accounts for all packs.
+    async fn retire_missing(&self, found: u64) -> Result<(), RequestError> {
+        let region = &self.writer.region;
+        if region
+            .catalog(|catalog| catalog.totals())
+            .await?
+            .is_none_or(|totals| totals.cold_packs <= found)
+        {
+            return Ok(());
+        }
+        let mut after = None;
+        while let Some(packs) = region.next_page(&mut after).await? {
+            for pack in packs
+                .iter()
+                .filter(|pack| pack.tier == Tier::Cold && pack.is_active())
+            {
+                if !self.writer.reader.is_in_cold_store(pack.id).await?
+                    && region.retire(pack, true).await?.is_some()
+                {
+                    tracing::error!(pack = %pack.id, "a pack is missing from the cold store; fetching its chunks from other regions");
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Worker for ColdSweeper {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let region = &self.writer.region;
+        let ticket = start_scan(region, Sweep::Cold);
+        let is_leader = region.groups.leads_group(SYSTEM_PARTITION);
+        // Other nodes list the store only to clear an error that they have recorded.
+        let has_failed = region.stats.tally.lock().cold_error.is_some();
+        let is_urgent = ticket.is_requested || Orphans::new(&self.writer, None).is_data_missing();
+        let interval = region.options.pack_interval;
+        let (directories, pause) = if is_urgent {
+            (Directories::All, interval * URGENT_COLD_INTERVALS)
+        } else {
+            (Directories::OfRegion, self.pause.max(interval * COLD_INTERVALS))
+        };
+        let is_due = ticket.is_requested || self.scanned_at.is_none_or(|at| at.elapsed() >= pause);
+        let mut result = Ok(());
+        if is_due && region.is_member() && (is_leader || has_failed) {
+            let started = Instant::now();
+            result = Box::pin(self.compare(directories)).await;
+            self.scanned_at = result.is_ok().then(Instant::now);
+            self.pause = IDLE_THROTTLE.delay(started);
+        }
+        if !is_leader {
+            for kind in [UnknownKind::ColdObjects, UnknownKind::ForeignObjects] {
+                region.chunks.quarantine.set_amount(kind, Amount::default());
+            }
+        }
+        finish_scan(region, &ticket, result).map(|()| Next::Scheduled)
+    }
+
+    async fn notified(&mut self) {
+        self.writer.region.stats.sweeps.requested(Sweep::Cold).await;
+    }
+}

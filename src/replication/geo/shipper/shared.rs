@@ -1,0 +1,31 @@
+//! The handles that all shippers of a node share.
+
+use std::sync::Arc;
+
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::local_replica::LocalReplica;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::config::ReplicationOptions;
+use atoll_core::model::time::hlc::HybridClock;
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::telemetry::tracer::Tracer;
+use atoll_storage::Database;
+
+use crate::partition::PartitionHandle;
+
+/// Dependencies of a shipper that are the same for every destination.
+pub struct ShipperShared {
+    pub identity: NodeIdentity,
+    pub replication: ReplicationOptions,
+    pub clock: Arc<ClusterClock>,
+    pub hybrid_clock: Arc<HybridClock>,
+    pub database: Database,
+    pub local_replica: Arc<LocalReplica>,
+    pub peers: Arc<PeerRegions>,
+    pub groups: Arc<GroupTable>,
+    pub partitions: Arc<PartitionTable>,
+    pub handles: Arc<[PartitionHandle]>,
+    pub tracer: Arc<Tracer>,
+}

@@ -1,0 +1,292 @@
+//! Limits the changes that the logs retain for each tenant's feeds (decision 0116).
+//!
+//! The accounts are kept in memory, and are rebuilt from the logs after a restart.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_core::format::codec;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::ids::{LogIndex, Namespace, PartitionId};
+use atoll_core::model::records::change::{Change, Commit};
+use atoll_core::model::services::redaction::{ErasureKeys, ErasureScope};
+use atoll_runtime::env::store::Store;
+use atoll_runtime::supervision::Failure;
+use atoll_storage::partition::visit_commits;
+use tokio::time::Instant;
+
+use crate::maintenance::holds::Holds;
+use crate::maintenance::redaction::{Readers, RedactionSelection, Redactor};
+
+/// The smallest allowance, which keeps feeds usable under a tiny quota.
+const ALLOWANCE_BYTES_MIN: u64 = 1 << 20;
+/// Number of tenants whose allowances always fit into `consumer_retention_bytes`.
+const SHARES: u64 = 4;
+/// Ratio of `consumer_retention_bytes` to the allowance of a system namespace.
+const SYSTEM_SHARES: u64 = 16;
+/// Number of spans in a full account, which trades memory for precision.
+const SPANS: u64 = 256;
+/// Time per pass for charging, and again for redacting, so that truncations stay on schedule.
+const PHASE_TIME_MAX: Duration = Duration::from_millis(400);
+
+/// The size of a tenant's changes in a range of log entries.
+#[derive(Clone)]
+struct Span {
+    partition: PartitionId,
+    entries: Range<LogIndex>,
+    bytes: u64,
+}
+
+/// What an account retains changes for. The allowance for sinks is the larger one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Feeds,
+    Sinks,
+}
+
+impl Purpose {
+    /// Returns the readers that still receive the changes beyond the allowance.
+    fn protected_readers(self) -> Readers {
+        match self {
+            Self::Feeds => Readers::BackupsAndSinks,
+            Self::Sinks => Readers::Backups,
+        }
+    }
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct AccountId {
+    /// A whole tenant or a system namespace.
+    owner: Namespace,
+    purpose: Purpose,
+}
+
+/// The retained changes of one owner.
+#[derive(Clone, Default)]
+struct Account {
+    /// Oldest first.
+    spans: VecDeque<Span>,
+}
+
+impl Account {
+    fn charge(&mut self, mut span: Span, allowance: u64) {
+        let latest = self
+            .spans
+            .iter()
+            .rposition(|other| other.partition == span.partition);
+        if let Some(latest) = latest
+            && self.spans[latest].bytes < allowance / SPANS
+            && let Some(merged) = self.spans.remove(latest)
+        {
+            span.entries.start = merged.entries.start;
+            span.bytes += merged.bytes;
+        }
+        self.spans.push_back(span);
+    }
+
+    /// Removes and returns the oldest spans, so that the remaining spans fit into `allowance`.
+    fn take_excess(&mut self, allowance: u64) -> Vec<Span> {
+        let mut bytes = 0;
+        let newest = self.spans.iter().rposition(|span| {
+            bytes += span.bytes;
+            bytes > allowance
+        });
+        self.spans
+            .drain(..newest.map_or(0, |newest| newest + 1))
+            .collect()
+    }
+}
+
+/// Charges each logged change to its tenant, and redacts the oldest changes beyond the allowance.
+#[derive(Clone)]
+pub struct LogAllowances {
+    redactor: Arc<Redactor>,
+    namespaces: Arc<NamespaceCatalog>,
+    /// Each log with its first entry that has not been charged, in round-robin order.
+    uncharged: VecDeque<(PartitionId, LogIndex)>,
+    accounts: BTreeMap<AccountId, Account>,
+    /// The entries from which a tenant's changes must be removed, in round-robin order.
+    excess: VecDeque<(AccountId, Span)>,
+}
+
+impl LogAllowances {
+    pub fn new(redactor: Arc<Redactor>, namespaces: Arc<NamespaceCatalog>) -> Self {
+        let uncharged = redactor.partitions.ids().map(|id| (id, LogIndex(0))).collect();
+        Self {
+            redactor,
+            namespaces,
+            uncharged,
+            accounts: BTreeMap::new(),
+            excess: VecDeque::new(),
+        }
+    }
+
+    /// Performs a bounded amount of work. The next call continues with the rest.
+    pub(super) async fn enforce(&mut self, holds: &Holds) -> Result<(), Failure> {
+        if self.redactor.peers.levels.active() < FeatureLevel::V3
+            || holds.partitions.log_bytes() <= ALLOWANCE_BYTES_MIN
+            || holds.partitions.log_bytes() <= allowance_for(self.namespaces.tenant_quota_bytes_min(), holds)
+            || !(is_filling_up(holds) || holds.has_feeds()?)
+        {
+            return Ok(());
+        }
+        let deadline = Instant::now() + PHASE_TIME_MAX;
+        let mut idle_steps = 0;
+        while idle_steps < self.uncharged.len() && Instant::now() < deadline {
+            self.uncharged.rotate_left(1);
+            idle_steps = if self.charge_step(holds).await? {
+                0
+            } else {
+                idle_steps + 1
+            };
+        }
+        self.collect_excess(holds);
+        self.redact_excess(holds).await
+    }
+
+    /// Charges a batch of entries of the next log. Returns `false` if there were none.
+    async fn charge_step(&mut self, holds: &Holds) -> Result<bool, Failure> {
+        let (partition, first) = self.uncharged[0];
+        let end = holds.first_recent(partition);
+        if first >= end {
+            return Ok(false);
+        }
+        let measure = move |store: &dyn Store| {
+            let mut charges = Vec::new();
+            let visited = visit_commits(store, partition, first..end, |index, commit| {
+                for (change, bytes) in commit.changes.iter().zip(logged_sizes(commit)) {
+                    if !change.is_redacted()
+                        && let Some(owner) = owner_of(&change.record.namespace)
+                    {
+                        let span = Span {
+                            partition,
+                            entries: index..index.next(),
+                            bytes: bytes as u64,
+                        };
+                        charges.push((owner, span));
+                    }
+                }
+                ControlFlow::Continue(())
+            });
+            visited.map(|next| (charges, next))
+        };
+        let (charges, next): (Vec<(Namespace, Span)>, LogIndex) =
+            self.redactor.database.run(measure).await??;
+        self.uncharged[0] = (partition, next);
+        for (owner, span) in charges {
+            for purpose in [Purpose::Feeds, Purpose::Sinks] {
+                let id = AccountId {
+                    owner: owner.clone(),
+                    purpose,
+                };
+                let allowance = allowance(&self.namespaces, holds, &id);
+                self.accounts
+                    .entry(id)
+                    .or_default()
+                    .charge(span.clone(), allowance);
+            }
+        }
+        Ok(true)
+    }
+
+    fn collect_excess(&mut self, holds: &Holds) {
+        let is_logged = |span: &Span| {
+            holds
+                .partitions
+                .read(span.partition, |view| view.first_index < span.entries.end)
+        };
+        for (id, account) in &mut self.accounts {
+            account.spans.retain(is_logged);
+            for span in account.take_excess(allowance(&self.namespaces, holds, id)) {
+                let queued = self
+                    .excess
+                    .iter()
+                    .position(|(owner, other)| other.partition == span.partition && owner == id);
+                match queued {
+                    Some(queued) => self.excess[queued].1.entries.end = span.entries.end,
+                    None => self.excess.push_back((id.clone(), span)),
+                }
+            }
+        }
+        self.accounts.retain(|_, account| !account.spans.is_empty());
+        self.excess
+            .retain(|(_, span)| is_logged(span) && !span.entries.is_empty());
+    }
+
+    async fn redact_excess(&mut self, holds: &Holds) -> Result<(), Failure> {
+        let deadline = Instant::now() + PHASE_TIME_MAX;
+        let mut idle_steps = 0;
+        while idle_steps < self.excess.len() && Instant::now() < deadline {
+            self.excess.rotate_left(1);
+            let (id, span) = &mut self.excess[0];
+            if id.purpose == Purpose::Sinks && !is_filling_up(holds) {
+                idle_steps += 1;
+                continue;
+            }
+            let selection = RedactionSelection {
+                partition: span.partition,
+                scope: ErasureScope {
+                    namespace: id.owner.clone(),
+                    keys: ErasureKeys::All,
+                },
+                through: self
+                    .redactor
+                    .partitions
+                    .read(span.partition, |view| view.vector.clone()),
+                readers: id.purpose.protected_readers(),
+            };
+            // A partition without a quorum must not hold up the retention of the other partitions.
+            let step = tokio::time::timeout(
+                5 * PHASE_TIME_MAX,
+                self.redactor.step(&selection, &mut span.entries),
+            );
+            let has_advanced = step.await.unwrap_or(Ok(false))?;
+            idle_steps = if has_advanced { 0 } else { idle_steps + 1 };
+        }
+        Ok(())
+    }
+}
+
+/// Returns the owner of the changes in `namespace`. Tenants also write to the system namespaces, for
+/// example by changing settings. No feed or sink reads those, so one allowance serves all tenants.
+fn owner_of(namespace: &Namespace) -> Option<Namespace> {
+    if namespace.is_system() {
+        return Some(namespace.clone());
+    }
+    namespace.whole_tenant()
+}
+
+/// Returns the size in bytes of each change, including its notifications.
+fn logged_sizes(commit: &Commit) -> Vec<usize> {
+    let mut sizes: Vec<usize> = commit.changes.iter().map(Change::size_bytes).collect();
+    for (number, notification) in &commit.notifications {
+        sizes[*number] += codec::encode(notification).len();
+    }
+    sizes
+}
+
+/// Returns whether a sink's backlog may soon expire the cursors of all tenants.
+fn is_filling_up(holds: &Holds) -> bool {
+    let limit = holds.options.consumer_retention_bytes;
+    holds.partitions.log_bytes() > limit - limit / SHARES
+}
+
+/// Returns the size of the changes that a node retains in an account.
+fn allowance(namespaces: &NamespaceCatalog, holds: &Holds, id: &AccountId) -> u64 {
+    if id.owner.is_system() {
+        return ALLOWANCE_BYTES_MIN.max(holds.options.consumer_retention_bytes / SYSTEM_SHARES);
+    }
+    // A sink cannot recover from a snapshot as a feed can, so a small quota does not limit its backlog.
+    if id.purpose == Purpose::Sinks {
+        return allowance_for(None, holds);
+    }
+    allowance_for(namespaces.read(&id.owner, |config| config.quota.bytes), holds)
+}
+
+fn allowance_for(quota_bytes: Option<u64>, holds: &Holds) -> u64 {
+    let share = holds.options.consumer_retention_bytes / SHARES;
+    ALLOWANCE_BYTES_MIN.max(share.min(quota_bytes.unwrap_or(u64::MAX)))
+}

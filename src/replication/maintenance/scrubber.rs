@@ -1,0 +1,174 @@
+//! Schedules the continuous scrub of this node's partitions. Each partition is
+//! [verified](super::verify) and then [compared](super::compare) with its other replicas.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::health::scrub::ScrubState;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::model::ids::{PartitionCount, PartitionId};
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::error_chain;
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use parking_lot::Mutex;
+
+use crate::maintenance::compare::Comparer;
+use crate::maintenance::error::ScanError;
+use crate::maintenance::verify::Verifier;
+
+/// Interval between checks for partitions that differ from other replicas.
+const DIVERGENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Backoff state for comparing a diverged partition again. The delay doubles each time, because a
+/// comparison reads all rows and the divergence may need an operator's decision.
+#[derive(Default)]
+struct ComparisonBackoff {
+    at: Tick,
+    pause: Duration,
+}
+
+/// The position in the current round. Survives restarts, so that a failure skips no partition.
+struct Cursor {
+    next: PartitionId,
+    due: Tick,
+    /// The differing partition that is being scrubbed ahead of schedule.
+    rescrubbing: Option<PartitionId>,
+}
+
+/// Scrubs and repairs the partitions of a node.
+pub struct Scrubber {
+    pub clock: Arc<ClusterClock>,
+    pub peers: Arc<PeerRegions>,
+    pub partitions: Arc<PartitionTable>,
+    pub scrub: Arc<ScrubState>,
+    pub verifier: Verifier,
+    pub comparer: Comparer,
+    pub partition_count: PartitionCount,
+    /// Target duration of one round over all partitions.
+    pub interval: Duration,
+}
+
+impl Scrubber {
+    pub fn start(self, supervisor: &Supervisor) {
+        let cursor = Arc::new(Mutex::new(Cursor {
+            next: PartitionId(0),
+            due: self.clock.tick().plus(self.pause()),
+            rescrubbing: None,
+        }));
+        let schedule = Schedule::every(self.pause().min(DIVERGENCE_POLL_INTERVAL));
+        let scrubber = Arc::new(self);
+        supervisor.spawn_worker(Spec::new("scrubber"), schedule, move || {
+            let interrupted = cursor.lock().rescrubbing.take();
+            scrubber.scrub.progress().suspect.extend(interrupted);
+            ScrubWorker {
+                scrubber: Arc::clone(&scrubber),
+                cursor: Arc::clone(&cursor),
+                comparisons: BTreeMap::new(),
+            }
+        });
+    }
+
+    /// Returns the pause between two partitions of a round.
+    fn pause(&self) -> Duration {
+        self.interval / u32::from(self.partition_count.get())
+    }
+
+    /// Verifies a partition's local rows, then compares them with other replicas. Verifying first
+    /// keeps corrupt rows from counting toward a majority in the comparison.
+    async fn scrub(&self, partition: PartitionId, activity: &Activity) {
+        let scrubbing = async {
+            self.verifier.verify_and_repair(partition).await?;
+            self.comparer.compare(partition).await
+        };
+        let Err(error) = Box::pin(scrubbing).await else {
+            self.scrub.progress().unreadable.remove(&partition);
+            return;
+        };
+        // Health checks report corrupt partitions separately.
+        let reason = error_chain(&error);
+        let message = format!("failed to read partition {partition}: {reason}");
+        activity.record_error(&match error {
+            ScanError::Read(_) => external(message),
+            ScanError::Interrupted(_) => message.into(),
+        });
+        let mut progress = self.scrub.progress();
+        if error.is_corruption() {
+            progress.record_corrupt(partition, 1);
+        }
+        progress.unreadable.insert(partition, reason);
+        // The error may be transient, and the next round may be an hour away.
+        progress.suspect.insert(partition);
+    }
+
+    /// Returns the partitions that are suspect or differ from another replica.
+    fn differing(&self) -> BTreeSet<PartitionId> {
+        let links = self.peers.links();
+        let links = links.filter(|link| link.outbound().is_some());
+        let mut differing: BTreeSet<PartitionId> = links.flat_map(|link| link.differing()).collect();
+        differing.extend(&self.scrub.progress().suspect);
+        differing.extend(self.partitions.differing_from_leaders());
+        differing
+    }
+}
+
+struct ScrubWorker {
+    scrubber: Arc<Scrubber>,
+    cursor: Arc<Mutex<Cursor>>,
+    comparisons: BTreeMap<PartitionId, ComparisonBackoff>,
+}
+
+impl ScrubWorker {
+    async fn rescrub_differing(&mut self, activity: &Activity) {
+        let scrubber = &self.scrubber;
+        let (differing, now) = (scrubber.differing(), scrubber.clock.tick());
+        // Keep the backoff for a full round, because a divergence that recurs within it was not
+        // resolved.
+        let is_recent = |last: &ComparisonBackoff| now < last.at.plus(scrubber.interval);
+        self.comparisons
+            .retain(|partition, last| differing.contains(partition) || is_recent(last));
+        for partition in differing {
+            let last = self.comparisons.entry(partition).or_default();
+            if now >= last.at.plus(last.pause) {
+                last.at = now;
+                last.pause = (last.pause * 2)
+                    .min(scrubber.interval)
+                    .max(DIVERGENCE_POLL_INTERVAL);
+                self.cursor.lock().rescrubbing = Some(partition);
+                scrubber.scrub.progress().suspect.remove(&partition);
+                scrubber.scrub(partition, activity).await;
+                self.cursor.lock().rescrubbing = None;
+            }
+        }
+    }
+}
+
+impl Worker for ScrubWorker {
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        self.rescrub_differing(activity).await;
+        let (scrubber, count) = (&self.scrubber, self.scrubber.partition_count.get());
+        loop {
+            let partition = self.cursor.lock().next;
+            activity.set_progress(partition.0.into(), Some(count.into()));
+            let remaining = self.cursor.lock().due.duration_since(scrubber.clock.tick());
+            if !remaining.is_zero() && !scrubber.scrub.progress().is_expedited() {
+                let has_unreadable = !scrubber.scrub.progress().unreadable.is_empty();
+                activity.set_retry_pending(has_unreadable);
+                return Ok(Next::After(remaining.min(DIVERGENCE_POLL_INTERVAL)));
+            }
+            scrubber.scrub(partition, activity).await;
+            if partition.0 + 1 == count {
+                scrubber.scrub.progress().end_round(scrubber.clock.now());
+            }
+            let mut cursor = self.cursor.lock();
+            cursor.next = PartitionId((partition.0 + 1) % count);
+            cursor.due = scrubber.clock.tick().plus(scrubber.pause());
+        }
+    }
+
+    async fn notified(&mut self) {
+        self.scrubber.scrub.requested().await;
+    }
+}

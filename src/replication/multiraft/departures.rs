@@ -1,0 +1,171 @@
+//! Tracks the local replicas that have diverged or are being dropped or rebuilt.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use atoll_core::format::raft::StoredVote;
+use atoll_core::model::consensus::lost_quorum::Rebuild;
+use atoll_core::model::consensus::{GroupId, Layout};
+use parking_lot::Mutex;
+
+/// The state of a replica that has diverged from its leader.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Divergence {
+    /// The leader whose log conflicts with this replica.
+    pub(super) leader: StoredVote,
+    /// Whether the replica may be dropped.
+    pub(super) is_resolved: bool,
+}
+
+/// The progress of dropping or rebuilding one replica.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ReplicaTeardown {
+    /// Whether this node is about to drop its replica.
+    pub(super) is_leaving: bool,
+    /// Whether the replica is dropped to free a full disk, although this node stays a member.
+    pub(super) is_outdated: bool,
+    /// Set while this node's replica conflicts with the leader's log.
+    pub(super) divergence: Option<Divergence>,
+    /// Raft vote of the leader that approved the drop. While set, the replica may be partially
+    /// deleted, so the drop must finish before the group starts.
+    approved_by: Option<StoredVote>,
+    /// A rebuild after a lost quorum, which must finish before the group starts.
+    pub(super) rebuild: Option<Arc<Rebuild>>,
+}
+
+/// The [`ReplicaTeardown`] of each group. Outlives restarts of the groups.
+#[derive(Debug)]
+pub(super) struct ReplicaTeardowns(Mutex<BTreeMap<GroupId, ReplicaTeardown>>);
+
+impl ReplicaTeardowns {
+    pub(super) fn new(layout: Layout) -> Self {
+        Self(Mutex::new(
+            layout
+                .groups()
+                .map(|group| (group, ReplicaTeardown::default()))
+                .collect(),
+        ))
+    }
+
+    /// Copies each departure to the group's children, which then complete an interrupted drop.
+    pub(super) fn split(&self, layout: Layout) {
+        let mut all = self.0.lock();
+        for (parent, departure) in std::mem::take(&mut *all) {
+            all.extend(layout.children(parent).map(|child| (child, departure.clone())));
+        }
+    }
+
+    /// Changes the departure of a group. Returns `None` if the group has been split.
+    pub(super) fn update<T>(
+        &self,
+        group: GroupId,
+        change: impl FnOnce(&mut ReplicaTeardown) -> T,
+    ) -> Option<T> {
+        self.0.lock().get_mut(&group).map(change)
+    }
+
+    /// Returns the groups whose replicas are about to be dropped.
+    pub(super) fn leaving(&self) -> BTreeSet<GroupId> {
+        let all = self.0.lock();
+        let leaving = all.iter().filter(|(_, departure)| departure.is_leaving);
+        leaving.map(|(group, _)| *group).collect()
+    }
+
+    /// Returns the pending rebuild of a group.
+    pub(super) fn rebuild(&self, group: GroupId) -> Option<Arc<Rebuild>> {
+        self.0.lock().get(&group)?.rebuild.clone()
+    }
+
+    /// Returns the diverged replicas that are not being dropped yet, each with its leader.
+    pub(super) fn diverged(&self) -> Vec<(GroupId, StoredVote)> {
+        let all = self.0.lock();
+        let staying = all.iter().filter(|(_, departure)| !departure.is_leaving);
+        let diverged = staying.filter_map(|(group, departure)| Some((*group, departure.divergence?.leader)));
+        diverged.collect()
+    }
+
+    /// Returns whether the replica of a group is among [`Self::diverged`].
+    pub(super) fn is_diverged(&self, group: GroupId) -> bool {
+        self.diverged().iter().any(|(diverged, _)| *diverged == group)
+    }
+
+    /// Records that the log of `leader` conflicts with the local replica.
+    pub(super) fn on_diverged(&self, group: GroupId, leader: StoredVote) {
+        self.update(group, |ReplicaTeardown { divergence, .. }| {
+            if divergence.is_none_or(|known| known.leader != leader && !known.is_resolved) {
+                *divergence = Some(Divergence {
+                    leader,
+                    is_resolved: false,
+                });
+            }
+        });
+    }
+
+    /// Returns the vote of the leader that approved dropping the replica, or `None` if the replica
+    /// must be kept. Awaits `request` unless the drop is already approved. An approval lasts until
+    /// [`Self::finish`], so an interrupted drop is always completed.
+    pub(super) async fn approval(
+        &self,
+        group: GroupId,
+        request: impl Future<Output = Option<StoredVote>>,
+    ) -> Option<StoredVote> {
+        let mut leader = self.update(group, |departure| {
+            // A diverged replica is dropped although the node stays a member.
+            let resolved = departure.divergence.take().filter(|found| found.is_resolved);
+            departure.approved_by.or(resolved.map(|found| found.leader))
+        })?;
+        if leader.is_none() {
+            leader = request.await;
+        }
+        self.update(group, |departure| departure.approved_by = leader);
+        leader
+    }
+
+    /// Records that a drop has been completed or canceled.
+    pub(super) fn finish(&self, group: GroupId) {
+        self.update(group, |departure| {
+            (departure.is_leaving, departure.approved_by) = (false, None);
+            departure.is_outdated = false;
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use atoll_core::model::consensus::SplitLevel;
+    use atoll_core::model::consensus::raft::Term;
+    use atoll_core::model::ids::{PartitionCount, PartitionId};
+    use atoll_core::model::samples::member;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn interrupted_drop_stays_approved_until_it_finishes() {
+        let layouts = [0, 1].map(|level| Layout::new(PartitionCount::new(64).unwrap(), SplitLevel(level)));
+        let [group, child] = layouts.map(|layout| layout.group_of(PartitionId(1)));
+        let leader = StoredVote {
+            term: Term(2),
+            leader: member("a").into(),
+            is_committed: true,
+        };
+        for has_diverged in [false, true] {
+            let departures = ReplicaTeardowns::new(layouts[0]);
+            if has_diverged {
+                departures.on_diverged(group, leader);
+                departures.update(group, |found| {
+                    found.divergence.as_mut().unwrap().is_resolved = true;
+                });
+            }
+            let response = (!has_diverged).then_some(leader);
+            assert_eq!(departures.approval(group, ready(response)).await, Some(leader));
+            assert_eq!(departures.approval(group, ready(None)).await, Some(leader));
+            departures.split(layouts[1]);
+            departures.finish(group);
+            assert_eq!(departures.approval(child, ready(None)).await, Some(leader));
+            departures.finish(child);
+            assert_eq!(departures.approval(child, ready(None)).await, None);
+        }
+    }
+}

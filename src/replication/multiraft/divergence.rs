@@ -1,0 +1,224 @@
+//! Replaces a replica whose committed entries are missing from the leader's log (decision 0046).
+//!
+//! This happens when a majority of a group is restored from a snapshot and elects a leader while
+//! this node is unreachable. The replica may then hold the only copy of acknowledged writes, so the
+//! leader first merges the rows of every partition in the group. The replica is dropped afterwards
+//! and rebuilt from the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::health::conditions::Conditions;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::salvage::SalvageRequests;
+use atoll_core::format::group::{GroupRequest, GroupResponse, SalvageProgress};
+use atoll_core::format::raft::StoredVote;
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::consensus::GroupId;
+use atoll_core::model::consensus::raft::Term;
+use atoll_core::model::health::{Condition, Severity, Subject};
+use atoll_core::model::ids::{NodeId, PartitionId};
+use futures_util::future::join_all;
+
+use crate::multiraft::client::NodeClient;
+use crate::multiraft::consensus::Consensus;
+use crate::multiraft::departures::{ReplicaTeardown, ReplicaTeardowns};
+use crate::multiraft::running::RunningGroups;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs both sides of the protocol that merges a diverged replica into the leader's replica.
+pub(super) struct Salvager {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) client: Arc<NodeClient>,
+    pub(super) departures: Arc<ReplicaTeardowns>,
+    pub(super) groups: Arc<GroupTable>,
+    pub(super) table: Arc<PartitionTable>,
+    pub(super) salvage: Arc<SalvageRequests>,
+    pub(super) conditions: Arc<Conditions>,
+}
+
+impl Salvager {
+    /// Requests that the leader merge the rows of each diverged local replica. Schedules a replica
+    /// to be dropped once the merge has finished.
+    pub(super) async fn resolve_divergences(&self) {
+        let diverged = self.departures.diverged().into_iter();
+        let resolving = diverged.map(|(group, leader)| self.resolve(group, leader));
+        let is_stalled = join_all(resolving).await.contains(&true);
+        let condition = is_stalled.then(|| Condition {
+            subject: Subject::Rows,
+            severity: Severity::AtRisk,
+            summary: "writes are blocked until nodes that were restored from snapshots have a quorum to merge newer writes".to_owned(),
+            remedy: "Start the unreachable nodes, or run `atoll node recover` if they are lost.".to_owned(),
+        });
+        self.conditions.set("divergence", condition);
+    }
+
+    /// Returns whether the merge is waiting for a quorum.
+    async fn resolve(&self, group: GroupId, leader: StoredVote) -> bool {
+        let Some(node) = leader.leader.node() else {
+            return false;
+        };
+        let requests = group
+            .partitions()
+            .map(|partition| self.request_merge(node, partition, leader.term));
+        let response = combine(join_all(requests).await);
+        self.departures.update(group, |departure| {
+            self.on_response(group, departure, (node, leader), response.as_ref());
+        });
+        matches!(
+            response,
+            Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { .. }))
+        )
+    }
+
+    /// Returns whether `leader` has every change that the local replica has applied. If not, the
+    /// leader starts to merge the replica's rows.
+    pub(super) async fn is_merged(&self, group: GroupId, leader: StoredVote) -> bool {
+        let Some(node) = leader.leader.node() else {
+            return false;
+        };
+        let requests = group.partitions().map(|partition| async move {
+            let vector = self.table.read(partition, |view| view.vector.clone());
+            let request = GroupRequest::Salvage {
+                term: leader.term,
+                vector,
+            };
+            let call = self.client.call_group(node, partition, &request, REQUEST_TIMEOUT);
+            call.await.ok()
+        });
+        let response = combine(join_all(requests).await);
+        matches!(response, Some(GroupResponse::Salvage(SalvageProgress::Done)))
+    }
+
+    /// Requests the merge of one partition. Returns `None` if the leader does not respond or the
+    /// partition is still applying committed entries, which the merge must include.
+    async fn request_merge(
+        &self,
+        leader: NodeId,
+        partition: PartitionId,
+        term: Term,
+    ) -> Option<GroupResponse> {
+        let final_vector = || {
+            let is_idle = self.table.queue(partition).unapplied() == 0;
+            self.table.read(partition, |view| {
+                (is_idle || view.stopped.is_some()).then(|| view.vector.clone())
+            })
+        };
+        let sent = final_vector()?;
+        let request = GroupRequest::Salvage {
+            term,
+            vector: sent.clone(),
+        };
+        let call = self
+            .client
+            .call_group(leader, partition, &request, REQUEST_TIMEOUT);
+        call.await.ok().filter(|_| final_vector() == Some(sent))
+    }
+
+    /// Updates a divergence with the leader's response, unless the leader has changed since.
+    fn on_response(
+        &self,
+        group: GroupId,
+        departure: &mut ReplicaTeardown,
+        (node, leader): (NodeId, StoredVote),
+        response: Option<&GroupResponse>,
+    ) {
+        let region = self.consensus.region;
+        let Some(divergence) = departure
+            .divergence
+            .as_mut()
+            .filter(|known| known.leader == leader)
+        else {
+            return;
+        };
+        match response {
+            Some(GroupResponse::Salvage(SalvageProgress::Done)) => tracing::warn!(
+                %region, %group, leader = %node,
+                "rebuilding a replica that diverged when other nodes were restored from a snapshot; the leader has all of its writes"
+            ),
+            Some(GroupResponse::NotLeader(_)) => return departure.divergence = None,
+            _ => return,
+        }
+        divergence.is_resolved = true;
+        departure.is_leaving = true;
+    }
+
+    /// Handles a follower's request to merge the rows of its diverged replica into this leader's
+    /// replica, and returns the progress of the merge. `vector` is the diverged replica's version
+    /// vector.
+    pub(super) fn handle_salvage(
+        &self,
+        from: NodeId,
+        partition: PartitionId,
+        term: Term,
+        vector: VersionVector,
+    ) -> GroupResponse {
+        if self.running.of(partition).is_none()
+            || self.groups.view(partition).leader != Some((self.consensus.local_id.node, term))
+        {
+            return GroupResponse::NotLeader(None);
+        }
+        let missing_changes = self
+            .table
+            .read(partition, |view| vector.changes_beyond(&view.vector));
+        if missing_changes == 0 {
+            return GroupResponse::Salvage(SalvageProgress::Done);
+        }
+        let now = self.consensus.now();
+        let has_quorum = {
+            let state = self.consensus.lock();
+            let suspected = state.liveness.suspected(now);
+            let voters = &state.group_of(partition).members.voters;
+            voters.reached_by_majority(|voter| voter.node != from && !suspected.contains(&voter))
+        };
+        if !has_quorum || !self.groups.leads_group(partition) {
+            return GroupResponse::Salvage(SalvageProgress::NoQuorum { missing_changes });
+        }
+        if let Ok(connection) = self.client.connection(from) {
+            self.salvage.request(partition, vector, connection, now);
+        }
+        GroupResponse::Salvage(SalvageProgress::InProgress)
+    }
+}
+
+/// Combines the responses for a group's partitions. Returns `None` while a merge may still finish.
+fn combine(responses: Vec<Option<GroupResponse>>) -> Option<GroupResponse> {
+    let (mut missing, mut is_waiting) = (None, false);
+    for response in responses {
+        match response {
+            Some(GroupResponse::Salvage(SalvageProgress::Done)) => {}
+            Some(GroupResponse::Salvage(SalvageProgress::NoQuorum { missing_changes })) => {
+                missing = Some(missing_changes.saturating_add(missing.unwrap_or(0)));
+            }
+            Some(GroupResponse::NotLeader(_)) => return response,
+            _ => is_waiting = true,
+        }
+    }
+    let progress = missing.map_or(SalvageProgress::Done, |missing_changes| {
+        SalvageProgress::NoQuorum { missing_changes }
+    });
+    (!is_waiting).then_some(GroupResponse::Salvage(progress))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn group_is_merged_only_when_every_partition_is() {
+        let done = || Some(GroupResponse::Salvage(SalvageProgress::Done));
+        let stalled = |missing_changes| {
+            Some(GroupResponse::Salvage(SalvageProgress::NoQuorum {
+                missing_changes,
+            }))
+        };
+        let deposed = || Some(GroupResponse::NotLeader(None));
+        assert_eq!(combine(vec![done(), done()]), done());
+        assert_eq!(combine(vec![done(), None]), None);
+        assert_eq!(combine(vec![stalled(1), done(), stalled(2)]), stalled(3));
+        assert_eq!(combine(vec![None, deposed()]), deposed());
+    }
+}

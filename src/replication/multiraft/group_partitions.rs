@@ -1,0 +1,133 @@
+//! The path from a Raft group to the partitions that it replicates.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::metadata::quotas::Quotas;
+use atoll_cluster::state::group_table::{GroupTable, GroupView};
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_core::format::keys::raft;
+use atoll_core::model::consensus::GroupId;
+use atoll_core::model::ids::{Incarnation, NodeId, RegionId};
+use atoll_runtime::env::store::{Family, Store};
+use atoll_runtime::telemetry::counts::GroupCounts;
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use crate::partition::{Leadership, PartitionHandle, PartitionMessage};
+
+/// Delay before repeating a request to a partition that is restarting.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Reads and updates partition state by group.
+pub(super) struct GroupPartitions {
+    pub(super) handles: Arc<[PartitionHandle]>,
+    pub(super) groups: Arc<GroupTable>,
+    pub(super) table: Arc<PartitionTable>,
+    pub(super) quotas: Arc<Quotas>,
+    pub(super) store: Arc<dyn Store>,
+}
+
+impl GroupPartitions {
+    pub(super) fn handles(&self, group: GroupId) -> &[PartitionHandle] {
+        &self.handles[usize::from(group.first.0)..=usize::from(group.last.0)]
+    }
+
+    pub(super) fn counts(&self) -> &GroupCounts {
+        &self.groups.counts
+    }
+
+    /// Returns the last known leader of the group.
+    pub(super) fn leader(&self, group: GroupId) -> Option<NodeId> {
+        self.groups.leader(group.first)
+    }
+
+    /// Returns whether this node leads the group and has committed an entry from its own term. One
+    /// serving partition proves both.
+    pub(super) fn is_serving(&self, group: GroupId) -> bool {
+        group
+            .partitions()
+            .any(|partition| self.groups.leads_group(partition))
+    }
+
+    /// Returns whether a partition of the group has stopped.
+    pub(super) fn has_stopped_partition(&self, group: GroupId) -> bool {
+        group
+            .partitions()
+            .any(|partition| self.table.read(partition, |view| view.stopped.is_some()))
+    }
+
+    pub(super) fn update_views(&self, group: GroupId, change: impl Fn(&mut GroupView)) {
+        self.groups.update_all(group, change);
+    }
+
+    /// Notifies the partitions that this node has gained or lost leadership.
+    pub(super) fn set_leadership(&self, group: GroupId, leadership: Option<&Leadership>) {
+        for handle in self.handles(group) {
+            handle.send(PartitionMessage::LeadershipChanged(leadership.cloned()));
+        }
+    }
+
+    /// Sets whether reads must be routed to other nodes because the replica may be stale.
+    pub(super) fn set_spare(&self, group: GroupId, is_spare: bool) {
+        for partition in group.partitions() {
+            self.groups.set_unassigned(partition, is_spare);
+            self.table.publish_residency(partition, &self.groups);
+        }
+    }
+
+    /// Returns the size of the group's data in bytes.
+    pub(super) fn footprint(&self, group: GroupId) -> u64 {
+        group
+            .partitions()
+            .map(|partition| self.quotas.usage.footprint(partition))
+            .sum()
+    }
+
+    /// Returns the latest incarnation of `region` that has written to the group's data.
+    pub(super) fn last_incarnation(&self, group: GroupId, region: RegionId) -> Option<Incarnation> {
+        let last = |partition| {
+            self.table
+                .read(partition, |view| view.vector.last_incarnation(region))
+        };
+        group.partitions().filter_map(last).max()
+    }
+
+    /// Returns whether this node has a complete or partial replica.
+    pub(super) fn has_data(&self, group: GroupId) -> bool {
+        group.partitions().any(|partition| {
+            let applied = self.store.get(Family::Raft, &raft::applied(partition));
+            self.groups.has_replica(partition) || applied.is_ok_and(|applied| applied.is_some())
+        })
+    }
+
+    /// Stops reads and writes of the replica, so that it can be dropped. Idempotent.
+    pub(super) async fn leave(&self, group: GroupId) {
+        join_all(self.handles(group).iter().map(|handle| async move {
+            self.groups.set_dropping(handle.partition(), true);
+            // Wake requests waiting on this replica so that they retry on another node.
+            self.table.publish_residency(handle.partition(), &self.groups);
+            // A suspended actor has also stopped writing.
+            while !handle.leave().await && !handle.is_suspended() {
+                sleep(RETRY_DELAY).await;
+            }
+        }))
+        .await;
+    }
+
+    /// Resumes from the stored state after [`Self::leave`].
+    pub(super) async fn resume(&self, group: GroupId, was_dropped: bool) {
+        join_all(self.handles(group).iter().map(|handle| async move {
+            while !handle.resume().await && !handle.is_suspended() {
+                sleep(RETRY_DELAY).await;
+            }
+            let partition = handle.partition();
+            if was_dropped {
+                self.groups.set_held(partition, false);
+            }
+            self.groups.set_dropping(partition, false);
+            self.table.publish_residency(partition, &self.groups);
+        }))
+        .await;
+    }
+}

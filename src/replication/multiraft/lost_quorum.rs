@@ -1,0 +1,201 @@
+//! Executes `atoll node recover`: surveys the region, fences the lost nodes and rebuilds the groups
+//! that have lost their quorum. [`atoll_core::model::consensus::lost_quorum`] computes the plan.
+//!
+//! The coordinating node stores no progress. Every step is durable and shows in the next survey, so
+//! any survivor can resume an interrupted recovery.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::state::fenced_nodes::FencedNodes;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::local_replica::LocalReplica;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::format::group::{GroupRequest, GroupResponse, RecoveryStep};
+use atoll_core::model::consensus::lost_quorum::{RecoverError, RecoveryPlan, RegionSurvey};
+use atoll_core::model::consensus::{Members, REGION_GROUP};
+use atoll_core::model::ids::{Incarnation, NodeId};
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::env::error_chain;
+use atoll_storage::Database;
+use futures_util::future::{join, join_all, try_join_all};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::multiraft::client::NodeClient;
+use crate::multiraft::consensus::Consensus;
+use crate::multiraft::rebuilding::Rebuilder;
+use crate::multiraft::recovery::RecoverySurveyor;
+use crate::multiraft::running::RunningGroups;
+
+/// Timeout for one step on one node. Allows for stopping a group and for several fsyncs.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait for a stopped group on a survivor. Healthy nodes stop a group briefly to split it
+/// or to drop an obsolete replica.
+const GROUP_RESTART_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between attempts while a group restarts or elects a leader.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Recovers the region from the permanent loss of nodes.
+pub struct QuorumRecovery {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) client: Arc<NodeClient>,
+    pub(super) surveyor: Arc<RecoverySurveyor>,
+    pub(super) rebuilder: Arc<Rebuilder>,
+    pub(super) groups: Arc<GroupTable>,
+    pub(super) fenced: Arc<FencedNodes>,
+    pub(super) local_replica: Arc<LocalReplica>,
+    pub(super) database: Database,
+    pub(super) peers: Arc<PeerRegions>,
+    pub(super) clock: Arc<ClusterClock>,
+    pub(super) entropy: Arc<dyn Entropy>,
+}
+
+impl QuorumRecovery {
+    /// Plans the recovery from the loss of the `named` nodes, without changing anything. Waits up
+    /// to five seconds for groups that are not running on a survivor.
+    ///
+    /// # Errors
+    /// Returns [`RecoverError`] if the recovery is unnecessary or would be unsafe.
+    pub async fn plan(&self, named: &BTreeSet<NodeId>) -> Result<RecoveryPlan, RecoverError> {
+        let deadline = Instant::now() + GROUP_RESTART_TIMEOUT;
+        loop {
+            match self.survey_and_plan(named).await {
+                Err(RecoverError::NotRunning { .. }) if Instant::now() < deadline => sleep(RETRY_DELAY).await,
+                result => return result,
+            }
+        }
+    }
+
+    async fn survey_and_plan(&self, named: &BTreeSet<NodeId>) -> Result<RecoveryPlan, RecoverError> {
+        let (layout, local_id) = (self.consensus.layout(), self.consensus.local_id);
+        let groups = layout.groups().collect();
+        // A member that is starting does not report, and other nodes may still suspect it.
+        let probes = join_all(named.iter().map(|node| self.client.probe(*node)));
+        let (reports, running) = join(self.surveyor.survey(&groups), probes).await;
+        let members = self.consensus.members();
+        let running = running
+            .into_iter()
+            .flatten()
+            .filter(|member| members.contains(member));
+        let reachable = reports.iter().flat_map(|report| report.reachable.iter().copied());
+        let reachable = reachable.chain(running.map(|member| member.node)).collect();
+        let reports = reports.into_iter();
+        let reports = reports.map(|report| (report.member, report.replicas.into_iter().collect()));
+        let now = Incarnation::starting_at(self.clock.now(), None);
+        let survey = RegionSurvey {
+            layout,
+            factor: self.consensus.factor,
+            zones: self.consensus.zones(),
+            reports: reports.collect(),
+            reachable,
+            fenced: self.fenced.in_local_region(),
+            has_other_regions: !self.peers.is_empty(),
+            // A node that started in the current second may have chosen the next one.
+            earliest: Incarnation(now.0.saturating_add(2)),
+            random: self.entropy.next_u64(),
+        };
+        let plan = survey.plan(named)?;
+        match plan.survivors.contains(&local_id) && self.groups.expelled().is_none() {
+            true => Ok(plan),
+            false => Err(RecoverError::NotAMember(local_id.node)),
+        }
+    }
+
+    /// Recovers from the loss of the `named` nodes, and returns the executed plan once all steps are
+    /// durable. Elections, resyncs and the removal of the lost nodes continue in the background.
+    ///
+    /// # Errors
+    /// Returns [`RecoverError`]. Nothing was changed unless it is [`RecoverError::Interrupted`].
+    pub async fn recover(&self, named: &BTreeSet<NodeId>) -> Result<RecoveryPlan, RecoverError> {
+        let first = self.plan(named).await?;
+        let fence = |node| self.send(node, RecoveryStep::Fence(first.lost.clone()));
+        try_join_all(first.survivors.iter().map(|member| fence(member.node))).await?;
+        // Only now are the logs out of reach of the lost nodes. The second survey also detects a
+        // concurrent recovery that has changed a group in the middle of the first.
+        let plan = self.plan(named).await.ok();
+        let plan = plan
+            .filter(|plan| plan.makes_same_choices(&first))
+            .ok_or_else(|| {
+                RecoverError::Interrupted(
+                    "the region changed while the lost nodes were being fenced".to_owned(),
+                )
+            })?;
+        if plan.groups.iter().all(|group| group.group != REGION_GROUP) {
+            self.assign_roles(&plan.roles).await?;
+        }
+        let rebuilds = plan.groups.iter().map(|group| {
+            let step = RecoveryStep::Rebuild(group.group, group.rebuild.clone());
+            self.send(group.source.node, step)
+        });
+        join_all(rebuilds).await.into_iter().collect::<Result<(), _>>()?;
+        Ok(plan)
+    }
+
+    /// Changes roles through the leader of the region group, which has a quorum.
+    async fn assign_roles(&self, roles: &Members) -> Result<(), RecoverError> {
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        loop {
+            let leader = self.groups.leader(SYSTEM_PARTITION);
+            let leader = leader.unwrap_or(self.consensus.local_id.node);
+            let result = self.send(leader, RecoveryStep::AssignRoles(roles.clone())).await;
+            if result.is_ok() || Instant::now() >= deadline {
+                return result;
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Executes a step on `node`, which may be this node.
+    async fn send(&self, node: NodeId, step: RecoveryStep) -> Result<(), RecoverError> {
+        let result = if node == self.consensus.local_id.node {
+            self.handle_step(step).await
+        } else {
+            let request = GroupRequest::Recover(step);
+            match self.client.call_node(node, &request, STEP_TIMEOUT).await {
+                Ok(GroupResponse::Recovered(result)) => result,
+                Ok(_) => Err("the node sent an unexpected response".to_owned()),
+                Err(error) => Err(error.reason),
+            }
+        };
+        result.map_err(|reason| RecoverError::Interrupted(format!("a step failed on {node}: {reason}")))
+    }
+
+    /// Executes a step on this node. Returns a description of any failure.
+    pub async fn handle_step(&self, step: RecoveryStep) -> Result<(), String> {
+        let execution = async {
+            match step {
+                RecoveryStep::Fence(lost) => {
+                    let stored = self.fenced.add(self.consensus.region, &lost).await;
+                    stored.map_err(|error| error_chain(&error))?;
+                    // Any survivor can lead a rebuilt group, and must not spend the lost rights.
+                    let replica = Arc::clone(&self.local_replica);
+                    let declared = self.database.run(move |store| replica.declare_loss(store)).await;
+                    let declared = declared.map_err(|error| error_chain(&error))?;
+                    declared.map_err(|error| error_chain(&error))
+                }
+                RecoveryStep::AssignRoles(roles) => self.assign_roles_as_leader(roles).await,
+                RecoveryStep::Rebuild(group, rebuild) => self.rebuilder.rebuild(group, rebuild).await,
+            }
+        };
+        let result = timeout(STEP_TIMEOUT, execution).await;
+        result.unwrap_or_else(|_| Err(format!("no result within {} s", STEP_TIMEOUT.as_secs())))
+    }
+
+    /// Changes all roles in one entry. Otherwise the placement plan could replace one lost voter
+    /// with another.
+    async fn assign_roles_as_leader(&self, mut roles: Members) -> Result<(), String> {
+        let group = self.running.get(REGION_GROUP);
+        let group = group.filter(|_| self.groups.leads_group(SYSTEM_PARTITION));
+        let group = group.ok_or("it does not lead the Raft group of partition 0")?;
+        let members = group.status().members.nodes;
+        roles.retain(|member, _| members.contains_key(member));
+        if roles.is_empty() {
+            return Ok(());
+        }
+        group.set_roles(roles).await.map_err(|error| error.to_string())
+    }
+}

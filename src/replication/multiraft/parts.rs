@@ -1,0 +1,418 @@
+//! Creates the components of this module and gives each the handles that it uses.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use atoll_cluster::health::conditions::Conditions;
+use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_cluster::health::scrub::ScrubState;
+use atoll_cluster::metadata::homes::Homes;
+use atoll_cluster::metadata::quotas::Quotas;
+use atoll_cluster::rpc::PeerConnections;
+use atoll_cluster::rpc::request_handler::RequestHandlerSlot;
+use atoll_cluster::rpc::serve_rows::RowServer;
+use atoll_cluster::state::fenced_nodes::FencedNodes;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::local_replica::LocalReplica;
+use atoll_cluster::state::node_table::NodeTable;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::pauses::PauseTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::salvage::SalvageRequests;
+use atoll_core::model::consensus::{LocalMembership, ReplicationFactor};
+use atoll_core::model::ids::{Incarnation, NodeId, Zone};
+use atoll_core::model::time::hlc::{Hlc, HybridClock};
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::supervision::Supervisor;
+use atoll_runtime::telemetry::violations::Violations;
+use atoll_storage::Database;
+use parking_lot::Mutex;
+
+use crate::multiraft::client::NodeClient;
+use crate::multiraft::commit_index::CommitIndexQueue;
+use crate::multiraft::consensus::Consensus;
+use crate::multiraft::departures::ReplicaTeardowns;
+use crate::multiraft::directory::GroupDirectory;
+use crate::multiraft::disk::DiskWatch;
+use crate::multiraft::divergence::Salvager;
+use crate::multiraft::dropping::ReplicaDropper;
+use crate::multiraft::elections::LeaderElections;
+use crate::multiraft::group_partitions::GroupPartitions;
+use crate::multiraft::heartbeats::Heartbeats;
+use crate::multiraft::leaders::Leaders;
+use crate::multiraft::leases::Leases;
+use crate::multiraft::log_upkeep::{LogPurger, LogUpkeep};
+use crate::multiraft::lost_quorum::QuorumRecovery;
+use crate::multiraft::membership::NodeMembership;
+use crate::multiraft::node_health::HealthPoller;
+use crate::multiraft::outdated::OutdatedReplicas;
+use crate::multiraft::pauses::PauseSync;
+use crate::multiraft::peers::GroupEndpoints;
+use crate::multiraft::read_index::ReadIndex;
+use crate::multiraft::rebuilding::Rebuilder;
+use crate::multiraft::reconcile::Reconciler;
+use crate::multiraft::recovery::RecoverySurveyor;
+use crate::multiraft::router::Router;
+use crate::multiraft::runner::GroupRunners;
+use crate::multiraft::running::RunningGroups;
+use crate::multiraft::service::GroupService;
+use crate::multiraft::split::Splitter;
+use crate::multiraft::tasks::{GroupTasks, RaftHandles};
+use crate::multiraft::ticker::Ticker;
+use crate::multiraft::transfers::LeadershipTransfers;
+use crate::multiraft::transport::RaftTransport;
+use crate::multiraft::voting::Voting;
+use crate::multiraft::writes::LeaderWrites;
+use crate::partition::PartitionHandle;
+
+/// The settings and node-wide handles from which the components are created.
+pub struct RaftParts {
+    pub identity: NodeIdentity,
+    pub local: Arc<LocalMembership>,
+    pub local_replica: Arc<LocalReplica>,
+    /// Target number of voters per group.
+    pub factor: ReplicationFactor,
+    /// Configured nodes in the region and their zones.
+    pub configured: BTreeMap<NodeId, Option<Zone>>,
+    /// Persisted closed timestamp floor.
+    pub floor: Hlc,
+    /// Lower bound for a new incarnation number. Lower numbers may have been used before this node
+    /// started.
+    pub earliest_incarnation: Incarnation,
+    /// Whether to start a new incarnation even if the other nodes confirm that this node's state is
+    /// current.
+    pub forces_new_incarnation: bool,
+    /// Number of applied entries that each Raft log retains per partition.
+    pub retained_entries: u64,
+    pub supervisor: Supervisor,
+    pub connections: PeerConnections,
+    pub rows: RowServer,
+    pub handles: Arc<[PartitionHandle]>,
+    pub database: Database,
+    pub clock: Arc<ClusterClock>,
+    pub hybrid_clock: Arc<HybridClock>,
+    pub entropy: Arc<dyn Entropy>,
+    pub nodes: Arc<NodeTable>,
+    pub groups: Arc<GroupTable>,
+    pub table: Arc<PartitionTable>,
+    pub peers: Arc<PeerRegions>,
+    pub fenced: Arc<FencedNodes>,
+    pub pauses: Arc<PauseTable>,
+    pub salvage: Arc<SalvageRequests>,
+    pub quotas: Arc<Quotas>,
+    pub homes: Arc<Homes>,
+    pub health: Arc<HealthMonitor>,
+    pub conditions: Arc<Conditions>,
+    pub scrub: Arc<ScrubState>,
+    pub violations: Arc<Violations>,
+    pub peer_handler: Arc<RequestHandlerSlot>,
+}
+
+impl RaftParts {
+    /// Creates the components without starting them. Each depends only on earlier components.
+    #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
+    pub fn build(self) -> GroupTasks {
+        let (identity, layout) = (self.identity, self.groups.layout());
+        let consensus = Arc::new(Consensus::new(
+            &identity,
+            Arc::clone(&self.clock),
+            &self.local,
+            self.factor,
+            self.configured,
+            self.floor,
+            layout,
+        ));
+        let running = Arc::new(RunningGroups::default());
+        let log_purger = LogPurger(Arc::clone(&running));
+        let departures = Arc::new(ReplicaTeardowns::new(layout));
+        let commit_indexes = Arc::new(CommitIndexQueue::default());
+        let client = Arc::new(NodeClient {
+            connections: self.connections,
+            nodes: Arc::clone(&self.nodes),
+        });
+        let disk = Arc::new(DiskWatch {
+            region: identity.region,
+            health: Arc::clone(&self.health),
+            committer: Arc::clone(&self.database.committer),
+            was_stalled: false.into(),
+        });
+        let partitions = Arc::new(GroupPartitions {
+            handles: Arc::clone(&self.handles),
+            groups: Arc::clone(&self.groups),
+            table: Arc::clone(&self.table),
+            quotas: self.quotas,
+            store: Arc::clone(&self.database.store),
+        });
+
+        let voting = Arc::new(Voting {
+            consensus: Arc::clone(&consensus),
+            departures: Arc::clone(&departures),
+        });
+        let leases = Arc::new(Leases {
+            consensus: Arc::clone(&consensus),
+            partitions: Arc::clone(&partitions),
+            nodes: Arc::clone(&self.nodes),
+        });
+        self.groups
+            .set_oracle(Box::new(Arc::<Leases>::downgrade(&leases)));
+        let leaders = Arc::new(Leaders {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            partitions: Arc::clone(&partitions),
+            disk: Arc::clone(&disk),
+            transition: Mutex::default(),
+        });
+        let heartbeats = Arc::new(Heartbeats {
+            consensus: Arc::clone(&consensus),
+            leaders: Arc::clone(&leaders),
+            disk: Arc::clone(&disk),
+            nodes: Arc::clone(&self.nodes),
+            groups: Arc::clone(&self.groups),
+            table: Arc::clone(&self.table),
+            health: Arc::clone(&self.health),
+            hybrid_clock: self.hybrid_clock,
+            committer: Arc::clone(&self.database.committer),
+        });
+        let transport = Arc::new(RaftTransport {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            client: Arc::clone(&client),
+            commit_indexes: Arc::clone(&commit_indexes),
+            partitions: Arc::clone(&partitions),
+            scrub: self.scrub,
+        });
+        let elections = Arc::new(LeaderElections {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            voting: Arc::clone(&voting),
+            leases: Arc::clone(&leases),
+            disk: Arc::clone(&disk),
+        });
+        let transfers = Arc::new(LeadershipTransfers {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            client: Arc::clone(&client),
+            leaders: Arc::clone(&leaders),
+            elections: Arc::clone(&elections),
+            health: Arc::clone(&self.health),
+            partitions: Arc::clone(&partitions),
+        });
+        let logs = LogUpkeep {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            client: Arc::clone(&client),
+            partitions: Arc::clone(&partitions),
+            compactions: BTreeMap::new(),
+            applied_at_last_check: BTreeMap::new(),
+        };
+        let surveyor = Arc::new(RecoverySurveyor {
+            departures: Arc::clone(&departures),
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            client: Arc::clone(&client),
+            partitions: Arc::clone(&partitions),
+            nodes: Arc::clone(&self.nodes),
+            earliest_incarnation: self.earliest_incarnation,
+            continuity: Arc::clone(&self.local_replica.continuity),
+            forces_new_incarnation: self.forces_new_incarnation,
+            boot_id: identity.boot_id,
+        });
+        let directory = Arc::new(GroupDirectory {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            client: Arc::clone(&client),
+            partitions: Arc::clone(&partitions),
+            leases: Arc::clone(&leases),
+        });
+        let reconciler = Arc::new(Reconciler {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            directory: Arc::clone(&directory),
+            partitions: Arc::clone(&partitions),
+            database: self.database.clone(),
+        });
+        let salvager = Arc::new(Salvager {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            client: Arc::clone(&client),
+            departures: Arc::clone(&departures),
+            groups: Arc::clone(&self.groups),
+            table: Arc::clone(&self.table),
+            salvage: self.salvage,
+            conditions: self.conditions,
+        });
+        let outdated = Arc::new(OutdatedReplicas {
+            consensus: Arc::clone(&consensus),
+            client: Arc::clone(&client),
+            directory: Arc::clone(&directory),
+            partitions: Arc::clone(&partitions),
+            stalls: Mutex::default(),
+        });
+        let dropper = Arc::new(ReplicaDropper {
+            outdated: Arc::clone(&outdated),
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            departures: Arc::clone(&departures),
+            directory: Arc::clone(&directory),
+            salvager: Arc::clone(&salvager),
+            partitions: Arc::clone(&partitions),
+            database: self.database.clone(),
+        });
+        let rebuilder = Arc::new(Rebuilder {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            departures: Arc::clone(&departures),
+            partitions: Arc::clone(&partitions),
+            database: self.database.clone(),
+        });
+
+        let router = Arc::new(Router {
+            consensus: Arc::clone(&consensus),
+            client: Arc::clone(&client),
+            groups: Arc::clone(&self.groups),
+        });
+        let reads = Arc::new(ReadIndex {
+            local_node: consensus.local_id.node,
+            router: Arc::clone(&router),
+            client: Arc::clone(&client),
+            leases: Arc::clone(&leases),
+            running: Arc::clone(&running),
+            commit_indexes,
+            groups: Arc::clone(&self.groups),
+            table: Arc::clone(&self.table),
+        });
+        let writes = Arc::new(LeaderWrites {
+            consensus: Arc::clone(&consensus),
+            router: Arc::clone(&router),
+            client: Arc::clone(&client),
+            reads: Arc::clone(&reads),
+            handles: self.handles,
+            groups: Arc::clone(&self.groups),
+            table: Arc::clone(&self.table),
+            homes: self.homes,
+        });
+        let membership = Arc::new(NodeMembership {
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            router: Arc::clone(&router),
+            client: Arc::clone(&client),
+            reads: Arc::clone(&reads),
+            directory: Arc::clone(&directory),
+            nodes: Arc::clone(&self.nodes),
+            groups: Arc::clone(&self.groups),
+            fenced: Arc::clone(&self.fenced),
+            database: self.database.clone(),
+            is_initial_member: !self.local.initial_members.is_empty(),
+        });
+        let recovery = Arc::new(QuorumRecovery {
+            local_replica: Arc::clone(&self.local_replica),
+            database: self.database.clone(),
+            consensus: Arc::clone(&consensus),
+            running: Arc::clone(&running),
+            client: Arc::clone(&client),
+            surveyor: Arc::clone(&surveyor),
+            rebuilder: Arc::clone(&rebuilder),
+            groups: Arc::clone(&self.groups),
+            fenced: self.fenced,
+            peers: self.peers,
+            clock: Arc::clone(&self.clock),
+            entropy: Arc::clone(&self.entropy),
+        });
+
+        let service = GroupService {
+            outdated,
+            consensus: Arc::clone(&consensus),
+            transport: Arc::clone(&transport),
+            reads: Arc::clone(&reads),
+            writes: Arc::clone(&writes),
+            membership: Arc::clone(&membership),
+            transfers: Arc::clone(&transfers),
+            surveyor: Arc::clone(&surveyor),
+            recovery: Arc::clone(&recovery),
+            salvager,
+            directory,
+            disk,
+            table: self.table,
+            pauses: Arc::clone(&self.pauses),
+            violations: self.violations,
+            peer_handler: self.peer_handler,
+        };
+        let runners = Arc::new(GroupRunners {
+            identity,
+            local: self.local,
+            retained_entries: self.retained_entries,
+            running,
+            voting,
+            transport: Arc::clone(&transport),
+            leaders: Arc::clone(&leaders),
+            departures: Arc::clone(&departures),
+            dropper: Arc::clone(&dropper),
+            rebuilder,
+            partitions,
+            database: self.database.clone(),
+            entropy: self.entropy,
+            supervisor: self.supervisor.unnamed_subtree(),
+            subtrees: Mutex::default(),
+            instances: Mutex::default(),
+        });
+        let splitter = Splitter {
+            consensus: Arc::clone(&consensus),
+            runners: Arc::clone(&runners),
+            departures,
+            groups: self.groups,
+            database: self.database,
+        };
+        GroupTasks {
+            region: identity.region,
+            supervisor: self.supervisor,
+            endpoints: Arc::new(GroupEndpoints {
+                consensus,
+                heartbeats: Arc::clone(&heartbeats),
+                service,
+                rows: self.rows,
+            }),
+            runners,
+            health_poller: Arc::new(HealthPoller {
+                client: Arc::clone(&client),
+                nodes: Arc::clone(&self.nodes),
+                health: self.health,
+                clock: self.clock,
+            }),
+            ticker: Ticker {
+                transfers: Arc::clone(&transfers),
+                leaders,
+                membership: Arc::clone(&membership),
+                reconciler,
+                surveyor: Arc::clone(&surveyor),
+                elections,
+                heartbeats,
+                leases,
+                logs,
+                rounds: 0,
+            },
+            pause_sync: PauseSync {
+                client: Arc::clone(&client),
+                nodes: self.nodes,
+                changed: self.pauses.subscribe(),
+                pauses: self.pauses,
+                synced: BTreeMap::new(),
+            },
+            handles: RaftHandles {
+                router,
+                client,
+                reads,
+                writes,
+                membership,
+                recovery,
+                logs: log_purger,
+            },
+            splitter,
+            surveyor,
+            transport,
+            transfers,
+            dropper,
+        }
+    }
+}

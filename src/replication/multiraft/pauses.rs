@@ -1,0 +1,70 @@
+//! Propagates the pause state of cross-region links, as set by an operator, to all nodes in the
+//! region (decision 0018). Nodes exchange the state on every new connection and after every change.
+//! A node that was offline therefore catches up from the first peer it connects to.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::state::node_table::NodeTable;
+use atoll_cluster::state::pauses::PauseTable;
+use atoll_core::format::group::{GroupRequest, GroupResponse};
+use atoll_core::model::ids::NodeId;
+use atoll_runtime::supervision::{Activity, Failure, Next, Worker};
+use futures_util::future::join_all;
+use tokio::sync::watch;
+
+use crate::multiraft::client::NodeClient;
+
+/// Timeout for exchanging the link pause state with one node.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Connection number and pause state version of the last successful exchange with a node.
+type SyncedVersion = (u64, u64);
+
+/// The worker that keeps the pause state in sync across the region.
+#[derive(Clone)]
+pub(super) struct PauseSync {
+    pub(super) client: Arc<NodeClient>,
+    pub(super) nodes: Arc<NodeTable>,
+    pub(super) pauses: Arc<PauseTable>,
+    pub(super) changed: watch::Receiver<u64>,
+    pub(super) synced: BTreeMap<NodeId, SyncedVersion>,
+}
+
+impl Worker for PauseSync {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let version = *self.changed.borrow_and_update();
+        let exchanges: Vec<_> = self
+            .nodes
+            .ids()
+            .map(|node| self.exchange(node, version))
+            .collect();
+        let exchanged = join_all(exchanges).await;
+        self.synced.extend(exchanged.into_iter().flatten());
+        Ok(Next::Scheduled)
+    }
+
+    async fn notified(&mut self) {
+        // The channel stays open, because `self.pauses` owns the sender.
+        let _ = self.changed.changed().await;
+    }
+}
+
+impl PauseSync {
+    /// Exchanges the pause state with `node`. Returns `None` if the node is already in sync or does
+    /// not respond.
+    async fn exchange(&self, node: NodeId, version: u64) -> Option<(NodeId, SyncedVersion)> {
+        let current = (self.nodes.outbound_number(&node)?, version);
+        if self.synced.get(&node) == Some(&current) {
+            return None;
+        }
+        let request = GroupRequest::Pauses(self.pauses.all());
+        let call = self.client.call_node(node, &request, TIMEOUT);
+        let Ok(GroupResponse::Pauses(known)) = call.await else {
+            return None;
+        };
+        self.pauses.merge(known);
+        Some((node, current))
+    }
+}

@@ -1,0 +1,261 @@
+//! Serves connections within the region: heartbeats, bootstrap and, after that, Raft group
+//! requests.
+//!
+//! A node sends heartbeats on its outbound connections and acknowledges them on its inbound
+//! connections (decision 0018).
+
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use atoll_cluster::rpc::error::{ConnectionError, HandlerError};
+use atoll_cluster::rpc::serve_rows::RowServer;
+use atoll_cluster::rpc::streams::{check_partitions_exist, next, unexpected};
+use atoll_cluster::rpc::{PeerService, query};
+use atoll_cluster::state::node_table::NodeTable;
+use atoll_core::format::codec::DecodeError;
+use atoll_core::format::group::GroupResponse;
+use atoll_core::format::heartbeat::NodeHeartbeat;
+use atoll_core::format::messages::{Introduction, Message};
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::consensus::Layout;
+use atoll_core::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
+use atoll_core::model::ids::{NodeId, PartitionCount, PartitionId};
+use atoll_runtime::env::clock::Clock;
+use atoll_runtime::env::error_chain;
+use atoll_runtime::env::link::{Connection, FrameReceiver, FrameSender, Stream};
+use bytes::Bytes;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::multiraft::bootstrap::{BootstrapHandle, BootstrapQueries};
+use crate::multiraft::consensus::Consensus;
+use crate::multiraft::heartbeats::Heartbeats;
+use crate::multiraft::service::GroupService;
+
+/// Peer service for the other nodes in the local region.
+pub struct RegionPeers {
+    clock: Arc<dyn Clock>,
+    nodes: Arc<NodeTable>,
+    partitions: PartitionCount,
+    bootstrap: BootstrapHandle,
+    /// Set once the region is bootstrapped and the local groups exist.
+    groups: OnceLock<Arc<GroupEndpoints>>,
+}
+
+/// The components that serve the other nodes after the bootstrap.
+pub(super) struct GroupEndpoints {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) heartbeats: Arc<Heartbeats>,
+    pub(super) service: GroupService,
+    pub(super) rows: RowServer,
+}
+
+/// Unregisters an inbound connection when its session ends.
+struct InboundGuard<'a> {
+    nodes: &'a NodeTable,
+    node: NodeId,
+    number: u64,
+}
+
+impl Drop for InboundGuard<'_> {
+    fn drop(&mut self) {
+        self.nodes.clear_inbound(&self.node, self.number);
+    }
+}
+
+impl RegionPeers {
+    /// Creates the service and its queue of bootstrap queries. The region need not be bootstrapped
+    /// yet. `nodes` must list the peers that the service handles.
+    pub fn open(
+        clock: Arc<dyn Clock>,
+        nodes: Arc<NodeTable>,
+        partitions: PartitionCount,
+    ) -> (Arc<Self>, BootstrapQueries) {
+        let (bootstrap, queries) = BootstrapHandle::open();
+        let peers = Self {
+            clock,
+            nodes,
+            partitions,
+            bootstrap,
+            groups: OnceLock::new(),
+        };
+        (Arc::new(peers), queries)
+    }
+
+    /// Starts routing requests to the groups after the bootstrap. Later calls have no effect.
+    pub(super) fn set_groups(&self, groups: Arc<GroupEndpoints>) {
+        let _ = self.groups.set(groups);
+    }
+
+    fn groups(&self) -> Option<&GroupEndpoints> {
+        self.groups.get().map(Arc::as_ref)
+    }
+
+    async fn send_heartbeats(
+        &self,
+        node: NodeId,
+        sender: &mut dyn FrameSender,
+    ) -> Result<Infallible, ConnectionError> {
+        let mut heartbeats = interval(Duration::from_millis(HEARTBEAT_INTERVAL_MS));
+        // Catching up on missed ticks would only send duplicate heartbeats.
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            heartbeats.tick().await;
+            let payload = self.groups().map(|groups| groups.heartbeats.build_heartbeat());
+            let heartbeat = Arc::new(NodeHeartbeat {
+                number: self.nodes.next_number(&node),
+                clock: self.clock.now(),
+                ..payload.unwrap_or_default()
+            });
+            self.nodes
+                .record_send(&node, self.clock.tick(), Arc::clone(&heartbeat));
+            sender.send(Message::NodeHeartbeat(heartbeat).encode()).await?;
+        }
+    }
+
+    async fn receive_acknowledgements(
+        &self,
+        node: NodeId,
+        receiver: &mut dyn FrameReceiver,
+    ) -> Result<Infallible, ConnectionError> {
+        loop {
+            match next(receiver, "an acknowledgement").await? {
+                Message::AcknowledgeHeartbeat(acknowledgement) => {
+                    let partitions = acknowledgement
+                        .except
+                        .iter()
+                        .flat_map(|group| [group.first, group.last]);
+                    check_partitions_exist("an acknowledgement", partitions, self.partitions)?;
+                    self.nodes.acknowledge(&node, &acknowledgement)?;
+                }
+                other => return Err(unexpected(&other, "an acknowledgement")),
+            }
+        }
+    }
+
+    async fn handle_heartbeat(
+        &self,
+        node: NodeId,
+        heartbeat: Arc<NodeHeartbeat>,
+        sender: &mut dyn FrameSender,
+    ) -> Result<(), ConnectionError> {
+        check_partitions_exist(
+            "a heartbeat",
+            heartbeat.leads.keys().map(|group| group.last),
+            self.partitions,
+        )?;
+        let layout = Layout::new(self.partitions, heartbeat.level);
+        if heartbeat
+            .leads
+            .keys()
+            .any(|group| layout.group_of(group.last) != *group)
+        {
+            return Err(
+                DecodeError::new("a heartbeat", "it refers to a Raft group that does not exist").into(),
+            );
+        }
+        self.nodes
+            .on_heartbeat(&node, self.clock.tick(), Arc::clone(&heartbeat));
+        let acknowledgement = self
+            .groups()
+            .and_then(|groups| groups.heartbeats.on_heartbeat(node, &heartbeat));
+        if let Some(acknowledgement) = acknowledgement {
+            let frame = Message::AcknowledgeHeartbeat(acknowledgement).encode();
+            sender.send(frame).await?;
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl PeerService for RegionPeers {
+    async fn run_outbound(
+        &self,
+        remote: &Introduction,
+        connection: &Arc<dyn Connection>,
+        control: Stream,
+    ) -> Result<Infallible, ConnectionError> {
+        self.nodes.set_outbound(remote, Arc::clone(connection));
+        let Stream {
+            mut sender,
+            mut receiver,
+        } = control;
+        tokio::select! {
+            biased;
+            received = self.receive_acknowledgements(remote.node, receiver.as_mut()) => received,
+            sent = self.send_heartbeats(remote.node, sender.as_mut()) => sent,
+        }
+    }
+
+    fn on_outbound_error(&self, node: &PeerNode, error: &ConnectionError) {
+        self.nodes.clear_outbound(&node.node, &error_chain(error));
+    }
+
+    async fn run_inbound(
+        &self,
+        remote: &Introduction,
+        connection: &Arc<dyn Connection>,
+        mut control: Stream,
+    ) -> Result<Infallible, ConnectionError> {
+        let _accepted = InboundGuard {
+            nodes: &self.nodes,
+            node: remote.node,
+            number: self.nodes.set_inbound(remote, Arc::clone(connection)),
+        };
+        loop {
+            match next(control.receiver.as_mut(), "a heartbeat").await? {
+                Message::NodeHeartbeat(heartbeat) => {
+                    self.handle_heartbeat(remote.node, heartbeat, control.sender.as_mut())
+                        .await?;
+                }
+                other => return Err(unexpected(&other, "a heartbeat")),
+            }
+        }
+    }
+
+    async fn serve(
+        &self,
+        remote: &Introduction,
+        first: Message,
+        mut stream: Stream,
+    ) -> Result<(), ConnectionError> {
+        match first {
+            Message::StreamRequest(request) => match self.groups() {
+                Some(groups) => {
+                    query::respond(groups.service.execute_forwarded(remote.node, &request), stream).await;
+                }
+                // The caller may have stopped waiting.
+                None => drop(stream.sender.send(Message::Starting.encode()).await),
+            },
+            request @ (Message::GetRows { .. } | Message::GetDigest { .. }) => {
+                if let Some(groups) = self.groups() {
+                    groups.rows.serve(remote.region, request, &mut stream).await;
+                }
+            }
+            // A node that is shutting down or was rejected closes the stream without a response.
+            Message::GetBootstrap => {
+                if let Some(mut response) = self.bootstrap.handle_query(remote.member()).await {
+                    let members = self.groups().map(|groups| groups.consensus.members());
+                    response.members = members.unwrap_or_default();
+                    // A canceled request is no reason to close the connection.
+                    let _ = stream.sender.send(Message::Bootstrap(response).encode()).await;
+                }
+            }
+            other => return Err(unexpected(&other, "a request")),
+        }
+        Ok(())
+    }
+
+    async fn handle_call(
+        &self,
+        from: NodeId,
+        partition: PartitionId,
+        body: Bytes,
+    ) -> Result<Bytes, HandlerError> {
+        match self.groups() {
+            Some(groups) => Box::pin(groups.service.handle_request(from, partition, body)).await,
+            None => Ok(GroupResponse::Starting.encode()),
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Detects stalls by reading from every Raft group, as a client would (decision 0107).
+//!
+//! Heartbeats can arrive although reads cannot complete: an election may never finish, the leader
+//! may be unreachable from only this node, or the local replica may have stopped applying entries.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_runtime::supervision::{Activity, Failure};
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use crate::multiraft::read_index::ReadIndex;
+
+/// Duration of a read at which the node is stalled: twice the default request timeout.
+const STALL_SECONDS: u32 = 10;
+/// Duration above which a request is slow: the default request timeout.
+const SLOW_SECONDS: u32 = 5;
+/// Number of consecutive slow probes at which the node is stalled.
+const SLOW_PROBES_MAX: u32 = 3;
+
+/// Reports to the health monitor whether requests can complete in time on this node.
+pub(super) struct ProgressProbe {
+    pub(super) reads: Arc<ReadIndex>,
+    pub(super) health: Arc<HealthMonitor>,
+    /// Number of consecutive slow probes.
+    pub(super) slow_probes: AtomicU32,
+}
+
+impl ProgressProbe {
+    pub(super) async fn probe(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let mut reads = Vec::new();
+        for group in self.reads.groups.layout().groups() {
+            reads.push(self.reads.catch_up_with_leader(group.first));
+        }
+        // A read fails only after a lost quorum or a removal, which have their own health checks.
+        let seconds = seconds_to_complete(join_all(reads)).await;
+        let leases = &self.reads.leases;
+        let round_trip_ms = leases.nodes.quorum_round_trip_ms(leases.consensus.now());
+        let seconds = seconds.map(|seconds| write_seconds(seconds, round_trip_ms));
+        if let Some(seconds) = seconds.filter(|seconds| *seconds <= SLOW_SECONDS) {
+            self.slow_probes.store(0, Ordering::Relaxed);
+            // A result in the last second does not end a stall, so that a slow node does not flap.
+            if seconds < SLOW_SECONDS {
+                self.health.set_requests_stalled(false);
+            }
+        } else if seconds.is_none() || self.slow_probes.fetch_add(1, Ordering::Relaxed) + 1 >= SLOW_PROBES_MAX
+        {
+            self.health.set_requests_stalled(true);
+        }
+        Ok(())
+    }
+}
+
+/// Estimates the duration of a write from that of a read. A write can take two more round trips,
+/// because it waits for the previous batch and for the replication request that is in flight.
+fn write_seconds(read_seconds: u32, round_trip_ms: u64) -> u32 {
+    let queued_seconds = round_trip_ms.saturating_mul(2) / 1000;
+    read_seconds.saturating_add(u32::try_from(queued_seconds).unwrap_or(u32::MAX))
+}
+
+/// Returns the duration of `work`, rounded up, or `None` after [`STALL_SECONDS`]. A pause of the
+/// whole process counts as one second.
+async fn seconds_to_complete(work: impl Future) -> Option<u32> {
+    let mut work = std::pin::pin!(work);
+    for seconds in 1..=STALL_SECONDS {
+        if timeout(Duration::from_secs(1), work.as_mut()).await.is_ok() {
+            return Some(seconds);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{advance, sleep};
+
+    use super::*;
+
+    #[test]
+    fn round_trips_that_only_reads_can_afford_are_slow() {
+        assert!(write_seconds(1, 1) < SLOW_SECONDS);
+        assert!(write_seconds(3, 900) < SLOW_SECONDS);
+        assert!(write_seconds(3, 2000) > SLOW_SECONDS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn process_pause_is_not_a_stall() {
+        let read = || seconds_to_complete(sleep(Duration::from_millis(60_500)));
+        assert_eq!(read().await, None);
+        let (seconds, ()) = tokio::join!(read(), advance(Duration::from_secs(60)));
+        assert_eq!(seconds, Some(2));
+    }
+}

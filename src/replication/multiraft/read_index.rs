@@ -1,0 +1,164 @@
+//! Linearizable reads on any replica, using the leader's read index (Ongaro 2014, section 6.4).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
+use atoll_core::format::group::{GroupRequest, GroupResponse};
+use atoll_core::model::consensus::GroupId;
+use atoll_core::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
+use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{NodeId, PartitionId};
+use atoll_core::model::limits;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+
+use crate::multiraft::client::NodeClient;
+use crate::multiraft::commit_index::CommitIndexQueue;
+use crate::multiraft::leases::Leases;
+use crate::multiraft::router::{LEADER_RETRY_DELAY, Router};
+use crate::multiraft::running::RunningGroups;
+use crate::raft::{Group, GroupRpcError};
+
+/// Brings a local replica up to date with its leader.
+pub struct ReadIndex {
+    pub(super) local_node: NodeId,
+    pub(super) router: Arc<Router>,
+    pub(super) client: Arc<NodeClient>,
+    pub(super) leases: Arc<Leases>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) commit_indexes: Arc<CommitIndexQueue>,
+    pub(super) groups: Arc<GroupTable>,
+    pub(super) table: Arc<PartitionTable>,
+}
+
+impl ReadIndex {
+    /// Waits until `index` is applied locally or this node no longer holds the replica. Callers
+    /// must therefore check that the replica exists, both before and after reading from it.
+    ///
+    /// For the region group, always waits until `index` is applied. Every node needs that replica,
+    /// so its readers do not check that it exists.
+    pub async fn wait_applied(&self, partition: PartitionId, index: RaftIndex) {
+        let is_droppable = partition != SYSTEM_PARTITION;
+        let is_applied = |view: &PartitionView| {
+            view.raft_applied >= index || (is_droppable && !self.groups.holds(partition))
+        };
+        self.table.wait_until(partition, is_applied).await;
+    }
+
+    /// Waits until local reads of the partition reflect every request that completed in the region
+    /// before this call. Fails immediately if no quorum is reachable. The caller must apply a
+    /// timeout.
+    pub async fn catch_up_with_leader(&self, partition: PartitionId) -> Result<(), RequestError> {
+        loop {
+            let leader = self.router.leader_of(partition).await?;
+            let index = if leader == self.local_node {
+                self.read_index(partition).await.ok()
+            } else {
+                self.fetch_read_index(leader, partition).await
+            };
+            if let Some(index) = index {
+                self.wait_applied(partition, index).await;
+                if partition == SYSTEM_PARTITION {
+                    self.groups.mark_configurations_current();
+                }
+                return Ok(());
+            }
+            tokio::time::sleep(LEADER_RETRY_DELAY).await;
+        }
+    }
+
+    async fn fetch_read_index(&self, leader: NodeId, partition: PartitionId) -> Option<RaftIndex> {
+        let timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+        let call = self
+            .client
+            .call_group(leader, partition, &GroupRequest::ReadIndex, timeout);
+        // Stop waiting for a hung leader once it is replaced, so that the read can retry on the new
+        // leader.
+        match self.router.while_leading(partition, leader, call).await? {
+            Ok(GroupResponse::ReadAt(index)) => Some(index),
+            _ => None,
+        }
+    }
+
+    /// Returns the index that must be applied before serving a linearizable read: the highest index
+    /// that any node in the region may have applied. Confirms leadership by lease or quorum, and
+    /// fails if this node is not the leader.
+    ///
+    /// The result accounts for commit indexes sent to followers, because a follower may expose
+    /// those entries to clients before the leader has applied them. It is the index of an entry
+    /// that concerns the partition, because other entries do not advance its applied index.
+    pub(super) async fn read_index(&self, partition: PartitionId) -> Result<RaftIndex, GroupRpcError> {
+        let is_serving = self.groups.leads_group(partition);
+        let group = self.running.of(partition).filter(|_| is_serving);
+        let group = group.ok_or_else(|| GroupRpcError("this node does not lead the partition".to_owned()))?;
+        // Read the index before checking the lease, so that the lease covers the read.
+        let mut index = group.announced_commit_index();
+        if !self.leases.holds_lease(partition) {
+            index = Box::pin(self.confirm_without_lease(&group, partition)).await?;
+        }
+        let dispatched = group.wait_dispatched(partition, index).await?;
+        Ok(dispatched.max(self.applied(partition)))
+    }
+
+    /// Obtains a read index from a quorum, or from the lease if the lease returns first. Fails early
+    /// if another node leads or too few nodes are reachable.
+    async fn confirm_without_lease(
+        &self,
+        group: &Group,
+        partition: PartitionId,
+    ) -> Result<RaftIndex, GroupRpcError> {
+        let leader = self.groups.view(partition).leader;
+        let mut round = std::pin::pin!(group.read_index());
+        let interval = Duration::from_millis(HEARTBEAT_INTERVAL_MS);
+        loop {
+            if let Ok(confirmed) = tokio::time::timeout(interval, round.as_mut()).await {
+                return confirmed;
+            }
+            let has_quorum = self.router.consensus.lost_majority(partition).is_none();
+            let view = self.groups.view(partition);
+            if !has_quorum || !view.is_serving || view.leader != leader {
+                return Err(GroupRpcError("the leadership changed during the read".to_owned()));
+            }
+            let announced = group.announced_commit_index();
+            if self.leases.holds_lease(partition) {
+                return Ok(announced);
+            }
+        }
+    }
+
+    fn applied(&self, partition: PartitionId) -> RaftIndex {
+        self.table.read(partition, |view| view.raft_applied)
+    }
+
+    fn group_of(&self, partition: PartitionId) -> GroupId {
+        self.groups.layout().group_of(partition)
+    }
+
+    pub(super) async fn handle_read_index(&self, from: NodeId, partition: PartitionId) -> GroupResponse {
+        if self.groups.leader(partition) != Some(self.local_node) {
+            return GroupResponse::NotLeader(self.groups.leader(partition));
+        }
+        let Ok(index) = self.read_index(partition).await else {
+            return GroupResponse::NotLeader(None);
+        };
+        self.expedite(from, partition, index);
+        GroupResponse::ReadAt(index)
+    }
+
+    /// Replicates the next entry of the partition's group to `node` without batching delays. Used
+    /// when that node has forwarded a write and will wait until it has applied the write locally.
+    pub fn expedite_next_entry(&self, node: NodeId, partition: PartitionId) {
+        if let Some(group) = self.running.of(partition) {
+            self.expedite(node, partition, RaftIndex(group.dispatched_index().0 + 1));
+        }
+    }
+
+    /// Replicates the entry at `index` to `node` without batching delays, because that node is
+    /// about to wait for it. Called on the group's leader.
+    pub fn expedite(&self, node: NodeId, partition: PartitionId, index: RaftIndex) {
+        self.commit_indexes
+            .expedite(node, self.group_of(partition), index);
+    }
+}

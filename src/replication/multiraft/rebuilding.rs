@@ -1,0 +1,108 @@
+//! Rebuilds a local Raft group that has lost its quorum, with this node as the only voter
+//! (decision 0067).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_core::model::consensus::GroupId;
+use atoll_core::model::consensus::lost_quorum::Rebuild;
+use atoll_core::model::limits;
+use atoll_runtime::env::store::{Durability, StoreError};
+use atoll_storage::Database;
+use atoll_storage::group_rebuild::rebuild_group;
+use atoll_storage::partition::SnapshotError;
+use tokio::time::sleep;
+
+use crate::multiraft::consensus::Consensus;
+use crate::multiraft::departures::ReplicaTeardowns;
+use crate::multiraft::dropping::wait_for_store;
+use crate::multiraft::group_partitions::GroupPartitions;
+use crate::multiraft::group_state::GroupRecoveryState;
+use crate::multiraft::running::RunningGroups;
+
+/// Interval between checks for the completion of a rebuild.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Schedules and executes rebuilds.
+pub(super) struct Rebuilder {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) departures: Arc<ReplicaTeardowns>,
+    pub(super) partitions: Arc<GroupPartitions>,
+    pub(super) database: Database,
+}
+
+impl Rebuilder {
+    /// Stops a group so that its runner calls [`Self::run_pending`], and waits until the rebuild is
+    /// durable. The caller must apply a timeout. A scheduled rebuild continues after cancellation.
+    pub(super) async fn rebuild(&self, group: GroupId, rebuild: Rebuild) -> Result<(), String> {
+        let changed = || format!("Raft group {group} has changed since the plan was computed");
+        let raft = self.running.get(group).ok_or_else(changed)?;
+        let report = raft.report().await.ok_or_else(changed)?;
+        if rebuild.epoch.leader != self.consensus.local_id
+            || report.last_log.map(|(term, ..)| term) != rebuild.last_term
+        {
+            return Err(changed());
+        }
+        let is_scheduled = self.departures.update(group, |departure| {
+            let is_idle = !departure.is_leaving && departure.rebuild.is_none();
+            if is_idle {
+                // The leader from which the replica had diverged is lost.
+                (departure.rebuild, departure.divergence) = (Some(Arc::new(rebuild)), None);
+            }
+            is_idle
+        });
+        if is_scheduled != Some(true) {
+            return Err(changed());
+        }
+        tokio::spawn(async move { raft.stop().await });
+        while self.departures.rebuild(group).is_some() {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Executes the scheduled rebuild of a stopped group, if there is one.
+    ///
+    /// # Cancel safety
+    /// A canceled call must be repeated before the group starts, or for each child after a split.
+    pub(super) async fn run_pending(&self, group: GroupId) {
+        let Some(rebuild) = self.departures.rebuild(group) else {
+            return;
+        };
+        let region = self.consensus.region;
+        self.partitions.leave(group).await;
+        wait_for_store(&self.database, region).await;
+        while let Err(error) = self.write(group, Arc::clone(&rebuild)).await {
+            tracing::warn!(%region, %group, %error, "failed to rebuild the Raft group; retrying");
+            sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
+            wait_for_store(&self.database, region).await;
+        }
+        // The new incarnation makes the survey after a restart unnecessary.
+        self.consensus.lock().update(group, |group| {
+            group.recovery = GroupRecoveryState {
+                is_finished: true,
+                ..GroupRecoveryState::default()
+            };
+        });
+        self.partitions.resume(group, false).await;
+        self.departures
+            .update(group, |departure| departure.rebuild = None);
+        self.partitions.counts().rebuilds.increment();
+        tracing::warn!(
+            %region, %group, term = rebuild.epoch.term, kept_through = %rebuild.keep_through,
+            "rebuilt a Raft group that had lost its quorum, with this node as the only voter"
+        );
+    }
+
+    async fn write(&self, group: GroupId, rebuild: Arc<Rebuild>) -> Result<(), SnapshotError> {
+        let read = self
+            .database
+            .run(move |store| rebuild_group(store, group, &rebuild));
+        if let Some(set) = read.await.map_err(|_| StoreError::Closed)?? {
+            let written = self.database.submit(set, Durability::Synced).await;
+            written.unwrap_or(Err(StoreError::Closed))?;
+        }
+        Ok(())
+    }
+}

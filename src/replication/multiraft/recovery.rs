@@ -1,0 +1,255 @@
+//! Runs the recovery protocol of [`atoll_core::model::consensus::recovery`] after a start, and reports
+//! this node's Raft state to other recovering nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::state::continuity::Continuity;
+use atoll_cluster::state::node_table::NodeTable;
+use atoll_core::format::group::{GroupRequest, GroupResponse, NodeRaftReport};
+use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::consensus::recovery::{
+    REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, RecoverySurvey, Rejoin, ReplicaReport, TORN_LOG_TIMEOUT_MS,
+};
+use atoll_core::model::consensus::{GroupId, MemberId};
+use atoll_core::model::ids::{Incarnation, NodeId};
+use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::supervision::{Activity, Failure};
+use futures_util::future::join_all;
+
+use crate::multiraft::client::NodeClient;
+use crate::multiraft::consensus::Consensus;
+use crate::multiraft::departures::ReplicaTeardowns;
+use crate::multiraft::group_partitions::GroupPartitions;
+use crate::multiraft::group_state::{GroupRecoveryState, GroupState};
+use crate::multiraft::running::RunningGroups;
+use crate::raft::Group;
+
+/// Interval between requests for the other nodes' Raft state while any group is still recovering.
+const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout for requesting one node's Raft state during recovery. An unresponsive node delays every
+/// round of requests by this much.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A group that is still recovering.
+struct Pending {
+    survey: RecoverySurvey,
+    /// Time at which reports from a majority of the voters first became available.
+    quorum_at: Option<Tick>,
+}
+
+/// Runs both sides of the survey with which a restarted node rejoins its groups.
+pub(super) struct RecoverySurveyor {
+    pub(super) departures: Arc<ReplicaTeardowns>,
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) running: Arc<RunningGroups>,
+    pub(super) client: Arc<NodeClient>,
+    pub(super) partitions: Arc<GroupPartitions>,
+    pub(super) nodes: Arc<NodeTable>,
+    /// Lower bound for a new incarnation number.
+    pub(super) earliest_incarnation: Incarnation,
+    pub(super) forces_new_incarnation: bool,
+    pub(super) continuity: Arc<Continuity>,
+    pub(super) boot_id: u64,
+}
+
+impl RecoverySurveyor {
+    /// Polls the other nodes for their Raft state until every group on this node has recovered.
+    pub(super) async fn recover(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
+        let (mut pending, mut restarted) = (self.pending_groups(BTreeMap::new()), 0);
+        while !pending.is_empty() {
+            tokio::time::sleep(SURVEY_INTERVAL).await;
+            let mut reachable = BTreeSet::new();
+            for node in self.survey(&pending.keys().copied().collect()).await {
+                reachable.extend(node.reachable);
+                for (id, report) in node.replicas {
+                    if let Some(group) = pending.get_mut(&id) {
+                        group.survey.insert(node.member, report);
+                    }
+                }
+            }
+            let decided = pending.iter_mut().filter_map(|(id, group)| {
+                let (rejoin, is_new) = self.decide(group, &reachable)?;
+                let (id, rejoined) = (*id, self.rejoin(*id, rejoin));
+                Some(async move { rejoined.await.then_some((id, is_new)) })
+            });
+            let finished = join_all(decided.collect::<Vec<_>>()).await;
+            for (id, is_new) in finished.into_iter().flatten() {
+                restarted += usize::from(is_new) * id.partition_count();
+            }
+            pending = self.pending_groups(pending);
+            let total = self.consensus.layout().groups().count() as u64;
+            activity.set_progress(total - pending.len() as u64, Some(total));
+        }
+        if restarted > 0 {
+            let region = self.consensus.region;
+            tracing::info!(
+                %region, partitions = restarted,
+                "starting a new incarnation: too few running nodes can confirm that this data directory is current"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns a survey for each current group that has not recovered, reusing those in `previous`.
+    /// Rejoining a recovered group could depose its leader and start a needless incarnation.
+    fn pending_groups(&self, mut previous: BTreeMap<GroupId, Pending>) -> BTreeMap<GroupId, Pending> {
+        let new = |group: &GroupState| {
+            let (survey, quorum_at) = (RecoverySurvey::new(self.consensus.local_id), None);
+            let pending = previous.remove(&group.id());
+            (group.id(), pending.unwrap_or(Pending { survey, quorum_at }))
+        };
+        let state = self.consensus.lock();
+        let recovering = state.groups().filter(|group| !group.recovery.is_finished);
+        recovering.map(new).collect()
+    }
+
+    /// Drops the requirement that a candidate must have the longest log reported during recovery,
+    /// because no such candidate has been elected. Committed entries in that log may be lost, so
+    /// the group moves to a new incarnation.
+    pub(super) async fn abandon_required_log(self: Arc<Self>, raft: Group) {
+        let group = raft.id();
+        let Some(report) = self.replica_report(group).await else {
+            return;
+        };
+        let mut survey = RecoverySurvey::new(self.consensus.local_id);
+        survey.insert(self.consensus.local_id, report);
+        let rejoin = Rejoin {
+            required_log: None,
+            ..self.start_incarnation(&survey)
+        };
+        if self.rejoin(group, rejoin).await {
+            tracing::warn!(
+                region = %self.consensus.region, %group,
+                "starting a new incarnation: the node with the longest Raft log has not been elected"
+            );
+        }
+    }
+
+    /// Collects reports on `groups` from this node and from every node that responds.
+    pub(super) async fn survey(&self, groups: &BTreeSet<GroupId>) -> Vec<NodeRaftReport> {
+        let request = &GroupRequest::Survey(groups.clone());
+        let requests = self.nodes.ids().map(|node| async move {
+            let call = self.client.call_node(node, request, SURVEY_TIMEOUT);
+            match call.await {
+                Ok(GroupResponse::Surveyed(report)) if report.member.node == node => Some(report),
+                _ => None,
+            }
+        });
+        let mut reports: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
+        reports.push(self.node_report(groups).await);
+        reports
+    }
+
+    /// Returns how to rejoin a group and whether that starts a new incarnation, or `None` while
+    /// more reports are needed.
+    fn decide(&self, group: &mut Pending, reachable: &BTreeSet<NodeId>) -> Option<(Rejoin, bool)> {
+        if let Some(rejoin) = group.survey.rejoin().filter(|_| !self.forces_new_incarnation) {
+            return Some((rejoin, false));
+        }
+        if !group.survey.has_quorum() {
+            return None;
+        }
+        let now = self.consensus.now();
+        let waited_ms = now.millis_since(*group.quorum_at.get_or_insert(now));
+        let is_suspect = self.continuity.is_suspect() && !self.forces_new_incarnation;
+        if is_suspect && waited_ms < TORN_LOG_TIMEOUT_MS && group.survey.missing_voters().next().is_some() {
+            return None;
+        }
+        let is_reachable = |voter: MemberId| reachable.contains(&voter.node);
+        if waited_ms < REPORT_TIMEOUT_MS && group.survey.missing_voters().any(is_reachable) {
+            return None;
+        }
+        Some((self.start_incarnation(&group.survey), true))
+    }
+
+    fn start_incarnation(&self, survey: &RecoverySurvey) -> Rejoin {
+        // One value per process, so that all groups choose the same incarnation.
+        survey.start_incarnation(self.earliest_incarnation, self.boot_id)
+    }
+
+    /// Stores the vote of `rejoin` and lets the node take part in the group. Returns false if the
+    /// vote could not be stored yet.
+    async fn rejoin(&self, group: GroupId, mut rejoin: Rejoin) -> bool {
+        let Some(raft) = self.running.get(group) else {
+            return false;
+        };
+        // Recovery would repair the loss that these two bugs cause, and hide them from the
+        // checkers.
+        let skipping = [
+            Mutation::SkipRecovery,
+            Mutation::ForgetVote,
+            Mutation::AppendBeforeSync,
+        ];
+        if skipping.into_iter().any(mutation::is_on) {
+            rejoin.required_log = None;
+        } else if !raft.raise_vote(rejoin.vote).await {
+            return false;
+        }
+        let mut state = self.consensus.lock();
+        let Some(group) = state.group_mut(group) else {
+            return false;
+        };
+        group.recovery = GroupRecoveryState {
+            is_finished: true,
+            required_log: rejoin.required_log,
+            blocked_since: None,
+        };
+        true
+    }
+
+    /// Returns the groups that have been leaderless for too long because no candidate's log reaches
+    /// the position required by recovery.
+    pub(super) fn blocked_groups(&self) -> Vec<Group> {
+        let now = self.consensus.now();
+        let is_overdue = |since: &mut Tick| now.millis_since(*since) >= REQUIRED_LOG_TIMEOUT_MS;
+        let mut state = self.consensus.lock();
+        let blocked = state.groups_mut().filter_map(|group| {
+            group.recovery.blocked_since.take_if(is_overdue)?;
+            Some(group.id())
+        });
+        let blocked: BTreeSet<GroupId> = blocked.collect();
+        drop(state);
+        self.running.select(&blocked)
+    }
+
+    /// Reports this node's Raft state for `groups` to a node that is recovering after a restart.
+    pub(super) async fn handle_survey(&self, from: NodeId, groups: &BTreeSet<GroupId>) -> GroupResponse {
+        // The node may have lost entries that it acknowledged. Marking it as not up to date makes
+        // the leader probe its log even if the group is idle.
+        let member = self.consensus.lock().member(from);
+        if let Some(member) = member {
+            for raft in self.running.select(groups) {
+                raft.on_commit_notice_result(member, RaftIndex(0), false);
+            }
+        }
+        GroupResponse::Surveyed(self.node_report(groups).await)
+    }
+
+    async fn node_report(&self, groups: &BTreeSet<GroupId>) -> NodeRaftReport {
+        let running = self.running.select(groups).into_iter();
+        let reports =
+            running.map(|raft| async move { Some((raft.id(), self.replica_report(raft.id()).await?)) });
+        NodeRaftReport {
+            member: self.consensus.local_id,
+            replicas: join_all(reports).await.into_iter().flatten().collect(),
+            reachable: self.consensus.reachable_peers(),
+        }
+    }
+
+    /// Returns the local replica's state for the recovery protocol, or `None` if the group is not
+    /// running on this node.
+    async fn replica_report(&self, group: GroupId) -> Option<ReplicaReport> {
+        let mut report = self.running.get(group)?.report().await?;
+        let in_vector = self.partitions.last_incarnation(group, self.consensus.region);
+        report.last_incarnation = report
+            .last_incarnation
+            .max(in_vector.unwrap_or(report.last_incarnation));
+        if self.departures.is_diverged(group) {
+            report.exclude_from_quorum();
+        }
+        Some(report)
+    }
+}

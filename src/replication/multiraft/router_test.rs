@@ -1,0 +1,163 @@
+//! Tests that a hung node, such as a frozen process, does not block requests that another node can
+//! serve.
+
+use atoll_cluster::rpc::PeerService as _;
+use atoll_cluster::rpc::test_kit::{RemoteEnd, connect_to, introduction};
+use atoll_core::format::messages::{CallRequest, CallResponse, Message};
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::consensus::raft::{RaftIndex, Term};
+use atoll_core::model::consensus::{LocalMembership, MemberId, ReplicationFactor};
+use atoll_core::model::ids::Incarnation;
+
+use super::*;
+use crate::multiraft::group_partitions::GroupPartitions;
+use crate::multiraft::leases::Leases;
+use crate::multiraft::peers::RegionPeers;
+use crate::multiraft::read_index::ReadIndex;
+use crate::test_kit::{P, TestNode, next_message};
+
+/// The first of three nodes, with the remote ends of its peer connections.
+struct CallingNode {
+    node: TestNode,
+    router: Arc<Router>,
+    peers: Vec<RemoteEnd>,
+}
+
+impl CallingNode {
+    async fn start() -> Self {
+        let node = TestNode::start(3, &[]).await;
+        let members = ["us-1", "us-2", "us-3"].map(|name| MemberId {
+            node: name.parse().unwrap(),
+            incarnation: Incarnation(1),
+        });
+        let membership = LocalMembership {
+            local: members[0],
+            replica: Incarnation::FIRST,
+            initial_members: members.into(),
+        };
+        let consensus = Consensus::new(
+            &node.handles.identity,
+            Arc::clone(&node.handles.clock),
+            &membership,
+            ReplicationFactor::for_region(None, members.len()).unwrap(),
+            members.iter().map(|member| (member.node, None)).collect(),
+            Hlc::ZERO,
+            node.handles.groups.layout(),
+        );
+        let region = node.handles.identity.region;
+        let peers = members[1..].iter().map(|member| PeerNode {
+            region,
+            node: member.node,
+        });
+        let (connections, peers) = connect_to(&peers.collect::<Vec<_>>()).await;
+        let nodes = Arc::clone(&node.handles.nodes);
+        let router = Arc::new(Router {
+            consensus: Arc::new(consensus),
+            client: Arc::new(NodeClient { connections, nodes }),
+            groups: Arc::clone(&node.handles.groups),
+        });
+        Self { node, router, peers }
+    }
+
+    fn reads(&self) -> ReadIndex {
+        let handles = &self.node.handles;
+        let partitions = Arc::new(GroupPartitions {
+            handles: Vec::new().into(),
+            groups: Arc::clone(&handles.groups),
+            table: Arc::clone(&handles.partitions),
+            quotas: Arc::clone(&handles.quotas),
+            store: Arc::clone(&handles.database.store),
+        });
+        ReadIndex {
+            local_node: handles.identity.node,
+            router: Arc::clone(&self.router),
+            client: Arc::clone(&self.router.client),
+            leases: Arc::new(Leases {
+                consensus: Arc::clone(&self.router.consensus),
+                partitions,
+                nodes: Arc::clone(&handles.nodes),
+            }),
+            running: Arc::default(),
+            commit_indexes: Arc::default(),
+            groups: Arc::clone(&handles.groups),
+            table: Arc::clone(&handles.partitions),
+        }
+    }
+
+    fn set_leader(&self, leader: &str, term: u64) {
+        let leader = Some((leader.parse().unwrap(), Term(term)));
+        let groups = &self.node.handles.groups;
+        groups.update(P, |view| view.leader = leader);
+    }
+}
+
+/// Receives the next small request sent to a node. Panics if none arrives promptly.
+async fn next_request(node: &mut RemoteEnd) -> CallRequest {
+    match next_message(&mut node.calls).await {
+        Some(Message::Requests(mut requests)) => requests.remove(0),
+        message => panic!("expected a request, got {message:?}"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_fails_over_to_new_leader_when_old_leader_hangs() {
+    let mut caller = CallingNode::start().await;
+    caller.set_leader("us-2", 1);
+    let reads = caller.reads();
+    let reading = tokio::spawn(async move { reads.catch_up_with_leader(P).await });
+    next_request(&mut caller.peers[0]).await;
+    caller.set_leader("us-3", 2);
+    let next = &mut caller.peers[1];
+    let id = next_request(next).await.id;
+    let result = Ok(GroupResponse::ReadAt(RaftIndex(0)).encode());
+    let responses = Message::Responses(vec![CallResponse { id, result }]);
+    next.calls.sender.send(responses.encode()).await.unwrap();
+    reading.await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_to_holder_fails_when_it_becomes_unreachable() {
+    let mut caller = CallingNode::start().await;
+    let (router, holder) = (Arc::clone(&caller.router), caller.router.reachable_peers()[0]);
+    let request = tokio::spawn(async move {
+        let timeout = Duration::from_secs(3600);
+        router
+            .call(holder, CallKind::AnyReplica, Bytes::new(), timeout)
+            .await
+    });
+    let _pending = caller.peers[0].queries.recv().await.unwrap();
+    caller.node.clock.set_ms(10_000);
+    let error = request.await.unwrap().unwrap_err();
+    assert_eq!(error.reason, "us-2 is no longer reachable");
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarting_leader_reports_request_as_not_executed() {
+    let mut caller = CallingNode::start().await;
+    caller.set_leader("us-2", 1);
+    let (leader, handles) = (caller.router.reachable_peers()[0], &caller.node.handles);
+    let (clock, nodes) = (Arc::clone(&handles.clock), Arc::clone(&handles.nodes));
+    let (starting, _queries) = RegionPeers::open(clock, nodes, handles.identity.partitions);
+    let (local, peer) = (introduction("us-1"), &mut caller.peers[0]);
+    let responder = async {
+        let CallRequest { id, body, .. } = next_request(peer).await;
+        let result = Ok(starting.handle_call(local.node, P, body).await.unwrap());
+        let responses = Message::Responses(vec![CallResponse { id, result }]);
+        peer.calls.sender.send(responses.encode()).await.unwrap();
+        let mut stream = peer.queries.recv().await.unwrap();
+        let query = next_message(&mut stream).await.unwrap();
+        starting.serve(&local, query, stream).await.unwrap();
+    };
+    let request = async {
+        for kind in [CallKind::Write(P), CallKind::Leader(P)] {
+            let call = caller
+                .router
+                .call(leader, kind, Bytes::new(), Duration::from_secs(5));
+            assert_eq!(
+                call.await,
+                Err(CallError::new("node us-2 is starting".to_owned(), false))
+            );
+        }
+    };
+    tokio::join!(responder, request);
+}

@@ -1,0 +1,260 @@
+//! Partition maintenance: resync from other regions, repair, log truncation, and purging of rows
+//! and idempotency records. Each operation is a normal replicated entry, except for repairs and
+//! search index steps, which are local to this node.
+
+use std::collections::VecDeque;
+use std::fmt::Display;
+
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::cluster::region_list::MemberState;
+use atoll_core::model::ids::Namespace;
+use atoll_core::model::objects::pack::PackChange;
+use atoll_core::model::partitions::entry::{AgedOutcome, Redaction, ResyncStep};
+use atoll_core::model::partitions::partition::PartitionState;
+use atoll_core::model::partitions::repair::{Repair, RowRepair};
+use atoll_core::model::replication::retention::LogTruncation;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::error_chain;
+use atoll_runtime::env::store::Store;
+use atoll_storage::partition::{
+    EntryBuilder, EntryError, PurgeBatch, check_join_space, marks_from, rows_changed,
+};
+use tokio::sync::oneshot;
+
+use crate::partition::engine::PartitionEngine;
+
+/// An internal maintenance operation on a partition. Each operation gets its own entry and is never
+/// batched with other work.
+#[derive(Debug)]
+pub enum Maintenance {
+    /// Runs one step of a resync from another region. The next step is sent after this step
+    /// completes.
+    Resync(ResyncStep),
+    /// Truncates the oldest log entries. The write is small enough for the store to accept it on a
+    /// full disk.
+    TruncateLog(LogTruncation),
+    /// Removes changes from log entries that all regions have.
+    RedactLog(Vec<Redaction>),
+    /// Purges tombstones and expired values in a local commit.
+    PurgeRows(PurgeBatch),
+    /// Purges these expired idempotency records.
+    PurgeOutcomes(Vec<AgedOutcome>),
+    /// Replaces divergent rows with the values that a majority of regions had at the given version
+    /// vector. Skips rows that have changed since.
+    Adopt(Vec<RowRepair>, VersionVector),
+    /// Replaces divergent rows with the values that a majority of this region's nodes had at the
+    /// given version vector. Affects only this node.
+    AdoptLocally(Vec<RowRepair>, VersionVector),
+    /// Repairs corrupt rows on this node.
+    Repair(Vec<Repair>),
+    /// Performs one step of building or removing a bucket's search index on this node.
+    SearchIndex { bucket: Namespace, is_enabled: bool },
+    /// Changes the pack catalog. Sent only to the system partition.
+    ChangePack(Box<PackChange>),
+}
+
+impl Maintenance {
+    pub(super) fn add_to(
+        self,
+        engine: &PartitionEngine,
+        builder: &mut EntryBuilder<'_>,
+        now: WallTime,
+    ) -> Result<(), EntryError> {
+        match self {
+            Self::Resync(step) => builder.import_rows(step),
+            Self::TruncateLog(truncation) => builder.truncate_log(truncation),
+            Self::RedactLog(redactions) => builder.redact_log(redactions)?,
+            // The region must not assign sequence numbers until its replica ID is confirmed.
+            Self::PurgeRows(_) if !engine.services.local_replica.is_confirmed() => {}
+            // The region may have started to leave while the purge was queued.
+            Self::PurgeRows(_) if engine.services.peers.local_state() != Some(MemberState::Active) => {}
+            Self::PurgeRows(batch) => {
+                engine
+                    .services
+                    .partitions
+                    .mark_timestamps_pending(engine.partition);
+                let hlc = engine
+                    .services
+                    .hybrid_clock
+                    .reserve(now, batch.rows.len().max(1) as u64);
+                builder.add_purge(engine.replica(), hlc, &batch)?;
+            }
+            Self::PurgeOutcomes(aged) => builder.purge_outcomes(aged)?,
+            Self::Adopt(rows, _) | Self::AdoptLocally(rows, _) => builder.adopt(rows)?,
+            Self::ChangePack(change) => builder.change_pack(change)?,
+            Self::Repair(repairs) => builder.repair(repairs)?,
+            // The replica may have been dropped while the step was queued.
+            Self::SearchIndex { .. } if !engine.is_complete => {}
+            Self::SearchIndex { bucket, is_enabled } => {
+                builder.advance_search_index(&bucket, is_enabled, now)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Channel for the result of a maintenance operation.
+pub type MaintenanceReply = oneshot::Sender<Result<(), String>>;
+
+type MaintenanceRequest = (Maintenance, Option<MaintenanceReply>);
+
+/// Sends the result of a maintenance operation to its caller, if any.
+pub(super) fn notify_done(done: Option<MaintenanceReply>, result: Result<(), String>) {
+    if let Some(done) = done {
+        // The caller may have stopped waiting.
+        let _ = done.send(result);
+    }
+}
+
+/// Pending maintenance. Takes priority over client writes, which would otherwise starve it on a
+/// busy partition.
+#[derive(Default)]
+pub(super) struct MaintenanceQueue {
+    waiting: VecDeque<MaintenanceRequest>,
+    /// Pending local repair, which needs no consensus.
+    pub(super) repair: Option<MaintenanceRequest>,
+    /// Pending step of a search index, which needs no consensus.
+    search_index: Option<MaintenanceRequest>,
+    /// Number of consecutive resync batches that this leader has staged.
+    pub(super) staged: u32,
+    /// Whether log entries may have shrunk since the next truncation was planned.
+    pub(super) has_redacted: bool,
+}
+
+impl MaintenanceQueue {
+    /// Queues a maintenance operation. An already queued operation of the same kind is replaced,
+    /// because the caller of that older operation has stopped waiting.
+    pub(super) fn add(&mut self, maintenance: Maintenance, done: Option<MaintenanceReply>) {
+        if let Maintenance::Repair(_) | Maintenance::AdoptLocally(..) = maintenance {
+            self.repair = Some((maintenance, done));
+            return;
+        }
+        if let Maintenance::SearchIndex { .. } = maintenance {
+            self.search_index = Some((maintenance, done));
+            return;
+        }
+        let kind = std::mem::discriminant(&maintenance);
+        self.waiting
+            .retain(|(waiting, _)| std::mem::discriminant(waiting) != kind);
+        self.waiting.push_back((maintenance, done));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.repair.is_none() && self.search_index.is_none()
+    }
+
+    /// Returns the next operation that needs no consensus.
+    pub(super) fn next_local(&mut self) -> Option<MaintenanceRequest> {
+        self.repair.take().or_else(|| self.search_index.take())
+    }
+
+    /// Rejects all queued operations that need consensus.
+    pub(super) fn reject(&mut self, reason: &dyn Display) {
+        for (_, done) in self.waiting.drain(..) {
+            notify_done(done, Err(reason.to_string()));
+        }
+    }
+
+    /// Returns the next operation that is still valid, rejecting invalid operations along the way.
+    pub(super) fn next(&mut self, store: &dyn Store, state: &PartitionState) -> Option<MaintenanceRequest> {
+        while let Some((mut next, done)) = self.waiting.pop_front() {
+            match self.check(&mut next, store, state) {
+                Ok(()) => {
+                    // A truncation that takes effect makes all earlier plans obsolete.
+                    if matches!(&next, Maintenance::TruncateLog(truncation) if truncation.from == state.first_index)
+                    {
+                        self.has_redacted = false;
+                    }
+                    return Some((next, done));
+                }
+                Err(reason) => notify_done(done, Err(reason)),
+            }
+        }
+        None
+    }
+
+    pub(super) fn check(
+        &self,
+        next: &mut Maintenance,
+        store: &dyn Store,
+        state: &PartitionState,
+    ) -> Result<(), String> {
+        let is_due = match next {
+            Maintenance::Resync(ResyncStep::Stage { number, .. }) => *number == 0 || *number == self.staged,
+            Maintenance::Resync(ResyncStep::Join) => self.staged > 0,
+            _ => true,
+        };
+        if !is_due {
+            return Err("the partition's leadership changed, so the resync must restart".to_owned());
+        }
+        match next {
+            // Check disk space before proposing. A join cannot be aborted halfway, and the
+            // partition is unreadable until it completes.
+            Maintenance::Resync(ResyncStep::Join) => {
+                check_join_space(store, state.partition).map_err(|error| error_chain(&error))
+            }
+            Maintenance::TruncateLog(truncation) if self.has_redacted => {
+                truncation.size_bytes = 0;
+                let measured = marks_from(store, state.partition, truncation.from, |mark| {
+                    let is_removed = mark.index < truncation.first_index;
+                    if is_removed {
+                        truncation.size_bytes += mark.size_bytes;
+                    }
+                    is_removed
+                });
+                measured.map_err(|error| error_chain(&error))
+            }
+            Maintenance::Adopt(rows, compared_at) | Maintenance::AdoptLocally(rows, compared_at) => {
+                // A row may have changed and changed back, which only the log can reveal. Without
+                // the log, leave the rows to the next scrub.
+                let Ok(Some(changed)) = rows_changed(store, state.partition, compared_at, &state.vector)
+                else {
+                    let reason = "the log no longer covers the changes since the rows were compared";
+                    return Err(reason.to_owned());
+                };
+                rows.retain(|row| !changed.contains(&row.key));
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_core::format::keys::row::RowKey;
+    use atoll_core::model::ids::LogIndex;
+    use atoll_core::model::records::overlay::target_row;
+
+    use super::*;
+    use crate::test_kit::{P, TestNode, commit, dot, vector};
+
+    #[tokio::test]
+    async fn adopt_requires_log_since_comparison() {
+        let node = TestNode::start(1, &[]).await;
+        node.write(P, (1..=3).map(|seq| dot("us", seq)));
+        let store = node.handles.database.store.as_ref();
+        let state = PartitionState {
+            vector: vector(&[dot("us", 3)]),
+            ..PartitionState::new(P)
+        };
+        let removed = |seq| RowRepair {
+            key: RowKey::encode(P, &target_row(&commit(dot("us", seq)).changes[0])).into(),
+            found: None,
+            row: None,
+        };
+        let adopt = || Maintenance::Adopt(vec![removed(1), removed(3)], vector(&[dot("us", 2)]));
+        let mut queue = MaintenanceQueue::default();
+        queue.add(adopt(), None);
+        let Some((Maintenance::Adopt(rows, _), _)) = queue.next(store, &state) else {
+            panic!("the unchanged row should be adopted");
+        };
+        assert_eq!(rows, [removed(1)]);
+
+        node.truncate_log(P, LogIndex(4), vector(&[dot("us", 3)]));
+        let (done, taken) = oneshot::channel();
+        queue.add(adopt(), Some(done));
+        assert!(queue.next(store, &state).is_none());
+        assert!(taken.await.unwrap().unwrap_err().contains("the log"));
+    }
+}

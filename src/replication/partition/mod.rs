@@ -1,0 +1,43 @@
+//! Partitions of the local region, through which all local and remote writes pass. Each partition
+//! has a supervised `actor`, which restarts on failure. `reading` serves reads from the rows, and
+//! `fetch` requests missing commits from other regions.
+//!
+//! One entry is in flight at a time, and work that arrives in the meantime forms the next entry
+//! (group commit). Client tasks and the committer thread process cheap messages inline (`mailbox`).
+
+mod actor;
+mod apply_queue;
+pub mod apply_window;
+mod catalogs;
+pub mod conflict_log;
+mod construction;
+mod engine;
+mod entry;
+pub mod events;
+pub mod fetch;
+mod group;
+mod handle;
+mod install;
+mod mailbox;
+mod maintenance;
+mod message;
+pub mod objects;
+pub mod reading;
+mod recovery;
+mod rejections;
+mod remote;
+mod replication;
+pub mod search;
+mod services;
+mod shell;
+mod space;
+
+pub use actor::start;
+pub use catalogs::Catalogs;
+pub use handle::PartitionHandle;
+pub use maintenance::{Maintenance, MaintenanceReply};
+pub use message::{
+    AppliedSender, CommitOrigin, DrainResult, Leadership, PartitionMessage, PendingWrite, Receipts,
+    ReceivedSnapshot,
+};
+pub use services::EngineServices;

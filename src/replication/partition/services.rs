@@ -1,0 +1,47 @@
+//! The dependencies of the partition engine.
+
+use std::sync::Arc;
+
+use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::local_replica::LocalReplica;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::model::consensus::LocalMembership;
+use atoll_core::model::time::hlc::HybridClock;
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::telemetry::tracer::Tracer;
+use atoll_runtime::telemetry::violations::Violations;
+use atoll_storage::{Database, NodeChunks};
+
+use crate::partition::catalogs::Catalogs;
+
+/// The handles that the engines of all partitions on a node share.
+pub struct EngineServices {
+    pub identity: NodeIdentity,
+    /// This node's identity in the Raft groups. `None` in a single-node region.
+    pub membership: Option<Arc<LocalMembership>>,
+    pub peers: Arc<PeerRegions>,
+
+    // Inputs for building and writing entries.
+    pub clock: Arc<ClusterClock>,
+    pub hybrid_clock: Arc<HybridClock>,
+    pub entropy: Arc<dyn Entropy>,
+    pub local_replica: Arc<LocalReplica>,
+    pub database: Database,
+
+    // State that the engine publishes.
+    pub partitions: Arc<PartitionTable>,
+    pub groups: Arc<GroupTable>,
+    pub catalogs: Catalogs,
+    pub chunks: Arc<NodeChunks>,
+
+    // Monitoring.
+    pub health: Arc<HealthMonitor>,
+    pub counters: Arc<NodeCounters>,
+    pub tracer: Arc<Tracer>,
+    pub violations: Arc<Violations>,
+}

@@ -1,0 +1,376 @@
+//! The I/O shell around the partition engine: receives messages, submits writes and sets timers.
+//! Cheap messages are processed inline on the sender's thread (see `mailbox`), and the actor
+//! handles the rest.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use atoll_cluster::state::frontier_waiter::FrontierStatus;
+use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::limits;
+use atoll_core::model::replication::inbox::{Blocked, MissingRange};
+use atoll_core::model::time::tick::Tick;
+use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::error_chain;
+use atoll_runtime::supervision::{Activity, external};
+use tokio::sync::OwnedMutexGuard;
+
+use crate::partition::engine::PartitionEngine;
+use crate::partition::entry::{InFlight, PartitionCommand};
+use crate::partition::fetch::Fetcher;
+use crate::partition::mailbox::{Mailbox, Shell};
+use crate::partition::message::PartitionMessage;
+
+/// Maximum number of client writes or changes in an entry for the committer thread to complete that
+/// entry inline. Completing each write or change takes about a microsecond.
+const INLINE_CHANGES_MAX: usize = 16;
+
+/// The partition engine and the state of its timers and background tasks.
+pub(super) struct PartitionShell {
+    engine: PartitionEngine,
+    fetcher: Arc<Fetcher>,
+    activity: Activity,
+    is_check_scheduled: bool,
+    is_fetching: bool,
+    fetch_backoff: Duration,
+    fetch_not_before: Tick,
+    changes_at_fetch_start: u64,
+    /// The first change of each range in the last fetch.
+    last_fetched: VersionVector,
+    /// The first changes of the blocked commits whose frontiers are being awaited.
+    awaited: BTreeSet<Dot>,
+    is_recovering: bool,
+    /// Delays a restart while this shell, or an install that it started, can still write.
+    writer: Arc<OwnedMutexGuard<()>>,
+}
+
+/// Returns whether the committer thread may complete a written entry itself instead of waking the
+/// actor. The entry must be small, and clients or a Raft group must be waiting for it. It must not
+/// change system records, because those would need reloading.
+fn can_complete_inline(entry: &InFlight) -> bool {
+    let (built, writes) = (&entry.built, entry.waiters.writes.len());
+    let commits = built.entry.commits.iter().take(INLINE_CHANGES_MAX + 1);
+    let changes: usize = commits.map(|encoded| encoded.commit.changes.len()).sum();
+    let is_awaited = writes > 0 || (!entry.committed.is_empty() && changes > 0);
+    is_awaited && writes.max(changes) <= INLINE_CHANGES_MAX && built.system_records.is_empty()
+}
+
+impl Shell for PartitionShell {
+    fn can_process_inline(&self, message: &PartitionMessage) -> bool {
+        let engine = &self.engine;
+        match message {
+            // While an entry is in flight, a write is only queued.
+            PartitionMessage::Write(_) => engine.in_flight.is_some() || engine.has_only_client_work(),
+            // A leader's own entry is already built. The engine leaves other entries to the actor.
+            PartitionMessage::Committed => {
+                engine.replication.has_pending_proposal() && !engine.replication.has_snapshot()
+            }
+            // All partitions share the committer thread, so it completes only small entries and
+            // never builds the next entry.
+            PartitionMessage::Written(Ok(())) => {
+                let has_no_other_work = engine.pending.is_empty() && engine.has_only_client_work();
+                has_no_other_work && engine.in_flight.as_ref().is_some_and(can_complete_inline)
+            }
+            _ => false,
+        }
+    }
+
+    fn process(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage, is_inline: bool) {
+        if let Some(member) = self.engine.replication.member() {
+            member.is_inline = is_inline;
+        }
+        self.dispatch(mailbox, message);
+        loop {
+            let now = self.engine.services.clock.now();
+            let next = self.engine.next(now);
+            if !self.execute(mailbox, next) {
+                break;
+            }
+        }
+        self.set_timers(mailbox);
+        self.await_frontiers(mailbox);
+        let queue = self.engine.services.partitions.queue(self.engine.partition);
+        queue.set_writes(self.engine.pending.len());
+    }
+}
+
+impl PartitionShell {
+    pub(super) fn new(
+        engine: PartitionEngine,
+        fetcher: Arc<Fetcher>,
+        activity: Activity,
+        writer: OwnedMutexGuard<()>,
+    ) -> Self {
+        Self {
+            engine,
+            fetcher,
+            activity,
+            is_check_scheduled: false,
+            is_fetching: false,
+            fetch_backoff: Duration::ZERO,
+            fetch_not_before: Tick::default(),
+            changes_at_fetch_start: 0,
+            last_fetched: VersionVector::new(),
+            awaited: BTreeSet::new(),
+            is_recovering: false,
+            writer: Arc::new(writer),
+        }
+    }
+
+    fn dispatch(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage) {
+        let engine = &mut self.engine;
+        let (now, tick) = (engine.services.clock.now(), engine.services.clock.tick());
+        match message {
+            PartitionMessage::Write(write) => engine.pending.push_back(write),
+            PartitionMessage::Offer {
+                origin,
+                commits,
+                permit,
+            } => {
+                engine.offer(&origin, commits, now, tick);
+                drop(permit);
+            }
+            PartitionMessage::Written(result) => {
+                engine.services.health.on_commit_finished(engine.partition, tick);
+                engine.on_written(result);
+            }
+            PartitionMessage::CheckMissing => {
+                self.is_check_scheduled = false;
+                let missing = engine.missing(tick);
+                self.fetch(mailbox, missing);
+            }
+            PartitionMessage::FetchEnded(missing) => self.on_fetch_ended(missing, tick),
+            PartitionMessage::FrontierChecked(first, status) => self.on_frontier_checked(first, status),
+            PartitionMessage::CatchUp { holder, vector } => {
+                let caught_up = engine.catch_up(holder, &vector);
+                // Buffered commits may depend on changes from a third region, so fetch those too.
+                // Otherwise, this fetch would make no progress, and the resulting backoff would
+                // starve the fetch of the dependencies.
+                let mut missing = engine.missing(tick);
+                missing.extend(caught_up);
+                self.fetch(mailbox, missing);
+            }
+            PartitionMessage::LeadershipChanged(leadership) => {
+                let begin = engine.on_leadership_change(leadership);
+                self.execute(mailbox, begin);
+            }
+            // Only a wakeup: blocked work is retried after every message.
+            PartitionMessage::Committed | PartitionMessage::ReplicaIdConfirmed => {}
+            PartitionMessage::Maintain(maintenance, done) => {
+                // Maintenance without a waiting caller runs only on the node in charge of the
+                // partition.
+                if done.is_some() || engine.is_serving_leader() {
+                    engine.maintenance.add(maintenance, done);
+                }
+            }
+            PartitionMessage::Install(snapshot, done) => engine.member().snapshot = Some((snapshot, done)),
+            PartitionMessage::InstallEnded(result) => engine.on_installed(result),
+            PartitionMessage::Leave(done) => engine.leave(done),
+            PartitionMessage::Resume(done) => engine.resume(done),
+            PartitionMessage::Reload => {
+                self.is_recovering = false;
+                // The partition may already have resumed and be writing an entry or a snapshot.
+                if engine.needs_recovery() {
+                    engine.on_store_recovered();
+                } else if engine.needs_retry() {
+                    engine.retry();
+                }
+            }
+            PartitionMessage::Drain(done) => engine.drain(done),
+        }
+    }
+
+    /// Executes an engine command and returns whether more work may be ready.
+    fn execute(&self, mailbox: &Arc<Mailbox<Self>>, command: PartitionCommand) -> bool {
+        let (services, partition) = (&self.engine.services, self.engine.partition);
+        match command {
+            PartitionCommand::Wait => return false,
+            PartitionCommand::Continue => {}
+            PartitionCommand::Write(writes, durability) => {
+                let sender = Arc::clone(mailbox);
+                let done = Box::new(move |result| {
+                    sender.send(PartitionMessage::Written(result));
+                });
+                services
+                    .health
+                    .on_commit_started(partition, services.clock.tick());
+                services.partitions.mark_writing(partition);
+                services.database.committer.submit(writes, durability, done);
+                return false;
+            }
+            PartitionCommand::Yield => {
+                mailbox.send(PartitionMessage::Committed);
+                return false;
+            }
+            PartitionCommand::Propose(proposal) => {
+                let leadership = self
+                    .engine
+                    .replication
+                    .leadership()
+                    .expect("only leaders propose");
+                let (epoch, boot_id) = (leadership.epoch, services.identity.boot_id);
+                leadership.group.propose(epoch, boot_id, partition, proposal);
+                return false;
+            }
+            PartitionCommand::Install(install) => {
+                let (sender, blocking) = (Arc::clone(mailbox), services.database.blocking);
+                let writer = Arc::clone(&self.writer);
+                let install = move || {
+                    // Canceling the subtask does not stop work on the blocking pool.
+                    let _writer = writer;
+                    install()
+                };
+                self.activity.spawn(async move {
+                    let installed = match blocking.run(install).await {
+                        Ok(installed) => installed.map_err(|error| error_chain(&error)),
+                        Err(error) => Err(error.to_string()),
+                    };
+                    sender.send(PartitionMessage::InstallEnded(installed));
+                });
+            }
+        }
+        true
+    }
+
+    /// Starts one task for each commit that waits for changes in other partitions.
+    fn await_frontiers(&mut self, mailbox: &Arc<Mailbox<Self>>) {
+        let partition = self.engine.partition;
+        for Blocked {
+            first,
+            frontier,
+            source,
+        } in self.engine.inbox.blocked()
+        {
+            if !self.awaited.insert(first) {
+                continue;
+            }
+            let frontier = frontier.clone();
+            let sender = Arc::clone(mailbox);
+            let waiter = &self.engine.services.partitions.frontier_waiter;
+            let waiter = waiter.read().as_ref().and_then(Weak::upgrade);
+            self.activity.spawn(async move {
+                let commit = Blocked {
+                    first,
+                    frontier: &frontier,
+                    source,
+                };
+                let status = if let Some(waiter) = waiter {
+                    waiter.wait_for_frontier(partition, commit).await
+                } else {
+                    tokio::time::sleep(Duration::from_millis(limits::GAP_TIMEOUT_MS)).await;
+                    FrontierStatus::Pending
+                };
+                sender.send(PartitionMessage::FrontierChecked(first, status));
+            });
+        }
+    }
+
+    fn on_frontier_checked(&mut self, first: Dot, status: FrontierStatus) {
+        self.awaited.remove(&first);
+        match status {
+            FrontierStatus::Applied => self.engine.inbox.unblock(first),
+            FrontierStatus::Lost => self.engine.inbox.discard_origin(first.replica),
+            FrontierStatus::Pending => {}
+        }
+    }
+
+    fn set_timers(&mut self, mailbox: &Arc<Mailbox<Self>>) {
+        if !self.engine.inbox.is_empty() && !self.is_check_scheduled {
+            self.is_check_scheduled = true;
+            let sender = Arc::clone(mailbox);
+            self.activity.spawn(async move {
+                tokio::time::sleep(Duration::from_millis(limits::GAP_TIMEOUT_MS)).await;
+                sender.send(PartitionMessage::CheckMissing);
+            });
+        }
+        if self.engine.needs_recovery() && !self.is_recovering {
+            self.recover(mailbox);
+        }
+        if self.engine.needs_retry() && !self.is_recovering {
+            self.is_recovering = true;
+            let sender = Arc::clone(mailbox);
+            self.activity.spawn(async move {
+                tokio::time::sleep(Duration::from_millis(limits::PARTITION_RETRY_DELAY_MS)).await;
+                sender.send(PartitionMessage::Reload);
+            });
+        }
+    }
+
+    /// Retries store recovery in the background until it succeeds, then reloads the partition
+    /// state.
+    fn recover(&mut self, mailbox: &Arc<Mailbox<Self>>) {
+        self.is_recovering = true;
+        let (sender, activity) = (Arc::clone(mailbox), self.activity.clone());
+        let database = self.engine.services.database.clone();
+        self.activity.spawn(async move {
+            loop {
+                tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
+                let error = match database.run(|store| store.recover()).await {
+                    Ok(Ok(_generation)) => break,
+                    Ok(Err(error)) => error_chain(&error),
+                    // A restart would not help after a panic, because it reopens the store too.
+                    Err(error) => error.to_string(),
+                };
+                activity.record_error(&external(format!("failed to reopen the store: {error}")));
+            }
+            activity.record_success();
+            sender.send(PartitionMessage::Reload);
+        });
+    }
+
+    /// Records the end of a fetch, backing off exponentially if it made no progress.
+    fn on_fetch_ended(&mut self, missing: Option<MissingRange>, tick: Tick) {
+        self.engine.publish_missing(missing);
+        self.is_fetching = false;
+        let (timeout, longest) = (limits::GAP_TIMEOUT_MS, limits::FETCH_BACKOFF_MS_MAX);
+        let longer = self.fetch_backoff.max(Duration::from_millis(timeout)) * 2;
+        self.fetch_backoff = match self.engine.accepted_change_count() > self.changes_at_fetch_start {
+            true => Duration::ZERO,
+            false => longer.min(Duration::from_millis(longest)),
+        };
+        self.fetch_not_before = tick.plus(self.fetch_backoff);
+    }
+
+    fn fetch(&mut self, mailbox: &Arc<Mailbox<Self>>, mut missing: Vec<MissingRange>) {
+        let (services, partition) = (&self.engine.services, self.engine.partition);
+        // Request only changes that the origin is known to have made. A peer could otherwise forge
+        // future changes, which would block the real changes.
+        for missing in &mut missing {
+            if let Some(origin_seq) = services.local_replica.origin_seq(&missing.replica, partition) {
+                missing.last_seq = missing.last_seq.min(origin_seq);
+            }
+        }
+        missing.retain(|missing| missing.first_seq <= missing.last_seq);
+        let tick = services.clock.tick();
+        if missing.is_empty() || self.is_fetching {
+            return;
+        }
+        // The last fetch may have ended before its commits could be applied.
+        if self.engine.state.vector.covers_all(&self.last_fetched) {
+            self.fetch_backoff = Duration::ZERO;
+        } else if tick < self.fetch_not_before {
+            return;
+        }
+        let first_changes = missing.iter().map(|range| Dot {
+            replica: range.replica,
+            seq: range.first_seq,
+        });
+        self.last_fetched = first_changes.collect();
+        self.is_fetching = true;
+        self.changes_at_fetch_start = self.engine.accepted_change_count();
+        let (sender, fetcher) = (Arc::clone(mailbox), Arc::clone(&self.fetcher));
+        self.activity.spawn(async move {
+            let mut still_missing = None;
+            for missing in missing {
+                let send = |offer| {
+                    sender.send(offer);
+                };
+                if !fetcher.fetch(partition, &missing, send).await {
+                    still_missing = Some(missing);
+                }
+            }
+            sender.send(PartitionMessage::FetchEnded(still_missing));
+        });
+    }
+}

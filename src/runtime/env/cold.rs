@@ -1,0 +1,171 @@
+//! Cold store port: packs in an external object store.
+//!
+//! Implemented with `object_store` in `services/backup/cold.rs`, and in memory for simulation.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use atoll_core::model::cluster::placement::{CopyId, GLOBAL};
+use atoll_core::model::objects::chunk::{Chunk, ChunkId};
+use atoll_core::model::objects::pack::{Extent, PackId};
+use atoll_core::model::services::ownership::Tenure;
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use futures_util::stream::BoxStream;
+
+/// Error from a cold store operation. The text names the object.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ColdError {
+    #[error("the cold store has no object {0}")]
+    Missing(String),
+    #[error("an object in the cold store is corrupt: {0}")]
+    Corrupt(String),
+    /// The store is unreachable or rejected the request, or the key is wrong.
+    #[error("the cold store is unavailable: {0}")]
+    Unavailable(String),
+    #[error("deletions from the cold store are deferred until its owner is confirmed")]
+    Unconfirmed,
+}
+
+/// Stores packs under paths that are relative to the region's prefix.
+#[async_trait]
+pub trait ColdStore: Send + Sync + 'static {
+    /// Proves that this cluster owns the store. Callers of [`Self::remove`] must check the result.
+    ///
+    /// # Errors
+    /// [`ColdError::Unavailable`], also if another cluster owns the store.
+    async fn prove(&self) -> Result<Tenure, ColdError> {
+        Ok(Tenure::Confirmed)
+    }
+
+    /// Compresses, encrypts and durably stores chunks as one object. Returns their byte ranges.
+    ///
+    /// # Errors
+    /// Fails if the upload fails, in which case the object may still have been created.
+    async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError>;
+
+    /// Reads the chunk at a range that [`Self::put`] has returned.
+    ///
+    /// # Errors
+    /// [`ColdError`].
+    async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError>;
+
+    /// Downloads an object, and returns its intact chunks with their positions.
+    ///
+    /// # Errors
+    /// [`ColdError::Missing`] or [`ColdError::Unavailable`].
+    async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError>;
+
+    /// Returns whether an object exists.
+    ///
+    /// # Errors
+    /// [`ColdError::Unavailable`].
+    async fn exists(&self, path: &str) -> Result<bool, ColdError>;
+
+    /// Deletes an object. Succeeds if it does not exist.
+    ///
+    /// # Errors
+    /// [`ColdError::Unavailable`].
+    async fn remove(&self, path: &str) -> Result<(), ColdError>;
+
+    /// Lists the paths of all objects below a directory, in any order.
+    fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>>;
+}
+
+/// Returns the intact chunks of an object. Each record follows its 32-bit big-endian length. `open`
+/// receives a record's offset and bytes, and returns a chunk's ID followed by its data.
+///
+/// # Errors
+/// Returns an error of `open` other than [`ColdError::Corrupt`], unless another record is intact.
+pub fn parse_records(
+    object: &[u8],
+    open: impl Fn(u32, &[u8]) -> Result<Bytes, ColdError>,
+) -> Result<Vec<(Chunk, Extent)>, ColdError> {
+    let mut chunks = Vec::new();
+    let mut failure = None;
+    let mut rest = object;
+    while let Some((length, tail)) = rest.split_first_chunk() {
+        let stored_len = u32::from_be_bytes(*length);
+        let offset = (object.len() - tail.len()) as u32;
+        let Some((record, next)) = tail.split_at_checked(stored_len as usize) else {
+            break;
+        };
+        rest = next;
+        let plain = match open(offset, record) {
+            Ok(plain) => plain,
+            Err(ColdError::Corrupt(_)) => continue,
+            Err(error) => {
+                failure = Some(error);
+                continue;
+            }
+        };
+        let Some(id) = plain.first_chunk().copied().map(ChunkId::from_bytes) else {
+            continue;
+        };
+        let chunk = Chunk::new(id.scope(), plain.slice(ChunkId::BYTES..));
+        let len = chunk.bytes().len() as u32;
+        if chunk.id() == id {
+            chunks.push((
+                chunk,
+                Extent {
+                    offset,
+                    stored_len,
+                    len,
+                },
+            ));
+        }
+    }
+    failure.filter(|_| chunks.is_empty()).map_or(Ok(chunks), Err)
+}
+
+/// One engine's part of the region's cold store.
+#[derive(Clone)]
+pub struct ColdTier {
+    pub store: Arc<dyn ColdStore>,
+    /// The directory that holds all packs of the engine.
+    pub directory: String,
+}
+
+impl ColdTier {
+    /// Returns the tier of the global engine.
+    pub fn new(store: Arc<dyn ColdStore>) -> Self {
+        let directory = GLOBAL.to_owned();
+        Self { store, directory }
+    }
+
+    #[must_use]
+    pub fn for_placement(&self, copy: CopyId) -> Self {
+        Self {
+            store: Arc::clone(&self.store),
+            directory: copy.to_string(),
+        }
+    }
+
+    /// Deletes all packs of the engine.
+    ///
+    /// # Errors
+    /// [`ColdError::Unavailable`] or [`ColdError::Unconfirmed`]. The call can be repeated.
+    pub async fn clear(&self) -> Result<(), ColdError> {
+        let mut paths = self.store.list(&self.directory);
+        while let Some(path) = paths.try_next().await? {
+            if self.store.prove().await? != Tenure::Confirmed {
+                return Err(ColdError::Unconfirmed);
+            }
+            self.store.remove(&path).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the directory of the catalog with the given
+    /// [ID](atoll_core::model::objects::pack::CatalogTotals::id).
+    #[must_use]
+    pub fn catalog_directory(&self, catalog: PackId) -> String {
+        format!("{}/{catalog}", self.directory)
+    }
+
+    #[must_use]
+    pub fn path(&self, catalog: PackId, pack: PackId) -> String {
+        format!("{}/{pack}", self.catalog_directory(catalog))
+    }
+}

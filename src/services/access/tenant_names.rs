@@ -1,0 +1,103 @@
+//! Retires the name of a dropped tenant, and releases it for a new tenant (decision 0118).
+
+use std::time::Duration;
+
+use atoll_cluster::metadata::iam_values;
+use atoll_cluster::metadata::quotas::Quotas;
+use atoll_cluster::metadata::tenant_names::TenantName;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::Tenant;
+use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::records::rows::RegisterRow;
+use tokio::time::{Instant, sleep};
+
+use crate::access::access_keys::AccessKeyAdmin;
+
+/// Maximum wait for a drop to complete. Suffices for a small tenant in a healthy cluster.
+const DROP_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl AccessKeyAdmin {
+    /// Returns whether a name is retired, according to the region's latest state.
+    pub async fn is_name_retired(&self, tenant: Tenant) -> Result<bool, RequestError> {
+        self.replicas
+            .catch_up_with_region(PartitionScope::Partition(SYSTEM_PARTITION))
+            .await?;
+        Ok(self.authorizer.namespaces.is_retired(tenant))
+    }
+
+    /// Invalidates all credentials of a tenant, including those that other regions still issue.
+    pub async fn retire_name(&self, tenant: Tenant) -> Result<(), RequestError> {
+        let row = self.iam.read(TenantName::record(tenant)).await?;
+        let state = TenantName {
+            generation: self.authorizer.namespaces.tenant_generation(tenant),
+            is_retired: true,
+        };
+        self.iam
+            .replace(
+                TenantName::record(tenant),
+                Some(iam_values::encode(&state).into()),
+                &row,
+            )
+            .await?;
+        Ok(())
+    }
+
+    /// Starts a new tenant under a retired name, after the drop has completed.
+    pub async fn reuse_name(&self, tenant: Tenant, quotas: &Quotas) -> Result<(), RequestError> {
+        let row = self.iam.read(TenantName::record(tenant)).await?;
+        if !self.is_name_retired(tenant).await? {
+            return Ok(());
+        }
+        let deadline = Instant::now() + DROP_TIMEOUT;
+        while let Some(obstacle) = self.obstacle_to_reuse(tenant, &row, quotas) {
+            if Instant::now() >= deadline {
+                return Err(RequestError::Conflict(format!(
+                    "the name of the dropped tenant {tenant} cannot be reused yet, because {obstacle}: \
+                     try again later, or choose another name"
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        let state = TenantName {
+            generation: self.authorizer.namespaces.tenant_generation(tenant),
+            is_retired: false,
+        };
+        // The write is conditional, because a second release would invalidate the first new keys.
+        let written = self
+            .iam
+            .write(
+                TenantName::record(tenant),
+                iam_values::encode(&state).into(),
+                &row,
+            )
+            .await;
+        if self.is_name_retired(tenant).await? {
+            written
+        } else {
+            Ok(())
+        }
+    }
+
+    fn obstacle_to_reuse(&self, tenant: Tenant, retirement: &RegisterRow, quotas: &Quotas) -> Option<String> {
+        for peer in self.peers.voters() {
+            let watermark = peer.watermark(SYSTEM_PARTITION);
+            let has_drop = retirement
+                .versions()
+                .iter()
+                .all(|version| watermark.covers(&version.dot));
+            // The release must causally follow every key that the peer created before the drop arrived.
+            let has_keys = self
+                .sessions
+                .partitions
+                .read(SYSTEM_PARTITION, |view| view.vector.covers_all(&watermark));
+            if !has_drop || !has_keys {
+                return Some(format!("region {} has not confirmed the drop", peer.region()));
+            }
+        }
+        quotas
+            .has_dropped_data(tenant)
+            .then(|| "its data is still being reclaimed".to_owned())
+    }
+}

@@ -1,0 +1,58 @@
+//! Inspection and reloading of a node's active configuration.
+
+use std::time::SystemTime;
+
+use atoll_core::model::errors::RequestError;
+
+/// Status of a node's configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfigurationView {
+    /// Identifies the contents of the active configuration file. Nodes with identical files report
+    /// the same version.
+    pub version: String,
+    /// Time at which the active configuration took effect.
+    pub since: SystemTime,
+    /// Version that is being applied, if any.
+    pub next: Option<String>,
+    /// Reason why the most recently read configuration was not applied.
+    pub error: Option<String>,
+}
+
+/// A node's configuration source, which may support reloading.
+pub trait ConfigProvider: Send + Sync + 'static {
+    /// Returns the current configuration status.
+    fn view(&self) -> ConfigurationView;
+
+    /// Rereads and validates the file, then applies it asynchronously. Poll [`Self::view`] for
+    /// completion. `members` lists the current members of the region. With `new_incarnation`, the
+    /// node also starts a new incarnation, even if the file has not changed.
+    fn reload(&self, members: &[String], new_incarnation: bool) -> Result<ConfigurationView, RequestError>;
+}
+
+/// A configuration that cannot be reloaded.
+#[derive(Debug, Clone)]
+pub struct FixedConfiguration {
+    /// See [`ConfigurationView::version`].
+    pub version: String,
+    /// Time at which the configuration took effect.
+    pub since: SystemTime,
+}
+
+impl ConfigProvider for FixedConfiguration {
+    fn view(&self) -> ConfigurationView {
+        ConfigurationView {
+            version: self.version.clone(),
+            since: self.since,
+            next: None,
+            error: None,
+        }
+    }
+
+    fn reload(&self, _: &[String], _: bool) -> Result<ConfigurationView, RequestError> {
+        Err(RequestError::Conflict(
+            "this node reads its configuration only at startup (as in `atoll dev`): restart it \
+             to apply changes"
+                .to_owned(),
+        ))
+    }
+}

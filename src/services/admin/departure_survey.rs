@@ -1,0 +1,496 @@
+//! Queries between nodes on behalf of a departure: version vectors behind a fence, chunks that
+//! exist only in a leaving region, and the writes that a removed region never shipped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::rpc::query;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_coordinator::request::writer::Writer;
+use atoll_core::format::requests::{
+    ChunkRequest, DepartureRequest, PeerRequest, decode_response, encode_response,
+};
+use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::cluster::region_list::{Epoch, FinalChanges, MemberState, RegionList, RegionVectors};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
+use atoll_core::model::limits;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::records::change::EncodedCommit;
+use atoll_objects::chunks::replicator::{ChunkReplicator, ChunkSource};
+use atoll_replication::multiraft::RaftHandles;
+use atoll_runtime::env::chunks::ChunkPage;
+use atoll_runtime::env::link::{Connection, Priority};
+use atoll_runtime::env::store::Store;
+use atoll_storage::partition::{ReadError, commits_from};
+use atoll_storage::{Database, NodeChunks};
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use crate::admin::departures::Obstacles;
+
+/// Timeout for one query. Draining a partition can take as long as a leader election.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a progress query, which an operator is waiting for.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that the latest writes get to reach the other regions during a check.
+const SHIPPING_TIMEOUT: Duration = Duration::from_secs(2);
+const SHIPPING_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Size of encoded commits at which a page of unshipped writes ends. Small changes are about ten
+/// times as large in JSON.
+const EXPORT_PAGE_BYTES: usize = 256 * 1024;
+
+/// A range of changes that one incarnation of this region made in a partition and never shipped.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct UnshippedRange {
+    pub first: Dot,
+    pub last: Dot,
+    /// The commits of the range. Empty if they have been truncated from the log.
+    pub commits: Vec<EncodedCommit>,
+}
+
+/// Returns whether `vectors` include all changes in `required`.
+fn covers(vectors: &RegionVectors, required: &RegionVectors) -> bool {
+    required.iter().all(|(partition, required)| {
+        required.is_empty()
+            || vectors
+                .get(partition)
+                .is_some_and(|vector| vector.covers_all(required))
+    })
+}
+
+/// Pauses before the next query, or fails with `reason` after the deadline.
+async fn wait_for_shipping(deadline: Instant, reason: String) -> Result<(), RequestError> {
+    if Instant::now() >= deadline {
+        return Err(RequestError::unavailable(reason));
+    }
+    sleep(SHIPPING_POLL_INTERVAL).await;
+    Ok(())
+}
+
+/// Sends and serves [`DepartureRequest`]s.
+pub struct DepartureSurvey {
+    pub identity: NodeIdentity,
+    pub database: Database,
+    pub chunks: Arc<NodeChunks>,
+    pub peers: Arc<PeerRegions>,
+    pub partitions: Arc<PartitionTable>,
+    /// `None` in a single-node region.
+    pub raft: Option<RaftHandles>,
+    pub writer: Arc<Writer>,
+    pub chunk_replicator: Arc<ChunkReplicator>,
+    pub obstacles: Arc<Obstacles>,
+}
+
+impl DepartureSurvey {
+    /// Handles a request from `from`. Only nodes of this region may read chunk lists and logs.
+    pub async fn handle(&self, from: &PeerNode, request: DepartureRequest) -> Bytes {
+        let is_local = from.region == self.identity.region;
+        match request {
+            DepartureRequest::Vectors(epoch) => encode_response(&self.drained_vectors(epoch).await),
+            DepartureRequest::Epoch(epoch) => encode_response(&self.check_epoch(epoch)),
+            DepartureRequest::Obstacle(region) => {
+                encode_response(&Ok::<_, RequestError>(self.obstacles.lock().get(&region)))
+            }
+            DepartureRequest::Chunks(after) if is_local => encode_response(&self.list_chunks(after).await),
+            DepartureRequest::Unshipped(partition, after) if is_local => {
+                encode_response(&self.read_unshipped(partition, after).await)
+            }
+            DepartureRequest::Chunks(_) | DepartureRequest::Unshipped(..) => {
+                let reason = format!("region {} is not allowed to inspect another region", from.region);
+                encode_response(&Err::<(), _>(RequestError::Invalid(reason)))
+            }
+        }
+    }
+
+    /// Returns the version vectors of a linked region. They include every change that the region
+    /// accepted under a list older than `epoch`.
+    pub async fn vectors(&self, region: RegionId, epoch: Epoch) -> Result<RegionVectors, RequestError> {
+        if region == self.identity.region {
+            return self.drained_vectors(epoch).await;
+        }
+        let mut reason = "it is unreachable; start it, or evict it if it is permanently lost".to_owned();
+        for connection in self.peers.connections(&region) {
+            match call(
+                connection.as_ref(),
+                DepartureRequest::Vectors(epoch),
+                QUERY_TIMEOUT,
+            )
+            .await
+            {
+                Ok(vectors) => return Ok(vectors),
+                Err(error) => reason = error.to_string(),
+            }
+        }
+        Err(RequestError::unavailable(format!(
+            "{region} has not reported its changes: {reason}"
+        )))
+    }
+
+    async fn drained_vectors(&self, epoch: Epoch) -> Result<RegionVectors, RequestError> {
+        self.check_epoch(epoch)?;
+        let Some(raft) = &self.raft else {
+            self.writer.drain().await.map_err(RequestError::unavailable)?;
+            return Ok(self.partitions.vectors().into_iter().collect());
+        };
+        let nodes = self.other_nodes();
+        let confirmations = nodes.iter();
+        try_join_all(confirmations.map(|node| self.call_node::<()>(*node, DepartureRequest::Epoch(epoch))))
+            .await?;
+        let vectors = raft
+            .writes
+            .drained_vectors(self.partitions.ids().collect())
+            .await?;
+        // A node that became reachable in the meantime may lead a partition under an older list.
+        if self.other_nodes().iter().any(|node| !nodes.contains(node)) {
+            return Err(RequestError::unavailable("a node has just rejoined the region"));
+        }
+        Ok(vectors.into_iter().collect())
+    }
+
+    fn check_epoch(&self, epoch: Epoch) -> Result<(), RequestError> {
+        if self.peers.list().epoch() >= epoch {
+            return Ok(());
+        }
+        Err(RequestError::unavailable(format!(
+            "{} has not received epoch {epoch} of the region list yet",
+            self.identity.node
+        )))
+    }
+
+    /// Returns the reason why the departure of `region` has not finished, according to the nodes of
+    /// the region `driver`.
+    pub async fn obstacle(&self, driver: RegionId, region: RegionId) -> Option<String> {
+        if let Some(obstacle) = self.obstacles.lock().get(&region) {
+            return Some(obstacle.clone());
+        }
+        let connections = match &self.raft {
+            Some(raft) if driver == self.identity.region => {
+                let nodes = self.other_nodes().into_iter();
+                nodes
+                    .filter_map(|node| raft.client.connection(node).ok())
+                    .collect()
+            }
+            _ => self.peers.connections(&driver),
+        };
+        if connections.is_empty() && driver != self.identity.region {
+            return Some(format!("{driver} is unreachable from this node"));
+        }
+        let queries = connections.iter().map(|connection| {
+            call::<Option<String>>(
+                connection.as_ref(),
+                DepartureRequest::Obstacle(region),
+                PROGRESS_TIMEOUT,
+            )
+        });
+        join_all(queries)
+            .await
+            .into_iter()
+            .find_map(|found| found.ok().flatten())
+    }
+
+    /// Returns the next page of the chunks that the reachable nodes of this region store. Every
+    /// uploaded chunk is on a majority of its partition's nodes, so a quorum misses none.
+    pub async fn stored_chunks(&self, after: Option<ChunkId>) -> Result<ChunkPage, RequestError> {
+        let queries = self.other_nodes().into_iter();
+        let queries = queries.map(|node| self.call_node(node, DepartureRequest::Chunks(after)));
+        let mut pages: Vec<(Vec<ChunkId>, Option<ChunkId>)> = try_join_all(queries).await?;
+        pages.push(self.list_chunks(after).await?);
+        // The merged page ends where the first node's page ends.
+        let next = pages.iter().filter_map(|(_, next)| *next).min();
+        let ids = pages.into_iter().flat_map(|(ids, _)| ids);
+        let ids: BTreeSet<ChunkId> = ids.filter(|id| next.is_none_or(|next| *id <= next)).collect();
+        let is_truncated = ids.len() > limits::CHUNK_PAGE_MAX;
+        let ids: Vec<ChunkId> = ids.into_iter().take(limits::CHUNK_PAGE_MAX).collect();
+        let next = if is_truncated { ids.last().copied() } else { next };
+        Ok(ChunkPage { ids, next })
+    }
+
+    async fn list_chunks(
+        &self,
+        after: Option<ChunkId>,
+    ) -> Result<(Vec<ChunkId>, Option<ChunkId>), RequestError> {
+        let page = self.chunks.list_with_packs(after).await;
+        let page = page.map_err(|error| RequestError::unavailable(error.to_string()))?;
+        Ok((page.ids, page.next))
+    }
+
+    /// Reduces `chunks` to the chunks that are in use in this region and missing in another voter.
+    /// Returns such a voter and the number of chunks that it is missing, if any remain.
+    pub async fn retain_unshipped(
+        &self,
+        list: &RegionList,
+        chunks: &mut Vec<ChunkId>,
+    ) -> Result<Option<(RegionId, usize)>, RequestError> {
+        if chunks.is_empty() {
+            return Ok(None);
+        }
+        let in_use = self.chunk_replicator.in_use_in_region(chunks).await?;
+        let (mut unshipped, mut behind) = (BTreeSet::new(), None);
+        for region in list.voters().filter(|region| *region != self.identity.region) {
+            let missing = self.missing_in(region, in_use.iter().copied().collect()).await;
+            if !missing.is_empty() {
+                behind = Some((region, missing.len()));
+            }
+            unshipped.extend(missing);
+        }
+        *chunks = unshipped.into_iter().collect();
+        Ok(behind)
+    }
+
+    /// Returns the chunks of which `region` has no copy, or only the first of several copies.
+    async fn missing_in(&self, region: RegionId, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
+        let mut copies = BTreeMap::<ChunkId, usize>::new();
+        let mut wanted = BTreeSet::new();
+        let connections = self.peers.connections(&region);
+        // The departure leaves a single copy, which no scrub could repair afterward.
+        let is_last_copy = self.peers.local_state() == Some(MemberState::Leaving)
+            && self.peers.voters().len() == 1
+            && connections.len() == 1;
+        for connection in connections {
+            if chunks.is_empty() {
+                break;
+            }
+            let source = ChunkSource::Link(connection);
+            let request = PeerRequest::Chunks(ChunkRequest::Missing(chunks.clone())).encode();
+            let missing = self
+                .chunk_replicator
+                .send_chunk_request::<Vec<ChunkId>>(&source, request);
+            // A node that does not respond counts as having none of the chunks.
+            let Ok(missing) = missing.await else { continue };
+            wanted.extend(missing);
+            let present = if is_last_copy {
+                Box::pin(self.read_back(&source, &chunks)).await
+            } else {
+                self.chunk_replicator
+                    .probe_chunks(&source, &chunks)
+                    .await
+                    .unwrap_or_default()
+            };
+            for (id, is_present) in chunks.iter().zip(present) {
+                *copies.entry(*id).or_default() += usize::from(is_present);
+            }
+            chunks.retain(|id| copies.get(id).is_none_or(|count| *count < 2));
+        }
+        chunks.retain(|id| copies.get(id) != Some(&1) || wanted.contains(id));
+        chunks
+    }
+
+    /// Downloads chunks, and returns whether each is intact. The result ends at a failed request.
+    async fn read_back(&self, source: &ChunkSource, ids: &[ChunkId]) -> Vec<bool> {
+        let mut intact = Vec::new();
+        while intact.len() < ids.len() {
+            let remaining = &ids[intact.len()..];
+            let Ok(chunks) = self
+                .chunk_replicator
+                .get_chunks(source, remaining, Priority::Background)
+                .await
+            else {
+                break;
+            };
+            intact.extend(chunks.iter().map(Option::is_some));
+        }
+        intact
+    }
+
+    /// Checks that every other voter has the changes and the chunks that this region has now.
+    pub async fn check_shipped(&self) -> Result<(), RequestError> {
+        let list = self.peers.list();
+        let local = self.drained_vectors(list.epoch()).await?;
+        let voters: Vec<RegionId> = list.voters().collect();
+        for region in voters {
+            let deadline = Instant::now() + SHIPPING_TIMEOUT;
+            while !covers(&self.vectors(region, list.epoch()).await?, &local) {
+                wait_for_shipping(
+                    deadline,
+                    format!("{region} has yet to apply changes that this region has"),
+                )
+                .await?;
+            }
+        }
+        let mut after = None;
+        loop {
+            let mut page = self.stored_chunks(after).await?;
+            let deadline = Instant::now() + SHIPPING_TIMEOUT;
+            while let Some((region, count)) = self.retain_unshipped(list, &mut page.ids).await? {
+                wait_for_shipping(
+                    deadline,
+                    format!("{region} has yet to fetch at least {count} object chunks"),
+                )
+                .await?;
+            }
+            after = page.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the first range of unshipped changes in `partition` that follows `after`, from the
+    /// node that has the most of it. Also returns the nodes of this region that did not respond.
+    ///
+    /// # Errors
+    /// Fails unless this node has learned that its region was removed.
+    pub async fn unshipped(
+        &self,
+        partition: PartitionId,
+        after: Option<Dot>,
+    ) -> Result<(Option<UnshippedRange>, Vec<NodeId>), RequestError> {
+        let mut ranges: Vec<_> = self.read_unshipped(partition, after).await?.into_iter().collect();
+        let mut nodes = self
+            .raft
+            .as_ref()
+            .map_or_else(Vec::new, |raft| raft.router.region_nodes());
+        nodes.retain(|node| *node != self.identity.node);
+        let queries = nodes.iter().map(|node| {
+            self.call_node::<Option<UnshippedRange>>(*node, DepartureRequest::Unshipped(partition, after))
+        });
+        let mut unreachable = Vec::new();
+        for (node, response) in nodes.iter().zip(join_all(queries).await) {
+            match response {
+                Ok(range) => ranges.extend(range),
+                Err(_) => unreachable.push(*node),
+            }
+        }
+        // Among truncated logs, the shortest gap leads to the earliest commit that still exists.
+        let best = ranges
+            .into_iter()
+            .min_by_key(|range| match range.commits.is_empty() {
+                false => (range.first, false, u64::MAX - range.last.seq),
+                true => (range.first, true, range.last.seq),
+            });
+        Ok((best, unreachable))
+    }
+
+    /// Reads a chunk from any node of this region, which must have been removed.
+    pub async fn read_chunk(&self, id: ChunkId) -> Result<Bytes, RequestError> {
+        self.final_changes()?;
+        if let Some(bytes) = self.chunk_replicator.local_chunks.read_local_chunk(id).await {
+            return Ok(bytes);
+        }
+        for source in self
+            .other_nodes()
+            .into_iter()
+            .map(ChunkSource::Node)
+            .chain([ChunkSource::Packs])
+        {
+            let found = self
+                .chunk_replicator
+                .get_chunks(&source, &[id], Priority::Foreground)
+                .await;
+            if let Some(chunk) = found.into_iter().flatten().flatten().next() {
+                return Ok(chunk.bytes().clone());
+            }
+        }
+        Err(RequestError::NotFound(format!(
+            "no reachable node of this region has chunk {id}"
+        )))
+    }
+
+    /// Returns this region's final changes.
+    ///
+    /// # Errors
+    /// Fails unless this node has learned that its region was removed.
+    fn final_changes(&self) -> Result<FinalChanges, RequestError> {
+        let region = self.identity.region;
+        let entry = self.peers.list().entry(&region);
+        let removed = entry.filter(|entry| entry.state == MemberState::Removed);
+        removed
+            .and_then(|entry| entry.final_changes.clone())
+            .ok_or_else(|| {
+                RequestError::Conflict(format!(
+                    "{} has not learned that region {region} was removed: wait until the eviction has \
+                 finished and the node has reached another region (see `atoll region list`)",
+                    self.identity.node
+                ))
+            })
+    }
+
+    async fn read_unshipped(
+        &self,
+        partition: PartitionId,
+        after: Option<Dot>,
+    ) -> Result<Option<UnshippedRange>, RequestError> {
+        let (changes, region) = (self.final_changes()?, self.identity.region);
+        if partition.0 >= self.identity.partitions.get() {
+            return Err(RequestError::Invalid(format!(
+                "partition {partition} does not exist"
+            )));
+        }
+        let vector = self.partitions.read(partition, |view| view.vector.clone());
+        let Some(first) = changes.first_beyond(region, partition, &vector, after) else {
+            return Ok(None);
+        };
+        let last = Dot {
+            seq: vector.get(&first.replica),
+            ..first
+        };
+        let read = move |store: &dyn Store| read_range(store, partition, first, last);
+        let range = self.database.run(read).await;
+        let range = range.map_err(|_| RequestError::unavailable("the node is shutting down"))?;
+        Ok(Some(range?))
+    }
+
+    fn other_nodes(&self) -> Vec<NodeId> {
+        let raft = self.raft.as_ref();
+        raft.map_or_else(Vec::new, |raft| raft.router.reachable_peers())
+    }
+
+    async fn call_node<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: DepartureRequest,
+    ) -> Result<T, RequestError> {
+        let raft = self.raft.as_ref().ok_or_else(RequestError::unexpected)?;
+        let connection = raft.client.connection(node);
+        let connection = connection.map_err(|error| RequestError::unavailable(error.reason))?;
+        call(connection.as_ref(), request, QUERY_TIMEOUT).await
+    }
+}
+
+async fn call<T: DeserializeOwned>(
+    connection: &dyn Connection,
+    request: DepartureRequest,
+    timeout: Duration,
+) -> Result<T, RequestError> {
+    let response = query::send_request(connection, PeerRequest::Departure(request).encode(), timeout).await;
+    let response = response.map_err(|error| RequestError::unavailable(error.reason))?;
+    decode_response::<Result<T, RequestError>>(&response)?
+}
+
+/// Reads one batch of consecutive commits that starts at `first` and ends at `last` or earlier. If
+/// `first` is no longer in the log, returns the range of the truncated changes instead.
+fn read_range(
+    store: &dyn Store,
+    partition: PartitionId,
+    first: Dot,
+    last: Dot,
+) -> Result<UnshippedRange, ReadError> {
+    let (mut encoded, mut bytes, mut last, mut next) = (Vec::new(), 0, last, first.seq);
+    commits_from(store, partition, first, |entry| {
+        if entry.header.first_seq != next {
+            if encoded.is_empty() {
+                last.seq = entry.header.first_seq - 1;
+            }
+            return ControlFlow::Break(());
+        }
+        (last, next) = (entry.header.last(), entry.header.last().seq + 1);
+        bytes += entry.commit.len();
+        encoded.push(entry.commit);
+        match bytes < EXPORT_PAGE_BYTES {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        }
+    })?;
+    let commits = encoded.into_iter().map(EncodedCommit::try_from);
+    let commits = commits.collect::<Result<_, _>>()?;
+    Ok(UnshippedRange { first, last, commits })
+}

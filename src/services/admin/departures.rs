@@ -1,0 +1,526 @@
+//! Decommissions and evicts regions (decision 0066).
+//!
+//! An operator's command only changes the region's state in the region list. A worker on the leader
+//! of the system partition derives the remaining steps from that state, so it resumes after any
+//! crash. The leaving region drives a decommission until nothing is left to lose, and then evicts
+//! itself. The successor drives an eviction.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::local_replica::LocalReplica;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::signal::Subscription;
+use atoll_coordinator::cluster::membership::RegionListManager;
+use atoll_coordinator::namespaces::handovers::Handovers;
+use atoll_coordinator::request::execution::POLL_INTERVAL;
+use atoll_coordinator::request::executor::Executor;
+use atoll_core::model::cluster::region_list::{
+    Epoch, FinalChanges, MemberState, NodeAddress, RegionList, RegionListError, RegionVectors,
+};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Namespace, RegionId};
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
+use futures_util::future::{join_all, try_join_all};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::admin::departure_survey::DepartureSurvey;
+use crate::admin::durability::DurabilitySurveyor;
+
+/// Interval between checks for unfinished departures. A change of the region list wakes the worker
+/// earlier.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before a step that is waiting for other regions is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Timeout for one attempt to commit a step to the region list.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of concurrent handovers. Each waits for a round trip to every region.
+const HANDOVERS_MAX: usize = 8;
+
+/// The state of a region as it affects its departure.
+#[derive(Debug)]
+pub struct DepartureView {
+    pub state: MemberState,
+    pub successor: RegionId,
+    /// Namespaces whose home region, or unfinished handover, depends on the region.
+    pub homes: Vec<Namespace>,
+    /// Time since this node last received a message from the region. `None` if it has received
+    /// none since it started, or has no link to the region.
+    pub last_contact_ms: Option<u64>,
+    /// Number of changes that the region has reported and this node has not applied.
+    pub behind_changes: u64,
+    /// Explains the step that the departure is waiting for.
+    pub waiting_for: Option<String>,
+}
+
+/// Starts departures and reports their progress.
+pub struct Departures {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub local_replica: Arc<LocalReplica>,
+    pub peers: Arc<PeerRegions>,
+    pub groups: Arc<GroupTable>,
+    pub partitions: Arc<PartitionTable>,
+    pub membership: Arc<RegionListManager>,
+    pub handovers: Arc<Handovers>,
+    pub executor: Arc<Executor>,
+    pub departure_survey: Arc<DepartureSurvey>,
+    pub surveyor: Arc<DurabilitySurveyor>,
+}
+
+/// For each departure that this node drives, the reason why its current step has not finished.
+pub type Obstacles = Mutex<BTreeMap<RegionId, String>>;
+
+impl Departures {
+    /// Starts to decommission `region`, unless that has already happened.
+    pub async fn decommission(
+        &self,
+        region: RegionId,
+        successor: Option<RegionId>,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        if self.peers.list().state(&region) == Some(MemberState::Leaving) {
+            return Ok(());
+        }
+        let transition =
+            |list: &RegionList| list.decommission(region, self.successor(list, region, successor));
+        let next = transition(self.peers.list())?;
+        self.check_spokes(region)?;
+        for placement in next
+            .placements()
+            .iter()
+            .filter(|placement| placement.is_linked(&region))
+        {
+            placement.check_transit(&self.peers.routing.layout)?;
+        }
+        if !self.membership.is_reachable(&region) {
+            return Err(RequestError::unavailable(format!(
+                "region {region} is unreachable, so it cannot ship its data and nothing was changed: \
+                 start it, or use `atoll region evict {region}` if it is permanently lost"
+            )));
+        }
+        self.membership.change(deadline, transition).await.map(drop)
+    }
+
+    /// Rejects the removal of a region's last hub.
+    fn check_spokes(&self, hub: RegionId) -> Result<(), RequestError> {
+        let members: Vec<RegionId> = self.peers.list().linked().collect();
+        match self.peers.routing.layout.dependent_on(hub, &members) {
+            None => Ok(()),
+            Some(spoke) => Err(RequestError::Conflict(format!(
+                "region {hub} is the only hub of {spoke}, which would become unreachable: change the \
+                 `hubs` of {spoke} in regions.toml and run `atoll config reload` first"
+            ))),
+        }
+    }
+
+    /// Returns a leaving region to service. Homes that it has handed over stay where they are.
+    pub async fn cancel(
+        &self,
+        region: RegionId,
+        is_forced: bool,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let transition = |list: &RegionList| list.cancel_decommission(region);
+        match is_forced {
+            true => self.membership.force_change(deadline, transition).await.map(drop),
+            false => self.membership.change(deadline, transition).await.map(drop),
+        }
+    }
+
+    /// Checks that `region` can be evicted from this region, and changes nothing.
+    pub async fn check_eviction(
+        &self,
+        region: RegionId,
+        successor: Option<RegionId>,
+        is_forced: bool,
+    ) -> Result<(), RequestError> {
+        let (list, local) = (self.peers.list(), self.identity.region);
+        if list.state(&region) == Some(MemberState::Evicting) {
+            return Ok(());
+        }
+        list.evict(region, self.successor(list, region, successor))?;
+        if region == local {
+            return Err(RequestError::Conflict(format!(
+                "this node belongs to region {region}, which cannot evict itself: send the request \
+                 to a region that remains, or use `atoll region decommission {region}`"
+            )));
+        }
+        if is_forced {
+            return Ok(());
+        }
+        list.require_other_copies(region)?;
+        self.check_spokes(region)?;
+        // A region that has just failed counts as reachable until it has missed several heartbeats.
+        let detected_at = Instant::now() + Duration::from_millis(self.peers.timeout_ms()) + RETRY_DELAY;
+        while list.is_voter(&region) && self.membership.is_reachable(&region) {
+            if Instant::now() >= detected_at {
+                return Err(RequestError::Conflict(format!(
+                    "region {region} is reachable, and evicting it could lose its latest writes: \
+                     use `atoll region decommission {region}`, or --force to evict it anyway"
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        let is_available = |voter: &RegionId| self.membership.is_reachable(voter);
+        let (available, voters) = (list.voters().filter(is_available).count(), list.voters().count());
+        if available < list.majority() {
+            return Err(RequestError::Conflict(format!(
+                "only {available} of {voters} regions are reachable, which is not a majority: make \
+                 sure that the other regions are shut down, then evict {region} with --force"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Fences `region` and starts its eviction, unless that has already happened.
+    pub async fn evict(
+        &self,
+        region: RegionId,
+        successor: Option<RegionId>,
+        is_forced: bool,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        self.check_eviction(region, successor, is_forced).await?;
+        if self.peers.list().state(&region) == Some(MemberState::Evicting) {
+            return Ok(());
+        }
+        let transition = |list: &RegionList| {
+            if !is_forced {
+                list.require_other_copies(region)?;
+            }
+            list.evict(region, self.successor(list, region, successor))
+        };
+        match is_forced {
+            true => self.membership.force_change(deadline, transition).await.map(drop),
+            false => self.membership.change(deadline, transition).await.map(drop),
+        }
+    }
+
+    /// Lets a removed region join again as a learner. Only nodes without data can take part.
+    pub async fn readmit(
+        &self,
+        region: RegionId,
+        nodes: Option<Vec<NodeAddress>>,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let entry = self.peers.list().entry(&region);
+        if entry.is_some_and(|entry| entry.state == MemberState::Joining && entry.final_changes.is_some()) {
+            return Ok(());
+        }
+        let transition = |list: &RegionList| {
+            let entry = list.entry(&region).ok_or(RegionListError::Unknown(region))?;
+            list.readmit(region, nodes.as_ref().unwrap_or(&entry.nodes).clone())
+        };
+        self.membership.change(deadline, transition).await.map(drop)
+    }
+
+    /// Returns the state of `region`, including the progress of its departure.
+    pub async fn view(&self, region: RegionId) -> Result<DepartureView, RequestError> {
+        let (list, local) = (self.peers.list(), self.identity.region);
+        let state = list.state(&region).ok_or(RegionListError::Unknown(region))?;
+        let successor = match state {
+            MemberState::Joining | MemberState::Active => list.choose_successor(region, local),
+            _ => list.successor(region),
+        };
+        // The catalog of a fenced node is no longer updated.
+        let homes = match list.is_fenced(&local) {
+            true => Vec::new(),
+            false => self.handovers.dependents(region),
+        };
+        let waiting_for = match state {
+            _ if list.is_fenced(&local) => None,
+            MemberState::Leaving => self.departure_survey.obstacle(region, region).await,
+            MemberState::Active if self.peers.secondary_of(region).is_some() && !homes.is_empty() => {
+                self.departure_survey.obstacle(region, region).await
+            }
+            MemberState::Evicting => self.departure_survey.obstacle(successor, region).await,
+            MemberState::Removed if !homes.is_empty() => {
+                self.departure_survey.obstacle(successor, region).await
+            }
+            _ => None,
+        };
+        let (peer, now) = (self.peers.region(&region), self.clock.tick());
+        let links = peer.into_iter().flat_map(|peer| peer.links());
+        let last_contact = links.filter_map(|link| link.last_seen_at()).max();
+        let lag = peer.map(|peer| peer.view(local, &self.partitions, now, self.peers.timeout_ms()));
+        Ok(DepartureView {
+            state,
+            successor,
+            homes,
+            last_contact_ms: last_contact.map(|at| now.millis_since(at)),
+            behind_changes: lag.map_or(0, |lag| lag.behind_changes),
+            waiting_for,
+        })
+    }
+
+    fn successor(&self, list: &RegionList, region: RegionId, requested: Option<RegionId>) -> RegionId {
+        requested.unwrap_or_else(|| list.choose_successor(region, self.identity.region))
+    }
+
+    /// Starts the worker that completes departures.
+    pub fn start(self: Arc<Self>, supervisor: &Supervisor) {
+        supervisor.spawn_worker(
+            Spec::new("departures"),
+            Schedule::every(IDLE_INTERVAL),
+            move || DepartureWorker {
+                changes: self.peers.subscribe(),
+                departures: Arc::clone(&self),
+                chunks: ChunkScan::default(),
+                sealed: None,
+            },
+        );
+    }
+
+    /// Commits a step that was prepared under `list`. A later list invalidates the preparation,
+    /// because the set of remaining regions may have changed.
+    async fn commit(&self, list: &RegionList, next: RegionList) -> Result<(), RequestError> {
+        let transition = |current: &RegionList| match current.epoch() == list.epoch() {
+            true => Ok(next.clone()),
+            false => Err(RegionListError::Superseded),
+        };
+        let deadline = Instant::now() + COMMIT_TIMEOUT;
+        self.membership.change(deadline, transition).await.map(drop)
+    }
+
+    /// Returns the version vectors of all linked regions, read after each has adopted `list`.
+    async fn survey(&self, list: &RegionList) -> Result<Vec<(RegionId, RegionVectors)>, RequestError> {
+        let surveys = list.linked().map(|region| async move {
+            let vectors = self.departure_survey.vectors(region, list.epoch()).await?;
+            Ok::<_, RequestError>((region, vectors))
+        });
+        try_join_all(surveys).await
+    }
+
+    /// Removes a fenced region once all voters have every change from it that any region has.
+    /// Regions that are behind fetch those changes from the others through gap repair.
+    async fn remove(&self, list: &RegionList, region: RegionId) -> Result<(), RequestError> {
+        let mut reports = self.survey(list).await?;
+        let changes = FinalChanges::of(region, reports.iter().map(|(_, vectors)| vectors));
+        // A learner may need hours for its resync, and catches up before it is promoted.
+        reports.retain(|(member, _)| list.is_voter(member));
+        check_applied(&reports, region, &changes)?;
+        self.commit(list, list.remove(region, &changes)?).await
+    }
+
+    /// Moves this region's homes to `successor`.
+    async fn hand_over(&self, successor: RegionId, activity: &Activity) -> Result<(), RequestError> {
+        let homes = self.handovers.dependents(self.identity.region);
+        let (mut done, mut result) = (0, Ok(()));
+        for batch in homes.chunks(HANDOVERS_MAX) {
+            activity.set_progress(done, Some(homes.len() as u64));
+            let moves = batch.iter().map(|namespace| {
+                self.handovers
+                    .hand_over(namespace, successor, self.executor.as_ref())
+            });
+            for (namespace, moved) in batch.iter().zip(join_all(moves).await) {
+                done += 1;
+                if let Err(error) = moved {
+                    let reason = format!("the home of {namespace} has not moved to {successor}: {error}");
+                    result = Err(RequestError::unavailable(reason));
+                }
+            }
+        }
+        result
+    }
+
+    /// Repairs the home region settings that depend on a removed region. A new home waits for all
+    /// writes that any remaining region has, which include those of every earlier home.
+    async fn repair_homes(&self, list: &RegionList) -> Result<(), RequestError> {
+        let orphans = self.handovers.orphans(list);
+        if orphans.is_empty() {
+            return Ok(());
+        }
+        let mut needs = RegionVectors::new();
+        for (partition, vector) in self
+            .survey(list)
+            .await?
+            .into_iter()
+            .flat_map(|(_, vectors)| vectors)
+        {
+            needs.entry(partition).or_default().merge(&vector);
+        }
+        // An earlier successor may have adopted some of the namespaces already.
+        let settings = needs.get(&SYSTEM_PARTITION).cloned().unwrap_or_default();
+        let applied = self
+            .partitions
+            .wait_until(SYSTEM_PARTITION, |view| view.vector.covers_all(&settings));
+        timeout(COMMIT_TIMEOUT, applied).await.map_err(|_| {
+            RequestError::unavailable("the successor has yet to receive the latest namespace settings")
+        })?;
+        for orphan in orphans {
+            self.handovers
+                .adopt(orphan, &needs, self.executor.as_ref())
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+/// Checks that every region in `reports` has applied `changes`, which originated in `origin`.
+fn check_applied(
+    reports: &[(RegionId, RegionVectors)],
+    origin: RegionId,
+    changes: &FinalChanges,
+) -> Result<(), RequestError> {
+    for (region, vectors) in reports {
+        let missing = changes.count_beyond(&FinalChanges::of(origin, [vectors]));
+        if missing > 0 {
+            let reason = format!("{region} has yet to apply {missing} changes from {origin}");
+            return Err(RequestError::unavailable(reason));
+        }
+    }
+    Ok(())
+}
+
+/// Position of the check that other regions have this region's chunks.
+#[derive(Default)]
+struct ChunkScan {
+    /// Epoch in which the scan started.
+    epoch: Option<Epoch>,
+    /// Exclusive cursor of the next page.
+    after: Option<ChunkId>,
+    /// Chunks of the current page that another region is missing. Chunks that arrive later are not
+    /// added, so writes in other regions cannot prolong the wait.
+    pending: Vec<ChunkId>,
+    is_last_page: bool,
+    checked: u64,
+}
+
+struct DepartureWorker {
+    departures: Arc<Departures>,
+    changes: Subscription,
+    chunks: ChunkScan,
+    /// The changes that this region had made when it was sealed, with the epoch of that list. Votes
+    /// that it casts later must not prolong the wait for other regions.
+    sealed: Option<(Epoch, FinalChanges)>,
+}
+
+impl Worker for DepartureWorker {
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        let departures = Arc::clone(&self.departures);
+        let (list, local) = (departures.peers.list(), departures.identity.region);
+        let mut results = Vec::new();
+        if list.is_voter(&local) && departures.groups.leads(SYSTEM_PARTITION) {
+            for entry in list.changing() {
+                let result = match entry.state {
+                    MemberState::Leaving if entry.id == local => Box::pin(self.leave(list, activity)).await,
+                    MemberState::Evicting if list.successor(entry.id) == local => {
+                        Box::pin(departures.remove(list, entry.id)).await
+                    }
+                    _ => continue,
+                };
+                results.push((entry.id, result));
+            }
+            // A secondary has homes after its demotion, or after a forced move during an outage.
+            if departures.peers.forwards_writes()
+                && list.state(&local) == Some(MemberState::Active)
+                && let Some(primary) = departures.peers.available_primary(local, SYSTEM_PARTITION)
+            {
+                results.push((local, Box::pin(departures.hand_over(primary, activity)).await));
+            }
+            if list.has_departed()
+                && let Err(error) = Box::pin(departures.repair_homes(list)).await
+            {
+                let removed = list
+                    .entries()
+                    .iter()
+                    .filter(|entry| entry.state == MemberState::Removed);
+                results.extend(removed.map(|entry| (entry.id, Err(error.clone()))));
+            }
+        }
+        // Waiting for another region is not a failure of the worker.
+        let obstacles = results.into_iter();
+        let obstacles = obstacles.filter_map(|(region, result)| Some((region, result.err()?.to_string())));
+        let obstacles: BTreeMap<_, _> = obstacles.collect();
+        let next = match obstacles.is_empty() {
+            true => Next::Scheduled,
+            false => Next::After(RETRY_DELAY),
+        };
+        *departures.departure_survey.obstacles.lock() = obstacles;
+        Ok(next)
+    }
+
+    async fn notified(&mut self) {
+        self.changes.changed().await;
+    }
+}
+
+impl DepartureWorker {
+    /// Advances the decommission of this region.
+    async fn leave(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RequestError> {
+        let departures = Arc::clone(&self.departures);
+        let local = departures.identity.region;
+        // After the survey, no node of this region accepts client writes, so no new chunks can
+        // originate here. The survey also fails before any home moves to an unreachable region.
+        let reports = departures.survey(list).await?;
+        if list.is_sealed(&local) {
+            self.sealed.take_if(|(epoch, _)| *epoch != list.epoch());
+            let changes = || FinalChanges::of(local, reports.iter().map(|(_, vectors)| vectors));
+            let (_, changes) = self.sealed.get_or_insert_with(|| (list.epoch(), changes()));
+            check_applied(&reports, local, changes)?;
+            let lost = departures.local_replica.lost_incarnation();
+            return departures
+                .commit(list, list.finish_decommission(local, lost)?)
+                .await;
+        }
+        departures.hand_over(list.successor(local), activity).await?;
+        list.require_no_placements(local)?;
+        self.wait_for_chunks(list, activity).await?;
+        // The scan lists only the chunks on reachable nodes.
+        let unavailable = departures
+            .surveyor
+            .survey(None)
+            .await?
+            .0
+            .findings
+            .unavailable_chunks();
+        if unavailable > 0 {
+            self.chunks = ChunkScan::default();
+            return Err(RequestError::unavailable(format!(
+                "only unreachable nodes may have {unavailable} object chunks: start the nodes, or \
+                 delete the objects that `atoll status` names"
+            )));
+        }
+        departures.commit(list, list.seal(local)?).await
+    }
+
+    /// Checks that every other voter has the chunks that are in use in this region.
+    async fn wait_for_chunks(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RequestError> {
+        let (survey, scan) = (&self.departures.departure_survey, &mut self.chunks);
+        if scan.epoch != Some(list.epoch()) {
+            *scan = ChunkScan {
+                epoch: Some(list.epoch()),
+                ..ChunkScan::default()
+            };
+        }
+        loop {
+            activity.set_progress(scan.checked, None);
+            if let Some((region, missing)) = survey.retain_unshipped(list, &mut scan.pending).await? {
+                return Err(RequestError::unavailable(format!(
+                    "{region} has yet to fetch at least {missing} object chunks ({} checked)",
+                    scan.checked
+                )));
+            }
+            if scan.is_last_page {
+                return Ok(());
+            }
+            let page = survey.stored_chunks(scan.after).await?;
+            scan.checked += page.ids.len() as u64;
+            (scan.after, scan.is_last_page, scan.pending) = (page.next, page.next.is_none(), page.ids);
+            let progress = format!(
+                "checking that other regions have all object chunks ({} checked)",
+                scan.checked
+            );
+            survey.obstacles.lock().insert(survey.identity.region, progress);
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! Queries the contents of a node in this region. A node of release 1.0.0 receives equivalent older
+//! requests, so that surveys work during a rolling upgrade.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::health::checker::HealthChecker;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::format::durability::{DurabilityRequest, HeldPartitions, NodeDurabilityReport};
+use atoll_core::format::packs::{PackRequest, ReferenceSurvey};
+use atoll_core::format::requests::{
+    ChunkRequest, DepartureRequest, PeerRequest, decode_response, encode_response,
+};
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{NodeId, PartitionId};
+use atoll_core::model::limits;
+use atoll_core::model::objects::chunk::ChunkId;
+use atoll_core::model::objects::storage_report::StorageReport;
+use atoll_core::model::records::record::RowId;
+use atoll_objects::chunks::local::LocalChunks;
+use atoll_replication::multiraft::{CallKind, RaftHandles};
+use atoll_runtime::env::shards::ShardError;
+use atoll_storage::{Database, needed_after, rows_needing};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use crate::admin::encryption::EncryptionAdmin;
+
+const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
+/// Time after which a replica that has not caught up counts as outdated. Covers an election.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of unreadable object versions that a survey names. `atoll verify` lists all of them.
+pub(super) const NAMES_MAX: usize = 100;
+
+/// Chunk IDs in ascending order, and the cursor of the next page.
+pub(super) type ChunkIdPage = (Vec<ChunkId>, Option<ChunkId>);
+
+/// Sends and serves [`DurabilityRequest`]s.
+pub struct Inventory {
+    pub identity: NodeIdentity,
+    pub database: Database,
+    pub peers: Arc<PeerRegions>,
+    pub groups: Arc<GroupTable>,
+    pub health_checker: Arc<HealthChecker>,
+    /// `None` in a single-node region.
+    pub raft: Option<RaftHandles>,
+    pub local_chunks: Arc<LocalChunks>,
+    /// `None` if the node does not encrypt its data.
+    pub encryption: Option<Arc<dyn EncryptionAdmin>>,
+}
+
+impl Inventory {
+    /// Serves a request from a node of this region.
+    pub async fn handle(&self, request: DurabilityRequest) -> Bytes {
+        let response = match request {
+            DurabilityRequest::Report => Ok(success(&self.local_report())),
+            DurabilityRequest::Partitions => Ok(success(&self.local_partitions().await)),
+            DurabilityRequest::References(after) => {
+                self.database
+                    .run(move |store| respond(needed_after(store, after)))
+                    .await
+            }
+            DurabilityRequest::Referrers(ids) => {
+                self.database
+                    .run(move |store| respond(rows_needing(store, &ids, NAMES_MAX)))
+                    .await
+            }
+            DurabilityRequest::VerifyChunk(id) => {
+                let chunks = &self.local_chunks.chunks;
+                let has_failed = chunks.stored().get(id).await.is_err();
+                if has_failed {
+                    chunks.backlog().corrupt += 1;
+                    chunks.new_references.push(vec![id]);
+                }
+                Ok(success(&has_failed))
+            }
+            DurabilityRequest::VerifyShard(id, len) => {
+                let read = self.local_chunks.packs.region.shards.read(id, 0..len).await;
+                Ok(success(&!matches!(read, Ok(_) | Err(ShardError::Missing(_)))))
+            }
+            DurabilityRequest::VerifyRootKey => Ok(success(&self.is_root_key_failing().await)),
+        };
+        response.unwrap_or_else(|error| encode_response(&Err::<(), RequestError>(error.into())))
+    }
+
+    async fn is_root_key_failing(&self) -> bool {
+        let Some(encryption) = &self.encryption else {
+            return false;
+        };
+        encryption.rewrap(false).await;
+        encryption.view().error.is_some()
+    }
+
+    fn local_report(&self) -> NodeDurabilityReport {
+        let cache = &self.health_checker.durability;
+        NodeDurabilityReport {
+            uptime: cache.created_at.elapsed(),
+            conditions: self.health_checker.conditions.all(),
+            intact_backups: self.health_checker.conditions.intact_backups(),
+            survey: cache
+                .survey()
+                .map(|survey| ((*survey.result).clone(), survey.started_at.elapsed())),
+        }
+    }
+
+    async fn local_partitions(&self) -> HeldPartitions {
+        let ids: Vec<PartitionId> = self
+            .identity
+            .partitions
+            .ids()
+            .filter(|id| self.groups.holds(*id))
+            .collect();
+        let catch_ups: Vec<_> = ids.iter().map(|id| self.catch_up(*id)).collect();
+        let mut partitions = HeldPartitions::default();
+        for (is_current, id) in join_all(catch_ups).await.into_iter().zip(ids) {
+            let is_running = self
+                .health_checker
+                .partitions
+                .read(id, |view| view.stopped.is_none());
+            if is_running && self.groups.holds(id) {
+                partitions.held.insert(id);
+                if is_current {
+                    partitions.current.insert(id);
+                }
+            }
+        }
+        partitions
+    }
+
+    /// Tries to bring the local replica of a partition up to date, and returns whether it is.
+    pub(super) async fn catch_up(&self, partition: PartitionId) -> bool {
+        let Some(raft) = &self.raft else { return true };
+        let caught_up = timeout(
+            CATCH_UP_TIMEOUT,
+            Box::pin(raft.reads.catch_up_with_leader(partition)),
+        );
+        matches!(caught_up.await, Ok(Ok(())))
+    }
+
+    /// Returns the members that the failure detector does not suspect, including this node.
+    pub(super) fn reachable(&self) -> BTreeSet<NodeId> {
+        let others = self.raft.iter().flat_map(|raft| raft.router.reachable_peers());
+        others.chain([self.identity.node]).collect()
+    }
+
+    /// Returns the members that are not being removed.
+    pub(super) fn staying(&self) -> BTreeSet<NodeId> {
+        match &self.raft {
+            Some(raft) => raft.router.staying_nodes().into_iter().collect(),
+            None => [self.identity.node].into(),
+        }
+    }
+
+    /// Returns whether a node can decode a [`DurabilityRequest`].
+    pub(super) fn is_supported_by(&self, node: NodeId) -> bool {
+        let release = self.peers.levels.release_of(&self.peer(node));
+        node == self.identity.node || release.is_some_and(|release| release.supported >= FeatureLevel::V3)
+    }
+
+    fn peer(&self, node: NodeId) -> PeerNode {
+        PeerNode {
+            region: self.identity.region,
+            node,
+        }
+    }
+
+    /// Returns `None` if the node does not respond, or responds with an error.
+    async fn call<T: DeserializeOwned>(&self, node: NodeId, request: PeerRequest) -> Option<T> {
+        let response = async {
+            match request {
+                PeerRequest::Durability(_) if !self.is_supported_by(node) => None,
+                _ if node != self.identity.node => {
+                    let router = &self.raft.as_ref()?.router;
+                    router
+                        .call(node, CallKind::AnyReplica, request.encode(), TIMEOUT)
+                        .await
+                        .ok()
+                }
+                PeerRequest::Durability(request) => Some(self.handle(request).await),
+                PeerRequest::Packs(request) => Some(self.local_chunks.packs.region.handle(*request).await),
+                PeerRequest::Chunks(request) => Some(
+                    self.local_chunks
+                        .handle_chunk_request(&self.peer(node), request)
+                        .await,
+                ),
+                _ => None,
+            }
+        };
+        let response = timeout(TIMEOUT, Box::pin(response)).await.ok()??;
+        decode_response::<Result<T, RequestError>>(&response).ok()?.ok()
+    }
+
+    pub(super) async fn report(&self, node: NodeId) -> Option<NodeDurabilityReport> {
+        self.call(node, PeerRequest::Durability(DurabilityRequest::Report))
+            .await
+    }
+
+    /// Returns whether a test on a node has failed. A node of release 1.0.0 has no tests.
+    pub(super) async fn fails(&self, node: NodeId, test: DurabilityRequest) -> Option<bool> {
+        if !self.is_supported_by(node) {
+            return Some(false);
+        }
+        self.call(node, PeerRequest::Durability(test)).await
+    }
+
+    pub(super) async fn storage(&self, node: NodeId) -> Option<StorageReport> {
+        self.call(node, PeerRequest::Packs(Box::new(PackRequest::Report)))
+            .await
+    }
+
+    pub(super) async fn partitions(&self, node: NodeId) -> Option<HeldPartitions> {
+        if self.is_supported_by(node) {
+            return self
+                .call(node, PeerRequest::Durability(DurabilityRequest::Partitions))
+                .await;
+        }
+        let request = PackRequest::Survey {
+            chunks: Vec::new(),
+            is_linearizable: true,
+        };
+        let survey: ReferenceSurvey = self.call(node, PeerRequest::Packs(Box::new(request))).await?;
+        Some(HeldPartitions {
+            held: survey.complete,
+            current: survey.complete,
+        })
+    }
+
+    /// Lists the chunks that a node's rows reference. An old node omits its missing chunks.
+    pub(super) async fn references(&self, node: NodeId, after: Option<ChunkId>) -> Option<ChunkIdPage> {
+        if self.is_supported_by(node) {
+            return self
+                .call(
+                    node,
+                    PeerRequest::Durability(DurabilityRequest::References(after)),
+                )
+                .await;
+        }
+        let (stored, next): ChunkIdPage = self
+            .call(node, PeerRequest::Departure(DepartureRequest::Chunks(after)))
+            .await?;
+        Some((self.chunks(node, ChunkRequest::Referenced(stored)).await?, next))
+    }
+
+    pub(super) async fn chunks<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: ChunkRequest,
+    ) -> Option<Vec<T>> {
+        self.call(node, PeerRequest::Chunks(request)).await
+    }
+
+    pub(super) async fn referrers(&self, node: NodeId, ids: Vec<ChunkId>) -> Option<BTreeSet<RowId>> {
+        self.call(node, PeerRequest::Durability(DurabilityRequest::Referrers(ids)))
+            .await
+    }
+}
+
+fn success(value: &impl serde::Serialize) -> Bytes {
+    encode_response(&Ok::<_, RequestError>(value))
+}
+
+fn respond(result: Result<impl serde::Serialize, impl std::fmt::Display>) -> Bytes {
+    encode_response(&result.map_err(|error| RequestError::unavailable(error.to_string())))
+}

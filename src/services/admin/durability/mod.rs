@@ -1,0 +1,17 @@
+//! Surveys the copies that the region's nodes hold, and rejects commands that would endanger data
+//! (decision 0097).
+//!
+//! - `inventory` sends and serves the queries for the contents of one node.
+//! - `census` performs one survey, and `surveyor` runs surveys for all engines of the node.
+//! - `verifier` reads the copies on which a destructive operation relies.
+//! - `monitor` keeps the result current for health reports.
+
+mod census;
+mod inventory;
+mod monitor;
+mod surveyor;
+mod verifier;
+
+pub use inventory::Inventory;
+pub use monitor::DurabilityMonitor;
+pub use surveyor::DurabilitySurveyor;

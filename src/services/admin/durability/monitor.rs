@@ -1,0 +1,136 @@
+//! Keeps each node's view of the region's redundancy current. The first responding node by name
+//! surveys the region, and the other nodes copy the latest result.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::health::durability::DatedSurvey;
+use atoll_core::model::durability::{DurabilityState, Tally};
+use atoll_core::model::ids::NodeId;
+use atoll_runtime::supervision::{
+    Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external,
+};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use crate::admin::durability::surveyor::DurabilitySurveyor;
+
+/// Interval at which nodes exchange their reports, and between surveys while copies are missing.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between surveys while all data is complete.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+/// Limits surveys to 5% of one node's time while all data is complete.
+const IDLE_THROTTLE: Throttle = Throttle::new(19);
+/// Limits surveys to a third of that time while copies are missing.
+const REPAIR_THROTTLE: Throttle = Throttle::new(2);
+/// Difference in uptime below which two nodes count as started together.
+const START_WINDOW: Duration = Duration::from_secs(10);
+
+/// The worker that updates the health checks' view of durability.
+pub struct DurabilityMonitor {
+    surveyor: Arc<DurabilitySurveyor>,
+    /// The responding and the staying members at this node's last survey.
+    surveyed: [BTreeSet<NodeId>; 2],
+    /// Time of the next survey if all data is complete.
+    idle_due: Instant,
+    /// Time of the next survey if copies are missing.
+    repair_due: Instant,
+}
+
+impl DurabilityMonitor {
+    pub fn start(surveyor: Arc<DurabilitySurveyor>, supervisor: &Supervisor) {
+        supervisor.spawn_worker(
+            Spec::new("durability"),
+            Schedule::every(POLL_INTERVAL),
+            move || Self {
+                surveyor: Arc::clone(&surveyor),
+                surveyed: Default::default(),
+                idle_due: Instant::now(),
+                repair_due: Instant::now(),
+            },
+        );
+    }
+
+    /// Collects the reports of the other nodes. Returns the nodes that can survey the region, and
+    /// the shortest uptime among them.
+    async fn exchange(&self) -> (BTreeSet<NodeId>, Duration) {
+        let inventory = &self.surveyor.inventory;
+        let cache = &inventory.health_checker.durability;
+        let mut others = inventory.reachable();
+        others.remove(&inventory.identity.node);
+        let sent_at = Instant::now();
+        let calls: Vec<_> = others.iter().map(|node| inventory.report(*node)).collect();
+        let reports = join_all(calls).await;
+        let uptime = cache.created_at.elapsed();
+        let mut responding = BTreeSet::from([inventory.identity.node]);
+        let mut shortest = uptime;
+        let mut conditions = Vec::new();
+        let mut intact_backups = None;
+        let mut is_among_oldest = true;
+        for (node, report) in others.into_iter().zip(reports) {
+            is_among_oldest &= report
+                .as_ref()
+                .is_some_and(|report| report.uptime < uptime + START_WINDOW);
+            let Some(report) = report else { continue };
+            responding.insert(node);
+            intact_backups = intact_backups.or(report.intact_backups);
+            shortest = shortest.min(report.uptime);
+            conditions.extend(report.conditions.into_iter().map(|condition| (node, condition)));
+            // Counting from the request overestimates the age, so a copy never replaces its source.
+            if let Some((result, age)) = report.survey
+                && let Some(started_at) = sent_at.checked_sub(age)
+            {
+                self.surveyor.publish(DatedSurvey {
+                    result: Arc::new(result),
+                    started_at,
+                });
+            }
+        }
+        let is_isolated = responding.len() == 1 && inventory.staying().len() > 1;
+        let mut view = cache.view.lock();
+        view.conditions = conditions;
+        view.intact_backups = intact_backups;
+        view.is_among_oldest = is_among_oldest && !is_isolated;
+        (responding, shortest)
+    }
+
+    fn is_due(&self, shortest_uptime: Duration) -> bool {
+        let Some(survey) = self.surveyor.inventory.health_checker.durability.survey() else {
+            return true;
+        };
+        let findings = &survey.result.findings;
+        let is_idle = |tally: &Tally| tally.state() == DurabilityState::Complete && tally.rebuilding == 0;
+        let is_complete = survey.result.nodes.is_subset(&self.surveyor.inventory.staying())
+            && !findings.has_lost_quorum
+            && findings.tallies.values().all(is_idle);
+        let due = if is_complete {
+            self.idle_due
+        } else {
+            self.repair_due
+        };
+        Instant::now() >= due || shortest_uptime < survey.started_at.elapsed()
+    }
+}
+
+impl Worker for DurabilityMonitor {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let inventory = &self.surveyor.inventory;
+        if inventory.groups.expelled().is_some() {
+            inventory.health_checker.durability.view.lock().survey = None;
+            return Ok(Next::Scheduled);
+        }
+        let (responding, shortest_uptime) = self.exchange().await;
+        let members = [inventory.reachable(), inventory.staying()];
+        if responding.first() == Some(&inventory.identity.node)
+            && (members != self.surveyed || self.is_due(shortest_uptime))
+        {
+            let started = Instant::now();
+            self.surveyor.survey(None).await.map_err(external)?;
+            self.surveyed = members;
+            self.idle_due = Instant::now() + IDLE_THROTTLE.delay(started).max(IDLE_INTERVAL);
+            self.repair_due = Instant::now() + REPAIR_THROTTLE.delay(started);
+        }
+        Ok(Next::Scheduled)
+    }
+}

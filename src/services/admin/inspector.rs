@@ -1,0 +1,132 @@
+//! Read-only operator queries.
+
+use std::sync::Arc;
+
+use atoll_cluster::health::status::{RequestTotalsFn, StatusReporter, StatusView};
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_coordinator::cluster::digest::region_digest;
+use atoll_coordinator::request::execution::system_query;
+use atoll_coordinator::request::executor::Executor;
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::model::cluster::exposure::ExposureReport;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Namespace, RegionId};
+use atoll_core::model::request::Query;
+use atoll_core::model::results::{ConflictPage, ConflictView, DigestView, QueryResult};
+use atoll_objects::chunks::replicator::ChunkReplicator;
+use atoll_replication::partition::conflict_log;
+use atoll_runtime::admission::Admission;
+use atoll_runtime::env::link::CredentialsFn;
+
+use crate::admin::exposure;
+
+/// Reports the node's status and the region's conflict log and digests.
+pub struct Inspector {
+    pub identity: NodeIdentity,
+    pub status: Arc<StatusReporter>,
+    /// Returns this node's certificate and trusted CAs.
+    pub credentials: CredentialsFn,
+    pub request_totals: RequestTotalsFn,
+    pub executor: Arc<Executor>,
+    pub chunk_replicator: Arc<ChunkReplicator>,
+}
+
+impl Inspector {
+    /// Returns the status of this node and its links.
+    pub fn status(&self) -> StatusView {
+        self.status.status((self.credentials)(), (self.request_totals)())
+    }
+
+    /// Returns the exposure of this region, including its placements.
+    pub async fn exposure(&self) -> ExposureReport {
+        Box::pin(exposure::survey(&self.chunk_replicator, self.status.exposure())).await
+    }
+
+    /// Returns this node's share of the exposure to its own region, and the total to other regions.
+    pub async fn exposure_for(&self, requester: RegionId) -> Result<ExposureReport, RequestError> {
+        if requester == self.identity.region {
+            return Ok(self.status.exposure());
+        }
+        Ok(self.exposure().await)
+    }
+
+    /// Returns a page of the region's conflict log, optionally filtered by namespace.
+    pub async fn conflicts(
+        &self,
+        namespace: Option<Namespace>,
+        after: Option<&str>,
+        is_newest_first: bool,
+        limit: usize,
+        admission: &Admission,
+    ) -> Result<ConflictPage, RequestError> {
+        let mut from = after
+            .map(conflict_log::start_after)
+            .transpose()?
+            .unwrap_or_default();
+        // A reverse listing excludes `from`, so it starts at the cursor's own key.
+        if is_newest_first {
+            from = after
+                .and_then(conflict_log::parse_id)
+                .unwrap_or(ConflictLogKey::full_range().to);
+        }
+        self.conflict_page(namespace, from, is_newest_first, limit, admission)
+            .await
+    }
+
+    /// Returns the conflict log entry with the given ID, if it exists within `namespace`.
+    pub async fn conflict(
+        &self,
+        namespace: Option<Namespace>,
+        id: &str,
+        admission: &Admission,
+    ) -> Result<Option<ConflictView>, RequestError> {
+        let from = conflict_log::parse_id(id).ok_or_else(|| {
+            RequestError::Invalid("the conflict ID is invalid: use an ID from `atoll conflicts`".to_owned())
+        })?;
+        let page = self.conflict_page(namespace, from, false, 1, admission).await?;
+        Ok(page.conflicts.into_iter().find(|conflict| conflict.id == id))
+    }
+
+    /// Returns the namespaces that have data or settings.
+    pub async fn namespaces(&self, admission: &Admission) -> Result<Vec<Namespace>, RequestError> {
+        let subrequests = self.executor.subrequests(admission);
+        match subrequests.execute(system_query(Query::Namespaces(None))).await? {
+            QueryResult::Namespaces(found) => Ok(found.into_keys().collect()),
+            _ => Err(RequestError::unexpected()),
+        }
+    }
+
+    async fn conflict_page(
+        &self,
+        namespace: Option<Namespace>,
+        from: Vec<u8>,
+        is_newest_first: bool,
+        limit: usize,
+        admission: &Admission,
+    ) -> Result<ConflictPage, RequestError> {
+        let query = Query::Conflicts {
+            namespace,
+            from: from.into(),
+            is_newest_first,
+            limit,
+        };
+        let subrequests = self.executor.subrequests(admission);
+        match subrequests.execute(system_query(query)).await? {
+            QueryResult::Conflicts {
+                entries,
+                is_truncated,
+            } => conflict_log::RawConflictPage {
+                entries,
+                is_truncated,
+            }
+            .into_page(is_newest_first),
+            _ => Err(RequestError::unexpected()),
+        }
+    }
+
+    /// Returns the digests and version vectors of all partitions in the region. Bypasses admission
+    /// limits so that operators can use it under overload.
+    pub async fn digest(&self) -> Result<DigestView, RequestError> {
+        region_digest(&self.executor, self.identity.partitions).await
+    }
+}

@@ -1,0 +1,236 @@
+//! Lists and adds regions for operators, and promotes learners that have caught up.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::local_replica::LocalReplica;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::peer_region::PeerRegion;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::region_table::RegionTable;
+use atoll_cluster::state::signal::Subscription;
+use atoll_coordinator::cluster::membership::RegionListManager;
+use atoll_core::model::cluster::region_list::{
+    Epoch, MemberState, NodeAddress, RegionEntry, RegionList, Secondary,
+};
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Incarnation, NodeId, RegionId};
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+/// Interval between checks while the list is provisional or a region is joining.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Delay between runs otherwise. A new epoch starts a run immediately.
+const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
+/// Time for a learner to apply the writes that were acknowledged before an attempt to promote it.
+/// A learner that lags by more than this would slow down global quorums.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// One region as observed by this node.
+#[derive(Debug)]
+pub struct RegionView {
+    pub entry: RegionEntry,
+    /// The nodes that this node links to, which may differ from the nodes in `entry`.
+    pub nodes: Vec<NodeId>,
+    /// The epoch that the region follows. `None` if the region is unreachable.
+    pub epoch: Option<Epoch>,
+    pub incarnation: Option<Incarnation>,
+    /// Number of partitions that have completed their initial resync and have a leader.
+    pub ready_partitions: usize,
+    /// Number of changes that this node has applied and the region has not.
+    pub behind_changes: u64,
+}
+
+/// Handles `atoll region list`, `add`, `promote` and `demote`.
+pub struct RegionAdmin {
+    pub identity: NodeIdentity,
+    pub peers: Arc<PeerRegions>,
+    pub groups: Arc<GroupTable>,
+    pub partitions: Arc<PartitionTable>,
+    pub local_replica: Arc<LocalReplica>,
+    pub region_table: Arc<RegionTable>,
+    pub membership: Arc<RegionListManager>,
+}
+
+impl RegionAdmin {
+    /// Returns the current epoch and all regions, including removed regions.
+    pub async fn list(&self) -> (Epoch, Vec<RegionView>) {
+        let list = self.peers.list();
+        let views = list.entries().iter().map(|entry| self.view(entry));
+        (list.epoch(), join_all(views).await)
+    }
+
+    async fn view(&self, entry: &RegionEntry) -> RegionView {
+        let nodes = self
+            .region_table
+            .configured_nodes(&entry.id)
+            .unwrap_or(&entry.nodes);
+        let mut view = RegionView {
+            entry: RegionEntry {
+                secondary: self.peers.secondary_of(entry.id),
+                ..entry.clone()
+            },
+            nodes: nodes.iter().map(|node| node.node).collect(),
+            epoch: self.membership.epoch_of(entry.id).await,
+            incarnation: None,
+            ready_partitions: 0,
+            behind_changes: 0,
+        };
+        if entry.id == self.identity.region {
+            view.incarnation = Some(self.local_replica.replica_for(SYSTEM_PARTITION).incarnation);
+            view.ready_partitions = self
+                .partitions
+                .ids()
+                .filter(|id| self.groups.is_resynced(*id))
+                .count();
+        } else if let Some(peer) = self.peers.region(&entry.id) {
+            view.incarnation = peer.incarnation(SYSTEM_PARTITION);
+            view.ready_partitions = self.ready_partitions(peer);
+            for partition in self.partitions.ids() {
+                let watermark = peer.watermark(partition);
+                view.behind_changes += self
+                    .partitions
+                    .read(partition, |local| local.vector.changes_beyond(&watermark));
+            }
+        }
+        view
+    }
+
+    /// Counts the partitions that the region's nodes report leading, which requires a complete
+    /// initial resync.
+    fn ready_partitions(&self, peer: &PeerRegion) -> usize {
+        let connected = peer
+            .links()
+            .iter()
+            .filter(|link| link.is_up() && link.last_ping().is_some());
+        let claims: Vec<_> = connected.map(|link| link.leads()).collect();
+        let partitions = self.partitions.ids();
+        partitions
+            .filter(|id| claims.iter().any(|leads| leads.contains(*id)))
+            .count()
+    }
+
+    /// Returns `given`, or else the nodes that this node's `regions.toml` lists for a new region.
+    pub fn nodes_for(
+        &self,
+        region: RegionId,
+        given: Option<Vec<NodeAddress>>,
+    ) -> Result<Vec<NodeAddress>, RequestError> {
+        let configured = || self.region_table.configured_nodes(&region).map(<[_]>::to_vec);
+        let recorded = || self.peers.list().entry(&region).map(|entry| entry.nodes.clone());
+        given.or_else(configured).or_else(recorded).ok_or_else(|| {
+            RequestError::Invalid(format!(
+                "region {region} is not in the regions.toml of {}: nothing was changed; specify the \
+                 region's nodes, or add the region to that file and run `atoll config reload`",
+                self.identity.node
+            ))
+        })
+    }
+
+    /// Adds a region as a learner.
+    pub async fn add(
+        &self,
+        region: RegionId,
+        nodes: Option<Vec<NodeAddress>>,
+        secondary: Option<Secondary>,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let nodes = self.nodes_for(region, nodes)?;
+        let adding = self.membership.change(deadline, |list| {
+            let added = list.add(region, nodes.clone())?;
+            Ok(added.with_secondaries(secondary.map(|settings| (region, settings)))?)
+        });
+        adding.await.map(drop)
+    }
+
+    /// Makes a region a secondary, or a primary if `secondary` is `None`. A forced change does not
+    /// need a majority of regions.
+    pub async fn set_role(
+        &self,
+        region: RegionId,
+        secondary: Option<Secondary>,
+        is_forced: bool,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let transition = |list: &RegionList| list.set_role(region, secondary);
+        transition(self.peers.list())?;
+        if self.peers.list().secondary(&region) == secondary {
+            return Ok(());
+        }
+        let changed = match is_forced {
+            true => self.membership.force_change(deadline, transition).await,
+            false => self.membership.change(deadline, transition).await,
+        };
+        changed.map(drop).map_err(|error| match error {
+            RequestError::Unavailable {
+                reason,
+                outcome_unknown: false,
+            } if secondary.is_none() && !is_forced => RequestError::unavailable(format!(
+                "{reason}; if the other regions are down, promote {region} with --force"
+            )),
+            error => error,
+        })
+    }
+
+    /// Starts the worker that records the first list and promotes learners.
+    pub fn start(self: Arc<Self>, supervisor: &Supervisor) {
+        let schedule = Schedule::every(POLL_INTERVAL).first_after(Duration::ZERO);
+        supervisor.spawn_worker(Spec::new("promotion"), schedule, move || Promoter {
+            epochs: self.peers.subscribe(),
+            admin: Arc::clone(&self),
+        });
+    }
+
+    /// Promotes `region` if all its partitions are complete. The leader of the system partition
+    /// tries this in every voting region, so that no single region is required.
+    async fn promote(&self, region: RegionId, activity: &Activity) -> Result<(), Failure> {
+        let ready = self
+            .peers
+            .region(&region)
+            .map_or(0, |peer| self.ready_partitions(peer));
+        let total = usize::from(self.identity.partitions.get());
+        activity.set_progress(ready as u64, Some(total as u64));
+        if ready < total || !self.groups.leads(SYSTEM_PARTITION) || !self.peers.current().is_local_voter() {
+            return Ok(());
+        }
+        let deadline = Instant::now() + PROMOTION_TIMEOUT;
+        match self
+            .membership
+            .change(deadline, |list| list.promote(region))
+            .await
+        {
+            Err(error) if self.peers.list().state(&region) == Some(MemberState::Joining) => {
+                Err(external(format!("failed to promote region {region}: {error}")))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+struct Promoter {
+    admin: Arc<RegionAdmin>,
+    epochs: Subscription,
+}
+
+impl Worker for Promoter {
+    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        self.admin.membership.record_first_list();
+        let list = self.admin.peers.list();
+        let learner = list.changing().find(|entry| entry.state == MemberState::Joining);
+        match learner.map(|entry| entry.id) {
+            Some(region) => self.admin.promote(region, activity).await?,
+            None if list.is_provisional() => {}
+            None => return Ok(Next::After(IDLE_INTERVAL)),
+        }
+        Ok(Next::Scheduled)
+    }
+
+    async fn notified(&mut self) {
+        // Cannot fail, because `admin` keeps the sender alive.
+        self.epochs.changed().await;
+    }
+}

@@ -1,0 +1,55 @@
+//! Region-wide storage usage per namespace.
+//!
+//! A node that does not hold all partitions queries the other nodes once per second, so that quotas
+//! are enforced wherever a write runs (decision 0038).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::metadata::quotas::Quotas;
+use atoll_coordinator::request::execution::system_query;
+use atoll_coordinator::request::executor::Executor;
+use atoll_coordinator::request::replicas::Replicas;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::request::Query;
+use atoll_core::model::results::QueryResult;
+use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
+
+/// Interval between usage queries to other nodes.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Refreshes the region-wide usage while any namespace has a quota.
+pub struct UsageRefresher {
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub quotas: Arc<Quotas>,
+    pub replicas: Arc<Replicas>,
+    pub executor: Arc<Executor>,
+}
+
+impl UsageRefresher {
+    pub fn start(self: Arc<Self>, supervisor: &Supervisor) {
+        let schedule = Schedule::every(REFRESH_INTERVAL);
+        supervisor.spawn_periodic(Spec::new("usage"), schedule, self, Self::refresh);
+    }
+
+    /// Gathers the usage from other nodes. After an error, the last gathered values stay in effect.
+    async fn refresh(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let has_all = self.replicas.not_held(PartitionScope::All).is_empty();
+        if has_all || self.namespaces.quotas().is_empty() {
+            self.quotas.usage.set_gathered(None);
+            return Ok(());
+        }
+        let request = system_query(Query::Namespaces(None));
+        // Bypass admission limits, because quotas fill up fastest under heavy load.
+        let gathered = self.executor.execute_unlimited(request).await;
+        let QueryResult::Namespaces(found) = gathered.map_err(external)? else {
+            return Err(external(RequestError::unexpected()));
+        };
+        let found = found.into_iter();
+        let stored = found.map(|(namespace, usage)| (self.namespaces.stored_name(&namespace), usage));
+        self.quotas.usage.set_gathered(Some(stored.collect()));
+        Ok(())
+    }
+}

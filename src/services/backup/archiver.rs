@@ -1,0 +1,618 @@
+//! Adds the cluster's changes to a backup.
+//!
+//! The manifest holds all progress, so any node can continue after a crash or a leader change.
+//! Chunks are committed before the batch that refers to them, and the consumer's position is stored
+//! only after the manifest.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::rpc::fetch_rows::FetchRowsError;
+use atoll_core::config::{BackupConfig, BackupLocation};
+use atoll_core::format::consumer::ConsumerId;
+use atoll_core::format::log_requests::{LogFilter, LogRequest};
+use atoll_core::format::snapshot::{ChunkContent, SnapshotId, decode_chunk};
+use atoll_core::format::{codec, values};
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::repair::RowSelection;
+use atoll_core::model::records::change::Delta;
+use atoll_core::model::records::record::RecordType;
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::services::backup::{BatchId, BatchKind, Timeline, bases_at};
+use atoll_core::model::services::backup_state::Checkpoint;
+use atoll_core::model::services::feed::{Cursor, Position};
+use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_runtime::env::clock::Clock as _;
+use atoll_storage::partition::{IncomingRows, PartitionSlot, SnapshotSource};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::backup::batch::{BatchWriter, BlobKind};
+use crate::backup::chunks::{StoredChunks, references_of};
+use crate::backup::claim::Claim;
+use crate::backup::error::BackupError;
+use crate::backup::image::{END, SnapshotParser};
+use crate::backup::jobs::JobProgressTracker;
+use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWriter, RESERVE, Reference};
+use crate::backup::repair::start_verification;
+use crate::backup::service::BackupService;
+use crate::backup::target::Target;
+use crate::cdc::region_log::RegionLogEnds;
+
+/// Number of missing chunks that are retried per round. Each attempt can end in a timeout.
+const RETRIES_PER_ROUND: usize = 64;
+
+/// The partitions of which a round takes new snapshots.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Snapshots {
+    /// Those whose log has a gap.
+    Required,
+    /// Also those whose snapshot has reached the configured age.
+    Due,
+    All,
+}
+
+/// The writer of one backup. Must be discarded after any error or cancellation.
+pub(super) struct Archiver {
+    backups: Arc<BackupService>,
+    config: BackupConfig,
+    pub(super) writer: ManifestWriter,
+    pub(super) chunks: StoredChunks,
+    /// Whether the stored consumer is behind the manifest.
+    is_consumer_stale: bool,
+}
+
+impl Archiver {
+    /// Opens the target, and reads its manifest unless it is empty. Rejects a foreign backup.
+    pub(super) async fn inspect(
+        backups: &BackupService,
+        config: &BackupConfig,
+    ) -> Result<(Target, Option<Manifest>), BackupError> {
+        let (log, location) = (&backups.log, &config.target.location);
+        if let BackupLocation::Directory(path) = location {
+            tokio::fs::create_dir_all(path)
+                .await
+                .map_err(|error| BackupError::access("create", location, &error))?;
+        }
+        let target = Target::open(&config.target).await?;
+        let manifest = match Manifest::load(&target).await {
+            Err(BackupError::NoBackup(_)) => return Ok((target, None)),
+            loaded => loaded?,
+        };
+        let Header {
+            cluster,
+            founder,
+            partitions,
+            ..
+        } = manifest.header;
+        if (cluster, partitions) != (log.identity.cluster, log.identity.partitions)
+            || manifest.header.placement != backups.scope.placement
+            || log.frontier().await?.position[0].get(&founder) == 0
+        {
+            return Err(BackupError::Rejected(format!(
+                "the backup at {location} belongs to another cluster, named {cluster}, or to another \
+                 or an earlier placement, and was not changed: set read_only = true to restore from it, \
+                 and back up to an empty target"
+            )));
+        }
+        Ok((target, Some(manifest)))
+    }
+
+    /// Opens the backup, or creates it if the target is empty.
+    pub(super) async fn open(
+        backups: &Arc<BackupService>,
+        config: &BackupConfig,
+        claim: &Arc<Claim>,
+    ) -> Result<Self, BackupError> {
+        let log = &backups.log;
+        let (target, stored) = Self::inspect(backups, config).await?;
+        let position = log.frontier().await?.position;
+        let is_rolled_back = stored.as_ref().is_some_and(|manifest| {
+            manifest
+                .header
+                .cursor
+                .position
+                .iter()
+                .zip(&position)
+                .any(|(archived, live)| {
+                    archived
+                        .iter()
+                        .any(|dot| dot.replica.region == log.identity.region && !live.covers(&dot))
+                })
+        });
+        if is_rolled_back {
+            claim.require_owner(&target).await?;
+        }
+        claim.hold(&target);
+        let generation = claim.prove(&target).await?;
+        let is_new = stored.is_none();
+        let mut manifest = match stored {
+            Some(manifest) => manifest,
+            None => Self::first_manifest(backups, config).await?,
+        };
+        // The archived log belongs to another history, which this cluster's log does not continue.
+        if is_rolled_back || manifest.state.generation != generation {
+            manifest.header.needs_snapshot.extend(log.partitions.ids());
+        }
+        manifest.state.generation = generation;
+        manifest.state.writer = backups.jobs.entropy.next_u64() as u32;
+        let chunks = StoredChunks::load(&target, &mut manifest).await?;
+        // The previous writer may have failed because the target is full.
+        target.remove(RESERVE).await?;
+        let mut writer = ManifestWriter {
+            target,
+            manifest,
+            is_new,
+            claim: Arc::clone(claim),
+            unfinished: BTreeSet::new(),
+            written_bytes: 0,
+            reserved_bytes: 0,
+            scratch: backups.scratch.clone(),
+            clock: Arc::clone(&log.clock),
+            entropy: Arc::clone(&backups.jobs.entropy),
+            groups: Arc::clone(&log.groups),
+            levels: Arc::clone(&log.peers.levels),
+        };
+        writer.commit_and_delete_released().await?;
+        Ok(Self {
+            backups: Arc::clone(backups),
+            config: config.clone(),
+            writer,
+            chunks,
+            is_consumer_stale: true,
+        })
+    }
+
+    async fn first_manifest(backups: &BackupService, config: &BackupConfig) -> Result<Manifest, BackupError> {
+        let (log, now) = (&backups.log, backups.log.clock.now());
+        tracing::warn!(backup = %config.name, target = %config.target.location, "the target is empty; starting a new backup");
+        let cursor = Cursor {
+            position: log.frontier().await?.position,
+            ..Cursor::default()
+        };
+        // This write also ensures that the system partition has a replica ID.
+        backups
+            .jobs
+            .iam
+            .store_consumer(ConsumerId::Backup(config.name), cursor.clone(), now)
+            .await?;
+        let founder = log.frontier().await?.position[0]
+            .iter()
+            .map(|dot| dot.replica)
+            .min_by_key(|replica| replica.incarnation);
+        Ok(Manifest::new(Header {
+            cluster: log.identity.cluster,
+            placement: backups.scope.placement,
+            founder: founder.ok_or_else(RequestError::unexpected)?,
+            partitions: log.identity.partitions,
+            revision: BatchId {
+                created_at: now,
+                random: 0,
+            },
+            timeline: Timeline::default(),
+            cursor,
+            needs_snapshot: log.partitions.ids().collect(),
+            missing_chunks: Vec::new(),
+            needs_sweep: false,
+        }))
+    }
+
+    /// Returns whether `interval` has passed since `last`, or `last` was dated by a fast clock.
+    pub(super) fn is_due(&self, last: WallTime, interval: Duration) -> bool {
+        let log = &self.backups.log;
+        let now = log.clock.now();
+        last.plus(interval) < now || last > now.plus(log.max_clock_drift)
+    }
+
+    /// Archives all changes so far, and takes snapshots. The log is also archived between
+    /// snapshots, which can take hours.
+    pub(super) async fn run(
+        &mut self,
+        snapshots: Snapshots,
+        progress: &JobProgressTracker,
+    ) -> Result<(), BackupError> {
+        self.writer.reserve_space().await?;
+        self.archive_log(progress).await?;
+        let (mut due, mut archived_at) = (self.writer.manifest.header.needs_snapshot.clone(), Instant::now());
+        due.extend(
+            self.snapshot_times()
+                .into_iter()
+                .filter(|(_, at)| match snapshots {
+                    Snapshots::Required => false,
+                    Snapshots::Due => self.is_due(*at, self.config.snapshot_interval),
+                    Snapshots::All => true,
+                })
+                .map(|(partition, _)| partition),
+        );
+        if !due.is_empty() {
+            progress.start("copying partitions", due.len() as u64);
+        }
+        // A snapshot reuses stored chunks. One partition stands for each cycle of snapshots.
+        let needs_verification = snapshots == Snapshots::Due
+            && due.contains(&SYSTEM_PARTITION)
+            && self.config.verify_interval <= self.config.snapshot_interval;
+        while let Some(partition) = due.pop_first() {
+            if snapshots == Snapshots::All {
+                // The snapshot records the missing chunks again, except for those of deleted objects.
+                let missing = &mut self.writer.manifest.header.missing_chunks;
+                missing.retain(|(chunk, _)| chunk.partition != partition);
+            }
+            self.snapshot(partition, progress).await?;
+            progress.advance(1);
+            if due.is_empty() || archived_at.elapsed() >= self.config.interval {
+                self.archive_log(progress).await?;
+                archived_at = Instant::now();
+            }
+        }
+        if needs_verification && self.writer.manifest.state.verify_next.is_none() {
+            start_verification(&mut self.writer.manifest);
+        }
+        // Any remaining batch was empty, and has no files.
+        self.writer.unfinished.clear();
+        Ok(())
+    }
+
+    /// Returns the time at which the newest snapshot of each partition was started.
+    fn snapshot_times(&self) -> BTreeMap<PartitionId, WallTime> {
+        let batches = &self.writer.manifest.batches;
+        bases_at(batches, END)
+            .into_iter()
+            .map(|(partition, index)| (partition, batches[index].id.created_at))
+            .collect()
+    }
+
+    /// Returns the time of a new round. A slow clock must not date it before existing restore points,
+    /// even though a restart sets steady time back to its last stored value.
+    fn round_time(&self) -> WallTime {
+        let log = &self.backups.log;
+        let latest = log.clock.latest_time();
+        let is_slow = log.clock.now().plus(log.max_clock_drift) < latest;
+        match self.writer.manifest.state.last_round {
+            Some(round) if is_slow => latest.max(round.time.plus(Duration::from_millis(1))),
+            _ => latest,
+        }
+    }
+
+    /// Archives the logs up to the current frontier, and extends the restorable range.
+    async fn archive_log(&mut self, progress: &JobProgressTracker) -> Result<(), BackupError> {
+        let (log, snapshot_times) = (Arc::clone(&self.backups.log), self.snapshot_times());
+        let started_at = self.round_time();
+        let frontier = log.frontier().await?;
+        let mut position = self.writer.manifest.header.cursor.position.clone();
+        let mut copy = LogCopy::new(
+            self.writer.start_batch()?,
+            self.chunks_to_retry(log.clock.passed_time()),
+        );
+        for (index, partition) in log.partitions.ids().enumerate() {
+            while !self.writer.manifest.header.needs_snapshot.contains(&partition) {
+                let page = log
+                    .request(
+                        partition,
+                        LogRequest::Read(position[index].clone(), LogFilter::Commits),
+                    )
+                    .await?;
+                self.is_consumer_stale |= page.has_activity;
+                let is_repaired = self.on_repair_time(partition, page.repaired_at, &snapshot_times);
+                if page.has_gap || is_repaired {
+                    tracing::warn!(backup = %self.config.name, %partition, "the log is missing changes that were not archived; taking a new snapshot");
+                    self.writer.manifest.header.needs_snapshot.insert(partition);
+                    break;
+                }
+                copy.add(partition, &page.commits, progress).await?;
+                position[index] = page.position;
+                if copy.batch.is_full() {
+                    let full =
+                        std::mem::replace(&mut copy, LogCopy::new(self.writer.start_batch()?, Vec::new()));
+                    self.commit_log(full, &position, None, progress).await?;
+                }
+                if position[index].covers_all(&frontier.position[index]) {
+                    break;
+                } else if page.is_last {
+                    log.replicas
+                        .catch_up_with_region(PartitionScope::Partition(partition))
+                        .await?;
+                }
+            }
+            // Retain the log entries that will follow the snapshot.
+            if self.writer.manifest.header.needs_snapshot.contains(&partition) {
+                (position[index], self.is_consumer_stale) = (frontier.position[index].clone(), true);
+            }
+        }
+        self.commit_log(copy, &position, Some((started_at, &frontier)), progress)
+            .await?;
+        if std::mem::take(&mut self.is_consumer_stale) {
+            let (id, cursor) = (
+                ConsumerId::Backup(self.config.name),
+                self.writer.manifest.header.cursor.clone(),
+            );
+            self.backups
+                .jobs
+                .iam
+                .store_consumer(id, cursor, started_at)
+                .await?;
+        }
+        self.backups
+            .publish(self.config.name, Some(&self.writer.manifest));
+        Ok(())
+    }
+
+    /// Records the time of a partition's last repair, and returns whether that repair is new.
+    fn on_repair_time(
+        &mut self,
+        partition: PartitionId,
+        repaired_at: WallTime,
+        snapshot_times: &BTreeMap<PartitionId, WallTime>,
+    ) -> bool {
+        let repairs = &mut self.writer.manifest.state.repaired_at;
+        match repairs.insert(partition, repaired_at) {
+            Some(known) => repaired_at != known && repaired_at != WallTime::default(),
+            None => Some(&repaired_at) > snapshot_times.get(&partition),
+        }
+    }
+
+    fn chunks_to_retry(&mut self, now: WallTime) -> Vec<Reference> {
+        let missing = &mut self.writer.manifest.header.missing_chunks;
+        missing.retain(|(_, since)| since.plus(self.config.retention) > now);
+        let count = missing.len().min(RETRIES_PER_ROUND);
+        missing.rotate_left(count);
+        missing
+            .iter()
+            .rev()
+            .take(count)
+            .map(|(chunk, _)| *chunk)
+            .collect()
+    }
+
+    async fn commit_log(
+        &mut self,
+        LogCopy {
+            mut batch,
+            references,
+            from,
+        }: LogCopy,
+        position: &Position,
+        round: Option<(WallTime, &RegionLogEnds)>,
+        progress: &JobProgressTracker,
+    ) -> Result<(), BackupError> {
+        self.store_chunks(&mut batch, references, progress).await?;
+        let header = &mut self.writer.manifest.header;
+        header.cursor.position.clone_from(position);
+        if let Some((started_at, frontier)) = round.filter(|_| header.needs_snapshot.is_empty()) {
+            self.add_restore_point(started_at, frontier);
+        }
+        match batch.is_empty() {
+            true => self.writer.commit().await,
+            false => {
+                self.writer
+                    .commit_batch(batch.finish(BatchKind::Log { from }).await?)
+                    .await
+            }
+        }
+    }
+
+    /// Extends the restorable range after a round that has archived everything up to `frontier`.
+    fn add_restore_point(&mut self, started_at: WallTime, frontier: &RegionLogEnds) {
+        let drift = self.backups.log.max_clock_drift;
+        let Manifest { header, state, .. } = &mut self.writer.manifest;
+        let horizon = Hlc::from_wall(started_at.plus(drift));
+        let latest = frontier
+            .latest
+            .max(header.timeline.next_start().unwrap_or_default());
+        // Times are shown, and therefore requested, in whole milliseconds.
+        let time = WallTime::from_millis(started_at.as_millis());
+        let round = Checkpoint { time, latest };
+        header.timeline.limit(horizon.max(latest));
+        // The writes of an unreachable region join these restore points when they arrive.
+        let overdue = Hlc::from_wall(started_at.minus(CONFIRMATION_LAG_MAX + drift));
+        header.timeline.resolve(frontier.resolved.max(overdue));
+        if latest > horizon {
+            header.timeline.resolve(latest);
+            state.add_checkpoint(round);
+        }
+        state.confirmed = frontier.resolved;
+        state.last_round = Some(round);
+    }
+
+    async fn store_chunks(
+        &mut self,
+        batch: &mut BatchWriter,
+        references: Vec<Reference>,
+        progress: &JobProgressTracker,
+    ) -> Result<(), BackupError> {
+        let hashes = self
+            .chunks
+            .store(&mut self.writer, &self.backups.objects, references, progress)
+            .await?;
+        batch.add_references(&hashes).await
+    }
+
+    async fn snapshot(
+        &mut self,
+        partition: PartitionId,
+        progress: &JobProgressTracker,
+    ) -> Result<(), BackupError> {
+        let mut copy = SnapshotCopy {
+            batch: self.writer.start_batch()?,
+            parser: SnapshotParser::new(partition),
+            references: Vec::new(),
+            progress,
+        };
+        match self.backups.log.usable_replica(partition) {
+            Some(generation) => self.read_local(&mut copy, generation).await?,
+            None => self.read_remote(&mut copy).await?,
+        }
+        let SnapshotCopy {
+            mut batch,
+            parser: SnapshotParser { state, .. },
+            references,
+            ..
+        } = copy;
+        self.store_chunks(&mut batch, references, progress).await?;
+        let batches = &self.writer.manifest.batches;
+        let previous_through = match bases_at(batches, END)
+            .get(&partition)
+            .map(|index| batches[*index].kind)
+        {
+            Some(BatchKind::Snapshot { through, .. }) => through,
+            _ => Hlc::ZERO,
+        };
+        let header = &mut self.writer.manifest.header;
+        // Snapshots of a partition are ordered, even if the partition was rolled back.
+        let mut through = state.last_hlc.max(previous_through);
+        let position: &mut VersionVector = &mut header.cursor.position[usize::from(partition.0)];
+        let follows_gap = header.needs_snapshot.remove(&partition);
+        if follows_gap {
+            // The snapshot of a rolled-back partition must not replace that of existing restore points.
+            through = through.max(
+                header
+                    .timeline
+                    .newest()
+                    .map_or(Hlc::ZERO, |newest| newest.plus(1)),
+            );
+            header.timeline.interrupt(through);
+            position.clone_from(&state.vector);
+        }
+        // After a rollback, the snapshot can be missing archived changes that return later.
+        position.intersect(&state.vector);
+        self.is_consumer_stale |= follows_gap;
+        self.writer
+            .commit_batch(
+                batch
+                    .finish(BatchKind::Snapshot {
+                        partition,
+                        through,
+                        follows_gap,
+                    })
+                    .await?,
+            )
+            .await
+    }
+
+    async fn read_local(&self, copy: &mut SnapshotCopy<'_>, generation: u64) -> Result<(), BackupError> {
+        let (log, partition, id) = (&self.backups.log, copy.parser.state.partition, SnapshotId(0));
+        log.replicas
+            .catch_up_with_region(PartitionScope::Partition(partition))
+            .await?;
+        let source = log
+            .database
+            .run(move |store| SnapshotSource::open_if_stable(store, partition, id))
+            .await??;
+        let source = source.filter(|_| log.usable_replica(partition) == Some(generation));
+        let source = source
+            .ok_or_else(|| RequestError::unavailable(format!("partition {partition} is being replaced")))?;
+        // The validator checks the rows against their digest, so corruption is not backed up.
+        let validator = IncomingRows::new(
+            PartitionSlot {
+                partition,
+                count: log.identity.partitions,
+            },
+            id,
+            None,
+        );
+        let mut reader = Box::new((source.for_remote_region(RowSelection::default()), validator));
+        for number in 0.. {
+            let reading = log.database.blocking.run_background(move || {
+                let chunk = reader.0.chunk(number)?;
+                reader.1.receive(&chunk.bytes).map_err(FetchRowsError::from)?;
+                Ok::<_, BackupError>((reader, chunk))
+            });
+            let chunk;
+            (reader, chunk) = reading.await??;
+            if chunk.is_last {
+                break;
+            }
+            copy.add(&chunk.bytes).await?;
+        }
+        Ok(())
+    }
+
+    async fn read_remote(&self, copy: &mut SnapshotCopy<'_>) -> Result<(), BackupError> {
+        let partition = copy.parser.state.partition;
+        let not_held = || RequestError::NotHeld(Box::new([partition].into_iter().collect()));
+        let raft = self.backups.raft.as_ref().ok_or_else(not_held)?;
+        let connection = raft
+            .client
+            .connection(raft.router.leader_of(partition).await?)
+            .map_err(|_| not_held())?;
+        let mut rows = self.backups.fetcher.request_all(&connection, partition).await?;
+        while let Some(chunk) = rows.next().await? {
+            copy.add(&chunk).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Log entries that are being written to a batch.
+struct LogCopy {
+    batch: BatchWriter,
+    references: Vec<Reference>,
+    from: Hlc,
+}
+
+impl LogCopy {
+    fn new(batch: BatchWriter, references: Vec<Reference>) -> Self {
+        Self {
+            batch,
+            references,
+            from: END,
+        }
+    }
+
+    async fn add(
+        &mut self,
+        partition: PartitionId,
+        commits: &[Bytes],
+        progress: &JobProgressTracker,
+    ) -> Result<(), BackupError> {
+        if commits.is_empty() {
+            return Ok(());
+        }
+        for commit in commits {
+            progress.add_bytes(commit.len() as u64);
+            let commit = values::decode_commit(commit)?;
+            self.from = self.from.min(commit.hlc);
+            for change in &commit.changes {
+                if let Delta::ObjectPut { value, .. } | Delta::ObjectRestore { value, .. } = &change.delta {
+                    self.references.extend(references_of(partition, value));
+                }
+            }
+        }
+        self.batch
+            .add(BlobKind::Commits(partition), codec::encode(&commits).into())
+            .await
+    }
+}
+
+/// A snapshot that is being written to a batch.
+struct SnapshotCopy<'a> {
+    batch: BatchWriter,
+    parser: SnapshotParser,
+    references: Vec<Reference>,
+    progress: &'a JobProgressTracker,
+}
+
+impl SnapshotCopy<'_> {
+    async fn add(&mut self, chunk: &[u8]) -> Result<(), BackupError> {
+        let ChunkContent::Records(piece) = decode_chunk(chunk)?.content else {
+            return Ok(());
+        };
+        for (key, record) in self.parser.parse(&piece)? {
+            if key.row.record.record_type == RecordType::Object
+                && let Row::Object(row) = values::decode_row(RecordType::Object, &record.value)?
+            {
+                self.references.extend(
+                    row.versions()
+                        .iter()
+                        .flat_map(|version| references_of(key.partition, &version.value)),
+                );
+            }
+        }
+        self.progress.add_bytes(piece.len() as u64);
+        self.batch.add(BlobKind::Records, piece).await
+    }
+}

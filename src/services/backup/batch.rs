@@ -1,0 +1,338 @@
+//! Batches: immutable directories that consist of *pack* files and an index of the blobs in them.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use atoll_core::model::ids::PartitionId;
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind};
+use atoll_runtime::env::blocking::BlockingWork;
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use merkle_hash::MerkleTree;
+use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+
+use crate::backup::error::BackupError;
+use crate::backup::target::{Target, temporary_directory};
+
+/// The directory that contains all batches.
+pub(super) const DIRECTORY: &str = "batches";
+pub const INDEX: &str = "index";
+/// Uncompressed size at which a pack is written. Packs are read, hashed and uploaded in memory.
+const PACK_BYTES: usize = 8 << 20;
+/// Uncompressed size at which a batch of log entries or chunks is committed. It bounds the work
+/// that is repeated after a crash.
+const BATCH_BYTES: u64 = 128 << 20;
+/// Number of packs that are transferred concurrently.
+const PACKS_IN_FLIGHT: usize = 3;
+const REFERENCES_PER_BLOB: usize = 1 << 16;
+
+/// Identifies a chunk by the first half of its content hash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(super) struct ChunkHash([u8; 16]);
+
+impl From<ChunkId> for ChunkHash {
+    fn from(id: ChunkId) -> Self {
+        let hash = id.hash();
+        Self(std::array::from_fn(|index| hash[index]))
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum BlobKind {
+    /// A piece of a snapshot's [record stream](atoll_core::format::snapshot).
+    Records,
+    /// A list of encoded commits.
+    Commits(PartitionId),
+    Chunk(ChunkHash),
+    /// The concatenated hashes of the chunks that the batch refers to.
+    References,
+}
+
+/// An entry of a batch's index.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Blob {
+    pub(super) kind: BlobKind,
+    pub(super) pack: u32,
+    pub(super) range: Range<u64>,
+}
+
+impl Blob {
+    pub(super) fn stored_bytes(&self) -> u64 {
+        self.range.end.saturating_sub(self.range.start)
+    }
+}
+
+pub fn directory(id: BatchId) -> String {
+    format!("{DIRECTORY}/{id}")
+}
+
+pub fn pack_name(number: u32) -> String {
+    format!("{number:06}.pack")
+}
+
+/// Computes the Merkle root of a batch's local directory.
+pub(super) async fn merkle_root(path: PathBuf) -> Result<[u8; 32], BackupError> {
+    let hashing = BlockingWork::Threads.run_background(move || {
+        let tree = MerkleTree::builder(path.to_string_lossy())
+            .hash_names(true)
+            .build();
+        let root = tree
+            .map_err(|error| BackupError::access("hash", path.display(), &error))?
+            .root
+            .item
+            .hash;
+        Ok(root.try_into().expect("BLAKE3 hashes have 32 bytes"))
+    });
+    hashing.await?
+}
+
+/// A local copy of a remote batch, which is needed because `merkle_hash` reads only local files.
+pub(super) struct LocalBatchCopy {
+    pub(super) path: PathBuf,
+    _parent: TempDir,
+}
+
+impl LocalBatchCopy {
+    pub(super) fn create(scratch: &Path, id: BatchId) -> Result<Self, BackupError> {
+        let parent = temporary_directory(scratch)?;
+        let path = parent.path().join(id.to_string());
+        std::fs::create_dir(&path).map_err(|error| BackupError::access("create", path.display(), &error))?;
+        Ok(Self {
+            path,
+            _parent: parent,
+        })
+    }
+
+    pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
+        let path = self.path.join(name);
+        let writing = move || {
+            std::fs::write(&path, bytes).map_err(|error| BackupError::access("write", path.display(), &error))
+        };
+        BlockingWork::Threads.run_background(writing).await?
+    }
+}
+
+/// Writes one batch. The batch is not part of the backup until the manifest lists it.
+pub(super) struct BatchWriter {
+    target: Target,
+    id: BatchId,
+    /// `None` if the target is a local directory, in which the files are written directly.
+    local_copy: Option<LocalBatchCopy>,
+    index: Vec<Blob>,
+    /// The blobs of the next pack.
+    buffered: Vec<(BlobKind, Bytes)>,
+    buffered_bytes: usize,
+    plain_bytes: u64,
+    stored_bytes: u64,
+    packs: u32,
+}
+
+impl BatchWriter {
+    pub(super) fn create(target: &Target, scratch: &Path, id: BatchId) -> Result<Self, BackupError> {
+        Ok(Self {
+            local_copy: target
+                .local_path("")
+                .is_none()
+                .then(|| LocalBatchCopy::create(scratch, id))
+                .transpose()?,
+            target: target.clone(),
+            id,
+            index: Vec::new(),
+            buffered: Vec::new(),
+            buffered_bytes: 0,
+            plain_bytes: 0,
+            stored_bytes: 0,
+            packs: 0,
+        })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.plain_bytes == 0
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.plain_bytes >= BATCH_BYTES
+    }
+
+    pub(super) async fn add(&mut self, kind: BlobKind, plain: Bytes) -> Result<(), BackupError> {
+        self.buffered_bytes += plain.len();
+        self.plain_bytes += plain.len() as u64;
+        self.buffered.push((kind, plain));
+        if self.buffered_bytes >= PACK_BYTES {
+            self.write_pack().await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn add_references(&mut self, hashes: &[ChunkHash]) -> Result<(), BackupError> {
+        for hashes in hashes.chunks(REFERENCES_PER_BLOB) {
+            self.add(
+                BlobKind::References,
+                hashes.iter().flat_map(|hash| hash.0).collect(),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn write_pack(&mut self) -> Result<(), BackupError> {
+        let (pack, blobs, target) = (
+            self.packs,
+            std::mem::take(&mut self.buffered),
+            self.target.clone(),
+        );
+        let (path, capacity) = (
+            self.path(&pack_name(pack)),
+            std::mem::take(&mut self.buffered_bytes) + 256 * blobs.len(),
+        );
+        let sealing = BlockingWork::Threads.run_background(move || {
+            let (mut file, mut index) = (Vec::with_capacity(capacity), Vec::new());
+            for (kind, plain) in blobs {
+                let start = file.len() as u64;
+                target.append_blob(&path, &plain, &mut file);
+                index.push(Blob {
+                    kind,
+                    pack,
+                    range: start..file.len() as u64,
+                });
+            }
+            (file, index)
+        });
+        let (file, index) = sealing.await?;
+        self.index.extend(index);
+        self.packs += 1;
+        self.write(&pack_name(pack), file.into()).await
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{}/{name}", directory(self.id))
+    }
+
+    async fn write(&mut self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
+        self.stored_bytes += bytes.len() as u64;
+        match &self.local_copy {
+            Some(local_copy) => local_copy.write(name, bytes).await,
+            None => self.target.put(&self.path(name), bytes).await,
+        }
+    }
+
+    /// Seals the batch and makes its files durable at the target.
+    pub(super) async fn finish(mut self, kind: BatchKind) -> Result<BackupBatch, BackupError> {
+        if !self.buffered.is_empty() {
+            self.write_pack().await?;
+        }
+        self.write(INDEX, self.target.encode(&self.path(INDEX), &self.index))
+            .await?;
+        let staged = self.local_copy.as_ref().map(|local_copy| local_copy.path.clone());
+        let local = staged
+            .or_else(|| self.target.local_path(&directory(self.id)))
+            .unwrap_or_default();
+        let root = merkle_root(local.clone()).await?;
+        if self.local_copy.is_some() {
+            let names = (0..self.packs).map(pack_name).chain([INDEX.to_owned()]);
+            let uploads: Vec<_> = names.map(|name| self.upload(local.join(&name), name)).collect();
+            stream::iter(uploads)
+                .buffer_unordered(PACKS_IN_FLIGHT)
+                .try_collect::<()>()
+                .await?;
+        }
+        Ok(BackupBatch {
+            id: self.id,
+            kind,
+            bytes: self.stored_bytes,
+            root,
+        })
+    }
+
+    async fn upload(&self, staged: PathBuf, name: String) -> Result<(), BackupError> {
+        let bytes = tokio::fs::read(&staged)
+            .await
+            .map_err(|error| BackupError::access("read", staged.display(), &error))?;
+        self.target.put(&self.path(&name), bytes.into()).await
+    }
+}
+
+/// Reads the blobs of a batch.
+#[derive(Clone)]
+pub(super) struct BatchReader {
+    pub(super) target: Target,
+    pub(super) id: BatchId,
+}
+
+impl BatchReader {
+    pub(super) fn new(target: &Target, id: BatchId) -> Self {
+        Self {
+            target: target.clone(),
+            id,
+        }
+    }
+
+    pub(super) fn path(&self, name: &str) -> String {
+        format!("{}/{name}", directory(self.id))
+    }
+
+    pub(super) async fn index(&self) -> Result<Vec<Blob>, BackupError> {
+        self.target.get_value(&self.path(INDEX)).await
+    }
+
+    /// Reads the given entries of the index, with one request per pack.
+    pub(super) fn read(
+        &self,
+        blobs: &[Blob],
+    ) -> impl Stream<Item = Result<(Blob, Bytes), BackupError>> + Send + Unpin + use<> {
+        let reads = blobs.chunk_by(|one, next| one.pack == next.pack).map(|blobs| {
+            let (reader, blobs) = (self.clone(), blobs.to_vec());
+            async move {
+                let range = blobs[0].range.start..blobs[blobs.len() - 1].range.end;
+                let stored = reader
+                    .target
+                    .get(&reader.path(&pack_name(blobs[0].pack)), Some(range.clone()))
+                    .await?;
+                Ok::<_, BackupError>(stream::iter(reader.open(blobs, stored, range.start).await?).map(Ok))
+            }
+        });
+        stream::iter(reads.collect::<Vec<_>>())
+            .buffered(PACKS_IN_FLIGHT)
+            .try_flatten()
+            .boxed()
+    }
+
+    /// Opens blobs of one pack. `stored` holds the pack's bytes from `offset` on.
+    pub(super) async fn open(
+        &self,
+        blobs: Vec<Blob>,
+        stored: Bytes,
+        offset: u64,
+    ) -> Result<Vec<(Blob, Bytes)>, BackupError> {
+        let reader = self.clone();
+        let open = move |blob: Blob| {
+            let (target, path) = (&reader.target, reader.path(&pack_name(blob.pack)));
+            let [start, end] =
+                [blob.range.start, blob.range.end].map(|at| at.saturating_sub(offset) as usize);
+            let sealed = stored
+                .get(start..end)
+                .ok_or_else(|| target.corrupt(&path, "it is truncated"))?;
+            target
+                .open_blob(&path, blob.range.start, sealed)
+                .map(|plain| (blob, plain))
+        };
+        BlockingWork::Threads
+            .run_background(move || blobs.into_iter().map(open).collect())
+            .await?
+    }
+
+    /// Returns the hashes of the chunks that the batch refers to.
+    pub(super) async fn references(self) -> Result<Vec<ChunkHash>, BackupError> {
+        let mut index = self.index().await?;
+        index.retain(|blob| blob.kind == BlobKind::References);
+        let blobs: Vec<_> = self.read(&index).try_collect().await?;
+        Ok(blobs
+            .iter()
+            .flat_map(|(_, plain)| plain.as_chunks().0)
+            .copied()
+            .map(ChunkHash)
+            .collect())
+    }
+}

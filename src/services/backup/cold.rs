@@ -1,0 +1,127 @@
+//! The cold store, which uses the same S3 client and the same encryption as backups.
+//!
+//! A pack is a sequence of records, so it can be read without the catalog. Each record is a 32-bit
+//! big-endian length and a blob (see `envelope`) that holds a chunk's ID followed by its bytes.
+
+use std::ops::Range;
+
+use async_trait::async_trait;
+use atoll_core::config::{BackupLocation, BackupTarget};
+use atoll_core::model::ids::{ClusterName, RegionId};
+use atoll_core::model::objects::chunk::{Chunk, ChunkId};
+use atoll_core::model::objects::pack::Extent;
+use atoll_runtime::env::cold::{ColdError, ColdStore, parse_records};
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use object_store::{ObjectStore as _, ObjectStoreExt as _};
+use tokio::task::spawn_blocking;
+
+use crate::backup::error::BackupError;
+use crate::backup::target::Target;
+
+const LENGTH_BYTES: usize = size_of::<u32>();
+
+fn unavailable(error: impl std::fmt::Display) -> ColdError {
+    ColdError::Unavailable(error.to_string())
+}
+
+impl From<BackupError> for ColdError {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Missing(file) => Self::Missing(file),
+            BackupError::Corrupt { file, reason } => Self::Corrupt(format!("{file}: {reason}")),
+            BackupError::WrongKey { file, state } => {
+                unavailable(format!("{file} is {state}: check key_file"))
+            }
+            other => unavailable(other),
+        }
+    }
+}
+
+/// One region's prefix in an S3 bucket.
+pub struct S3ColdStore(pub(super) Target);
+
+impl S3ColdStore {
+    /// Reads the key and the credentials. Does not contact the store.
+    pub async fn open(
+        config: &BackupTarget,
+        cluster: ClusterName,
+        region: RegionId,
+    ) -> Result<Self, ColdError> {
+        let mut config = config.clone();
+        if let BackupLocation::S3 { prefix, .. } = &mut config.location {
+            *prefix = format!("{prefix}/{cluster}/{region}")
+                .trim_start_matches('/')
+                .to_owned();
+        }
+        Ok(Self(Target::open(&config).await?))
+    }
+}
+
+#[async_trait]
+impl ColdStore for S3ColdStore {
+    async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError> {
+        let (target, name) = (self.0.clone(), path.to_owned());
+        let sealing = spawn_blocking(move || {
+            let (mut file, mut ranges) = (Vec::new(), Vec::new());
+            for (id, bytes) in chunks {
+                file.extend([0; LENGTH_BYTES]);
+                let start = file.len();
+                target.append_blob(&name, &[&id.to_bytes()[..], &bytes].concat(), &mut file);
+                let range = start as u32..file.len() as u32;
+                file[start - LENGTH_BYTES..start].copy_from_slice(&(range.end - range.start).to_be_bytes());
+                ranges.push(range);
+            }
+            (file, ranges)
+        });
+        let (file, ranges) = sealing.await.map_err(unavailable)?;
+        self.0.put(path, file.into()).await?;
+        Ok(ranges)
+    }
+
+    async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError> {
+        let stored = self
+            .0
+            .get(path, Some(range.start.into()..range.end.into()))
+            .await?;
+        let (target, name) = (self.0.clone(), path.to_owned());
+        let opening = spawn_blocking(move || target.open_blob(&name, range.start.into(), &stored));
+        let record = opening.await.map_err(unavailable)??;
+        Ok(record.slice(ChunkId::BYTES.min(record.len())..))
+    }
+
+    async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError> {
+        let object = self.0.get(path, None).await?;
+        let target = self.0.clone();
+        let name = path.to_owned();
+        let parse = move || {
+            parse_records(&object, |offset, record| {
+                Ok(target.open_blob(&name, offset.into(), record)?)
+            })
+        };
+        spawn_blocking(parse).await.map_err(unavailable)?
+    }
+
+    async fn exists(&self, path: &str) -> Result<bool, ColdError> {
+        match self.0.store.head(&path.into()).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            found => found.map(|_| true).map_err(unavailable),
+        }
+    }
+
+    async fn remove(&self, path: &str) -> Result<(), ColdError> {
+        match self.0.store.delete(&path.into()).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(()),
+            deleted => deleted.map_err(unavailable),
+        }
+    }
+
+    fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>> {
+        let objects = self.0.store.list(Some(&directory.into()));
+        objects
+            .map_ok(|object| object.location.to_string())
+            .map_err(unavailable)
+            .boxed()
+    }
+}

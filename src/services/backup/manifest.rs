@@ -1,0 +1,513 @@
+//! The manifest, which lists the batches of a backup.
+//!
+//! The file `manifest` is replaced atomically, so a crash leaves either the old or the new state. It
+//! lists the newest batches directly, and older batches through immutable pages. The root and each
+//! page have a copy, which is used if the original is missing or corrupt.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::state::feature_levels::FeatureLevels;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::placement::PlacementId;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::health::{Condition, Severity, Subject};
+use atoll_core::model::ids::{BackupName, ClusterName, PartitionCount, PartitionId, ReplicaId};
+use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::services::backup::{BackupBatch, BatchId, Timeline};
+use atoll_core::model::services::backup_state::{BackupState, Damage};
+use atoll_core::model::services::feed::Cursor;
+use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_runtime::env::clock::{Clock as _, ClusterClock, format_wall_time};
+use atoll_runtime::env::entropy::Entropy;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::backup::batch::{self, BatchWriter};
+use crate::backup::claim::Claim;
+use crate::backup::envelope::LEVEL_3_FORMAT;
+use crate::backup::error::BackupError;
+use crate::backup::repair::intact;
+use crate::backup::replace::FileVersion;
+use crate::backup::target::Target;
+
+pub const ROOT: &str = "manifest";
+const ROOT_COPY: &str = "manifest.copy";
+const STATE: &str = "manifest.state";
+/// Time after which restore points no longer wait for the writes of an unreachable region.
+pub(super) const CONFIRMATION_LAG_MAX: Duration = Duration::from_secs(10);
+/// A directory that occupies the space that is needed to prune a full target.
+pub(super) const RESERVE: &str = "manifest.reserve";
+/// Number of batches per page. It keeps the root, which is rewritten often, below 8 KiB.
+const PAGE_BATCHES: usize = 64;
+/// Number of small files that are read or deleted concurrently.
+pub(super) const FILES_IN_FLIGHT: usize = 16;
+
+/// A chunk that a row or commit refers to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Reference {
+    pub(super) partition: PartitionId,
+    pub(super) id: ChunkId,
+    /// Whether the chunk lists other chunks.
+    pub(super) is_manifest: bool,
+}
+
+/// The state of a backup, other than its list of batches.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Header {
+    pub cluster: ClusterName,
+    /// `None` in a backup of the global engine.
+    pub(super) placement: Option<PlacementId>,
+    /// A replica that has written to the system partition. It distinguishes clusters of the same name.
+    pub(super) founder: ReplicaId,
+    pub partitions: PartitionCount,
+    /// Changes with every commit.
+    pub revision: BatchId,
+    pub timeline: Timeline,
+    /// The archived changes.
+    pub(super) cursor: Cursor,
+    /// Partitions whose log cannot be archived until they have a new snapshot.
+    pub needs_snapshot: BTreeSet<PartitionId>,
+    /// Chunks that no reachable node had, with the time of the first attempt to read them.
+    pub missing_chunks: Vec<(Reference, WallTime)>,
+    /// Whether batches were removed since unreferenced chunks were last collected.
+    pub(super) needs_sweep: bool,
+}
+
+/// The contents of the root file: the header, the pages and the newest batches.
+pub type Root = (Header, Vec<BatchId>, Vec<BackupBatch>);
+
+/// The committed state of a backup.
+#[derive(Debug)]
+pub struct Manifest {
+    pub header: Header,
+    /// All batches, oldest first.
+    pub batches: Vec<BackupBatch>,
+    /// The pages that list a prefix of `batches`.
+    pages: Vec<BatchId>,
+    pub state: BackupState,
+}
+
+fn page_path(id: BatchId) -> String {
+    format!("{}/page", batch::directory(id))
+}
+
+/// Reads the copy of the root or of a page.
+async fn read_copy<T: DeserializeOwned>(target: &Target, path: &str) -> Result<Option<T>, BackupError> {
+    intact(target.decode_version(path, &target.version(&format!("{path}.copy")).await?))
+}
+
+/// Reads the root or a page, from its copy if necessary.
+async fn read_either<T: DeserializeOwned>(target: &Target, path: &str) -> Result<T, BackupError> {
+    let error = match target.get_value(path).await {
+        Err(error) if error.is_corruption() => error,
+        read => return read,
+    };
+    read_copy(target, path).await?.ok_or(error)
+}
+
+impl Manifest {
+    pub(super) fn new(header: Header) -> Self {
+        Self {
+            header,
+            batches: Vec::new(),
+            pages: Vec::new(),
+            state: BackupState::default(),
+        }
+    }
+
+    /// Reads the manifest. Fails with [`BackupError::NoBackup`] only if the target has no batches.
+    pub async fn load(target: &Target) -> Result<Self, BackupError> {
+        // The state is written last and read first, so it is never ahead of the root.
+        let state = target.version(STATE).await?;
+        let (header, pages, newest): Root = match read_either(target, ROOT).await {
+            Err(BackupError::Missing(_)) if target.list(batch::DIRECTORY).await?.is_empty() => {
+                return Err(BackupError::NoBackup(target.location.to_string()));
+            }
+            root => root?,
+        };
+        let reads =
+            stream::iter(pages.clone()).map(|id| async move { read_either(target, &page_path(id)).await });
+        let mut batches: Vec<BackupBatch> = reads.buffered(FILES_IN_FLIGHT).try_concat().await?;
+        batches.extend(newest);
+        let mut state: BackupState = intact(target.decode_version(STATE, &state))?.unwrap_or_default();
+        // Version 1.0.0 may have continued the backup, or the root may have been rolled back.
+        if state.writer != header.revision.writer() {
+            state.last_round = None;
+        }
+        state
+            .damaged
+            .retain(|id, _| batches.iter().any(|batch| batch.id == *id));
+        Ok(Self {
+            header,
+            batches,
+            pages,
+            state,
+        })
+    }
+
+    /// Returns the errors for the damaged files that [`Self::load`] tolerates.
+    pub(super) async fn check_copies(&self, target: &Target) -> Result<Vec<String>, BackupError> {
+        let mut errors = Vec::from_iter(target.get_value::<Root>(ROOT).await.err());
+        if read_copy::<Root>(target, ROOT).await?.is_none() {
+            errors.push(target.corrupt(ROOT_COPY, "it is missing, or its checksum does not match"));
+        }
+        for page in &self.pages {
+            errors.extend(
+                target
+                    .get_value::<Vec<BackupBatch>>(&page_path(*page))
+                    .await
+                    .err(),
+            );
+        }
+        Ok(errors.iter().map(ToString::to_string).collect())
+    }
+
+    /// Records that a file of a batch is missing or corrupt.
+    pub(super) fn on_damage(&mut self, id: BatchId, error: &BackupError) {
+        self.state.damaged.entry(id).or_insert_with(|| {
+            tracing::error!(%error, "a backup is damaged; repairing it from the cluster");
+            Damage::Found
+        });
+    }
+
+    pub(super) fn is_bypassed(&self, id: BatchId) -> bool {
+        self.state.damaged.get(&id) == Some(&Damage::Bypassed)
+    }
+
+    pub(super) fn intact_ranges(&self) -> Vec<(Hlc, Hlc)> {
+        self.state
+            .intact_ranges(&self.batches, self.header.timeline.ranges.clone())
+    }
+
+    /// Returns the time of the newest restore point, whose timestamp may be in the future.
+    pub(super) fn newest_time(&self) -> Option<WallTime> {
+        let newest = self.header.timeline.newest()?.wall();
+        Some(
+            self.state
+                .last_round
+                .map_or(newest, |round| round.time.min(newest)),
+        )
+    }
+
+    /// Returns the time after which restore points may be missing the writes of an unreachable region.
+    pub(super) fn unconfirmed_since(&self) -> Option<WallTime> {
+        let confirmed = self.state.confirmed.wall();
+        let is_overdue = confirmed.plus(CONFIRMATION_LAG_MAX) < self.state.last_round?.time;
+        (is_overdue && confirmed < self.newest_time()?).then_some(confirmed)
+    }
+
+    /// Returns the restorable ranges in RFC 3339, rounded inward so that both ends are restorable.
+    pub fn ranges(&self) -> impl Iterator<Item = (String, String)> {
+        let newest = self.newest_time().unwrap_or_default();
+        self.intact_ranges().into_iter().map(move |(from, through)| {
+            let superseded_at = self.state.time_of(through.plus(1));
+            let through = if superseded_at < through.wall() {
+                superseded_at.minus(Duration::from_millis(1))
+            } else {
+                through.wall().min(newest)
+            };
+            let from = self.state.time_of(from).plus(Duration::from_micros(1001));
+            (format_wall_time(from.min(through)), format_wall_time(through))
+        })
+    }
+
+    /// Returns the open problems of the backup. Each kind has a fixed position.
+    pub fn conditions(&self, name: BackupName) -> [Option<Condition>; 5] {
+        let condition = |applies: bool, severity, problem: &str, remedy: &str| {
+            applies.then(|| Condition {
+                subject: Subject::Backups,
+                severity,
+                summary: format!("backup {name} {problem}"),
+                remedy: remedy.to_owned(),
+            })
+        };
+        let overdue = self.header.revision.created_at.minus(CONFIRMATION_LAG_MAX);
+        [
+            condition(
+                self.state.needs_repair(),
+                Severity::AtRisk,
+                "has damaged files, and is being repaired",
+                "Wait for the repair, and check the target's storage.",
+            ),
+            condition(
+                self.state
+                    .damaged
+                    .values()
+                    .any(|damage| *damage == Damage::Bypassed),
+                Severity::Notice,
+                "has damaged files that only earlier restore points need",
+                "Recover the files from a copy, or let those restore points expire.",
+            ),
+            condition(
+                self.header
+                    .missing_chunks
+                    .iter()
+                    .any(|(_, since)| *since < overdue),
+                Severity::AtRisk,
+                "is missing object data that no reachable node has",
+                "Start the nodes that have the data, or delete the objects and run `atoll backup create --snapshot`.",
+            ),
+            condition(
+                self.unconfirmed_since().is_some(),
+                Severity::Notice,
+                "does not contain the writes that an unreachable region has not replicated",
+                "Reconnect the region, and those writes are added.",
+            ),
+            condition(
+                !self.state.quarantined.is_empty(),
+                Severity::Notice,
+                "has unrecognized batches in quarantine",
+                "Copy any that you need, because they are deleted after a week: see `atoll backup list`.",
+            ),
+        ]
+    }
+
+    pub fn size_bytes(&self) -> u64 {
+        self.batches.iter().map(|batch| batch.bytes).sum()
+    }
+
+    pub(super) fn replace_batches(&mut self, batches: Vec<BackupBatch>) {
+        let unchanged = self
+            .batches
+            .iter()
+            .zip(&batches)
+            .take_while(|(old, new)| old == new)
+            .count();
+        self.release_pages(unchanged / PAGE_BATCHES);
+        let kept: BTreeSet<BatchId> = batches.iter().map(|batch| batch.id).collect();
+        let removed = self.batches.iter().filter(|batch| !kept.contains(&batch.id));
+        self.state
+            .released
+            .extend(removed.map(|batch| batch.id.to_string()));
+        self.state.damaged.retain(|id, _| kept.contains(id));
+        self.batches = batches;
+    }
+
+    /// Makes the next commit rewrite all pages after the first `kept`.
+    fn release_pages(&mut self, kept: usize) {
+        let removed = self.pages.drain(kept.min(self.pages.len())..);
+        self.state.released.extend(removed.map(|id| id.to_string()));
+    }
+
+    /// Returns the names of the directories that the manifest refers to.
+    fn listed(&self) -> BTreeSet<String> {
+        let ids = self.batches.iter().map(|batch| &batch.id).chain(&self.pages);
+        ids.map(BatchId::to_string).collect()
+    }
+}
+
+/// Changes a backup. Must be discarded after any error or cancellation.
+///
+/// Only the leader of the system partition in one region writes. Each commit proves the ownership
+/// of the target, checks the leader lease, and replaces the root only if it is unchanged.
+pub(super) struct ManifestWriter {
+    pub(super) target: Target,
+    pub(super) manifest: Manifest,
+    pub(super) claim: Arc<Claim>,
+    /// Whether the target has no manifest yet.
+    pub(super) is_new: bool,
+    /// Batches that were started, and that the stored manifest cannot refer to.
+    pub(super) unfinished: BTreeSet<BatchId>,
+    pub(super) written_bytes: u64,
+    /// Size of the file in [`RESERVE`].
+    pub(super) reserved_bytes: usize,
+    pub(super) scratch: PathBuf,
+    pub(super) clock: Arc<ClusterClock>,
+    pub(super) entropy: Arc<dyn Entropy>,
+    pub(super) groups: Arc<GroupTable>,
+    pub(super) levels: Arc<FeatureLevels>,
+}
+
+impl ManifestWriter {
+    fn new_id(&self) -> BatchId {
+        BatchId {
+            created_at: self.clock.now(),
+            random: u64::from(self.manifest.state.writer) << 32 | self.entropy.next_u64() >> 32,
+        }
+    }
+
+    pub(super) fn start_batch(&mut self) -> Result<BatchWriter, BackupError> {
+        let id = self.new_id();
+        self.unfinished.insert(id);
+        BatchWriter::create(&self.target, &self.scratch, id)
+    }
+
+    /// Reserves enough space to rewrite the whole manifest.
+    pub(super) async fn reserve_space(&mut self) -> Result<(), BackupError> {
+        const BYTES_PER_BATCH: usize = 256;
+        let needed =
+            (self.manifest.batches.len().max(4 * PAGE_BATCHES) * BYTES_PER_BATCH).next_power_of_two();
+        if self.reserved_bytes < needed {
+            // The file system could compress zeros.
+            let random = (0..needed / 8)
+                .flat_map(|_| self.entropy.next_u64().to_le_bytes())
+                .collect();
+            self.target.put(&format!("{RESERVE}/space"), random).await?;
+            self.reserved_bytes = needed;
+        }
+        Ok(())
+    }
+
+    /// Appends a batch and commits.
+    pub(super) async fn commit_batch(&mut self, batch: BackupBatch) -> Result<(), BackupError> {
+        self.written_bytes += batch.bytes;
+        self.manifest.batches.push(batch);
+        self.commit().await
+    }
+
+    /// Makes all changes to the manifest durable.
+    pub(super) async fn commit(&mut self) -> Result<(), BackupError> {
+        while let Some(page) = self
+            .manifest
+            .batches
+            .chunks_exact(PAGE_BATCHES)
+            .nth(self.manifest.pages.len())
+        {
+            let id = self.new_id();
+            let path = page_path(id);
+            let bytes = self.target.encode(&path, &page);
+            self.target.put(&path, bytes.clone()).await?;
+            self.target.put(&format!("{path}.copy"), bytes).await?;
+            self.manifest.pages.push(id);
+        }
+        // A successor changes the root first, so an unchanged root validates the earlier reads.
+        let old_state = self.target.version(STATE).await?;
+        let old_copy = self.target.version(ROOT_COPY).await?;
+        let old_root = self.target.version(ROOT).await?;
+        self.check_unchanged(&old_root, &old_copy).await?;
+        // From here on, the newest batch may be committed even if the write reports an error.
+        if let Some(newest) = self.manifest.batches.last() {
+            self.unfinished.remove(&newest.id);
+        }
+        (self.manifest.header.revision, self.is_new) = (self.new_id(), false);
+        let root = self.encode_root([&old_root, &old_copy]);
+        self.target.replace(ROOT, &old_root, root.clone()).await?;
+        self.target.replace(ROOT_COPY, &old_copy, root).await?;
+        self.target
+            .replace(STATE, &old_state, self.target.encode(STATE, &self.manifest.state))
+            .await
+    }
+
+    /// Encodes the root in a format that only releases that can read all batches accept. The format
+    /// of the `stored` roots is never lowered, although a disk rollback can lower the feature level.
+    fn encode_root(&self, stored: [&FileVersion; 2]) -> Bytes {
+        let mut target = self.target.clone();
+        let was_raised = stored.iter().any(|root| {
+            root.format() == Some(LEVEL_3_FORMAT) && target.decode_version::<Root>(ROOT, root).is_ok()
+        });
+        // Commits of a required level can arrive before this node activates that level.
+        if was_raised || self.levels.state().required >= FeatureLevel::V3 {
+            target.envelope.format = LEVEL_3_FORMAT;
+        }
+        let Manifest {
+            header,
+            batches,
+            pages,
+            ..
+        } = &self.manifest;
+        target.encode(ROOT, &(header, pages, &batches[pages.len() * PAGE_BATCHES..]))
+    }
+
+    /// Proves the ownership. Returns `false` if it was interrupted since the backup was opened.
+    pub(super) async fn is_owner(&self) -> Result<bool, BackupError> {
+        Ok(self.claim.prove(&self.target).await? == self.manifest.state.generation)
+    }
+
+    async fn check_unchanged(&self, root: &FileVersion, copy: &FileVersion) -> Result<(), BackupError> {
+        let decode = |version| intact(self.target.decode_version::<Root>(ROOT, version));
+        let is_unchanged = match decode(root)?.or(decode(copy)?) {
+            Some((stored, ..)) => stored.revision == self.manifest.header.revision,
+            // The manifest in memory replaces a lost one, unless the target has been emptied.
+            None => {
+                self.is_new
+                    || !self
+                        .target
+                        .list(batch::DIRECTORY)
+                        .await?
+                        .iter()
+                        .all(|name| self.unfinished.iter().any(|id| id.to_string() == *name))
+            }
+        };
+        if !is_unchanged || !self.is_owner().await? {
+            return Err(BackupError::Superseded(self.target.location.to_string()));
+        }
+        match self.groups.leads_by_lease(SYSTEM_PARTITION) {
+            true => Ok(()),
+            false => Err(RequestError::NotLeader { leader: None }.into()),
+        }
+    }
+
+    /// Makes the next commit rewrite the pages if a page or its copy is missing or corrupt.
+    pub(super) async fn check_pages(&mut self) -> Result<(), BackupError> {
+        for (index, id) in self.manifest.pages.clone().into_iter().enumerate() {
+            let path = page_path(id);
+            let page = intact(self.target.get_value::<Vec<BackupBatch>>(&path).await)?;
+            if page.is_none() || page != read_copy(&self.target, &path).await? {
+                self.manifest.release_pages(index);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Quarantines the unlisted batches that have no deletion record, and commits. The commit
+    /// follows the listing, so any other writer of such a batch fails before it can refer to it.
+    pub(super) async fn commit_and_delete_released(&mut self) -> Result<(), BackupError> {
+        let listed = self.manifest.listed();
+        let mut unlisted = BTreeSet::from_iter(self.target.list(batch::DIRECTORY).await?);
+        unlisted.retain(|name| !listed.contains(name) && BatchId::is_name(name));
+        let last_writer = format!("-{:08x}", self.manifest.header.revision.writer());
+        let state = &mut self.manifest.state;
+        for name in &unlisted {
+            if state.released.contains(name) || state.quarantined.contains_key(name) {
+                continue;
+            }
+            if name.contains(&last_writer) && !is_sealed(&self.target, name).await? {
+                state.released.insert(name.clone());
+            } else {
+                tracing::warn!(location = %self.target.location, batch = name, "quarantined a batch that the backup's manifest does not list");
+            }
+        }
+        state.on_unlisted(&unlisted, self.clock.passed_time(), self.clock.latest_time());
+        self.commit().await?;
+        self.delete_released().await
+    }
+
+    /// Deletes the batches that have a deletion record. Must directly follow a commit.
+    pub(super) async fn delete_released(&mut self) -> Result<(), BackupError> {
+        let released = std::mem::take(&mut self.manifest.state.released);
+        let target = &self.target;
+        let deletions = stream::iter(released)
+            .map(|name| async move { target.remove(&format!("{}/{name}", batch::DIRECTORY)).await });
+        deletions.buffer_unordered(FILES_IN_FLIGHT).try_collect().await
+    }
+
+    /// Deletes the files of unfinished batches, so that a full target regains their space.
+    pub(super) async fn abandon(self) {
+        for id in self.unfinished {
+            // The next writer deletes or quarantines whatever remains.
+            let _ = self.target.remove(&batch::directory(id)).await;
+        }
+    }
+}
+
+/// Returns whether the writer of a directory got far enough for any manifest to have listed it.
+async fn is_sealed(target: &Target, name: &str) -> Result<bool, BackupError> {
+    for file in [batch::INDEX, "page"] {
+        if target
+            .version(&format!("{}/{name}/{file}", batch::DIRECTORY))
+            .await?
+            .exists()
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,60 @@
+//! Continuous backups and point-in-time restores (decision 0074).
+//!
+//! The storage format, from the bottom up:
+//!
+//! - `target` accesses a directory or an S3 bucket, and `replace` adds conditional writes.
+//! - `claim` proves from the `sites` that this cluster owns a target, also for `owned_cold`.
+//! - `envelope` compresses, encrypts and checksums each blob.
+//! - `batch` groups blobs into immutable directories, each sealed by a Merkle root.
+//! - `manifest` lists the batches. Replacing its root file is the only commit point.
+//!
+//! The operations, which `service` and `worker` run on a schedule or as replicated `jobs`:
+//!
+//! - `archiver` adds log entries and snapshots, and `chunks` adds the object data that they refer to.
+//! - `prune` removes expired data, `verify` reads everything back, and `repair` replaces damaged files.
+//! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
+//! - `settings` and `system_records` restore everything else, and `lost_objects` repairs object data.
+//! - `placement` keeps restored data in its placement, and `restore_guard` closes a placement whose
+//!   data is missing. `outdated` rejects the backups of outdated recovery secrets.
+
+mod archiver;
+pub mod batch;
+mod chunks;
+mod claim;
+mod cold;
+mod envelope;
+mod error;
+mod image;
+mod jobs;
+mod lost_objects;
+pub mod manifest;
+mod outdated;
+mod owned_cold;
+mod placement;
+mod prune;
+mod reconcile;
+mod repair;
+mod replace;
+mod restore;
+mod restore_guard;
+mod restore_point;
+mod rows;
+mod service;
+mod settings;
+mod sites;
+mod system_records;
+pub mod target;
+pub mod verify;
+mod worker;
+
+pub use cold::S3ColdStore;
+pub use error::BackupError;
+pub use jobs::{BackupJobRecord, JobKind, JobProgressTracker, Jobs, Report};
+pub use manifest::Manifest;
+pub use owned_cold::OwnedColdStore;
+pub use restore::{RestorePoint, RestoreRequest, RestoreScope};
+pub use service::BackupService;
+pub use sites::Sites;
+pub use system_records::find_unusable_key;
+pub use target::Target;
+pub use verify::verify;

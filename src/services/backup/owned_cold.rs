@@ -1,0 +1,89 @@
+//! Restricts a cold store to reads unless this cluster owns it.
+
+use std::ops::Range;
+use std::sync::{Arc, OnceLock, Weak};
+
+use async_trait::async_trait;
+use atoll_cluster::health::conditions::Conditions;
+use atoll_core::model::objects::chunk::{Chunk, ChunkId};
+use atoll_core::model::objects::pack::Extent;
+use atoll_core::model::services::ownership::Tenure;
+use atoll_runtime::env::cold::{ColdError, ColdStore};
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+
+use crate::backup::claim::{Claim, Purpose};
+use crate::backup::cold::S3ColdStore;
+use crate::backup::error::BackupError;
+use crate::backup::sites::Sites;
+use crate::backup::target::Target;
+
+/// A cold store that proves its ownership before every write and every deletion.
+pub struct OwnedColdStore {
+    inner: S3ColdStore,
+    /// Weak, because the claim refers to the coordinator, which refers to this store.
+    claim: OnceLock<Weak<Claim>>,
+}
+
+/// The claim on a cold store. The store is read-only once the claim is dropped.
+pub struct ColdClaim(Arc<Claim>, Target);
+
+impl ColdClaim {
+    /// Makes this cluster the owner. Without `is_forced`, only checks the ownership.
+    pub async fn take(&self, is_forced: bool) -> Result<(), BackupError> {
+        Box::pin(self.0.take(&self.1, is_forced)).await
+    }
+}
+
+impl OwnedColdStore {
+    pub fn new(inner: S3ColdStore) -> Self {
+        Self {
+            inner,
+            claim: OnceLock::new(),
+        }
+    }
+
+    /// Enables writes. Must be called once.
+    pub fn claim(&self, sites: &Arc<Sites>, conditions: &Arc<Conditions>) -> ColdClaim {
+        let claim = Claim::new(sites, &sites.log.groups, conditions, Purpose::Cold);
+        claim.hold(&self.inner.0);
+        self.claim.get_or_init(|| Arc::downgrade(&claim));
+        ColdClaim(claim, self.inner.0.clone())
+    }
+}
+
+#[async_trait]
+impl ColdStore for OwnedColdStore {
+    async fn prove(&self) -> Result<Tenure, ColdError> {
+        let claim = self.claim.get().and_then(Weak::upgrade);
+        let claim = claim.ok_or_else(|| ColdError::Unavailable("the node is not running".to_owned()))?;
+        let proved = claim.tenure(&self.inner.0).await;
+        proved.map_err(|error| ColdError::Unavailable(error.to_string()))
+    }
+
+    async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError> {
+        self.prove().await?;
+        self.inner.put(path, chunks).await
+    }
+
+    async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError> {
+        self.inner.read(path, range).await
+    }
+
+    async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError> {
+        self.inner.read_all(path).await
+    }
+
+    async fn exists(&self, path: &str) -> Result<bool, ColdError> {
+        self.inner.exists(path).await
+    }
+
+    async fn remove(&self, path: &str) -> Result<(), ColdError> {
+        self.prove().await?;
+        self.inner.remove(path).await
+    }
+
+    fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>> {
+        self.inner.list(directory)
+    }
+}

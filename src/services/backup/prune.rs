@@ -1,0 +1,211 @@
+//! Removes the data that no retained restore point needs.
+//!
+//! Files are deleted only after a manifest without them and a deletion record are durable.
+
+use std::collections::{BTreeSet, HashSet};
+
+use atoll_core::model::services::backup::{BatchId, BatchKind, bases_at, expire};
+use atoll_core::model::time::hlc::{Hlc, WallTime};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use crate::backup::archiver::Archiver;
+use crate::backup::batch::{BatchReader, Blob, ChunkHash};
+use crate::backup::chunks::{hash_of, indexes};
+use crate::backup::error::BackupError;
+use crate::backup::jobs::JobProgressTracker;
+use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter};
+use crate::backup::repair::{intact, remove_replaced_chunks, verify_batch};
+
+/// Share of unreferenced data above which a batch of chunks is rewritten. It bounds both the wasted
+/// space and the write amplification.
+const UNUSED_PERCENT_MAX: u64 = 20;
+
+/// Removes the restore points before `cutoff`. With `is_exact`, rewrites every batch that has any
+/// unreferenced chunk.
+pub(super) async fn prune(
+    archiver: &mut Archiver,
+    cutoff: WallTime,
+    is_exact: bool,
+    progress: &JobProgressTracker,
+) -> Result<(), BackupError> {
+    remove_expired(archiver, cutoff, progress).await?;
+    remove_replaced_chunks(archiver, progress).await?;
+    let Archiver { writer, chunks, .. } = archiver;
+    writer.commit_and_delete_released().await?;
+    if !writer.manifest.header.needs_sweep && !is_exact {
+        return Ok(());
+    }
+    let Some(referenced) = referenced_chunks(writer, progress).await? else {
+        return writer.commit().await;
+    };
+    let (mut unused, mut sparse) = (Vec::new(), Vec::new());
+    let mut indexes = indexes(&writer.target, &writer.manifest);
+    while let Some((id, index)) = indexes.next().await {
+        // An operator may still recover a damaged batch.
+        let Some(index) = intact(index)?.filter(|_| !writer.manifest.state.damaged.contains_key(&id)) else {
+            continue;
+        };
+        let is_live = |blob: &Blob| hash_of(blob).is_some_and(|hash| referenced.contains(&hash));
+        let (live, dead): (Vec<Blob>, Vec<Blob>) = index.into_iter().partition(is_live);
+        let [live_bytes, dead_bytes] =
+            [&live, &dead].map(|blobs| blobs.iter().map(Blob::stored_bytes).sum::<u64>());
+        if dead_bytes * 100 > (live_bytes + dead_bytes) * if is_exact { 0 } else { UNUSED_PERCENT_MAX } {
+            dead.iter()
+                .filter_map(hash_of)
+                .for_each(|hash| _ = chunks.0.remove(&hash));
+            if live.is_empty() {
+                unused.push(id);
+            } else {
+                sparse.push((id, live));
+            }
+        }
+    }
+    // Free space first, because the target may be full.
+    remove_batches(writer, unused);
+    writer.commit_and_delete_released().await?;
+    repack(writer, sparse, progress).await?;
+    writer.manifest.header.needs_sweep = writer.manifest.state.needs_repair();
+    writer.commit_and_delete_released().await
+}
+
+/// Removes the expired snapshots and log batches from the manifest, unless a batch that replaces
+/// them turns out to be damaged.
+async fn remove_expired(
+    archiver: &mut Archiver,
+    cutoff: WallTime,
+    progress: &JobProgressTracker,
+) -> Result<(), BackupError> {
+    let manifest = &archiver.writer.manifest;
+    let mut batches = manifest.batches.clone();
+    let mut timeline = manifest.header.timeline.clone();
+    // The newest restore point that is intact is always kept.
+    let newest = manifest.intact_ranges().pop().unwrap_or_default().1;
+    let cutoff = manifest.state.cut_at(cutoff).min(newest);
+    if !expire(&mut batches, &mut timeline, cutoff) {
+        return Ok(());
+    }
+    for id in replacements(manifest, timeline.ranges[0].0) {
+        verify_batch(archiver, id, progress).await?;
+        if archiver.writer.manifest.state.damaged.contains_key(&id) {
+            return Ok(());
+        }
+    }
+    let manifest = &mut archiver.writer.manifest;
+    manifest.replace_batches(batches);
+    manifest.header.timeline = timeline;
+    manifest.header.needs_sweep = true;
+    manifest
+        .state
+        .checkpoints
+        .retain(|checkpoint| checkpoint.latest >= cutoff);
+    Ok(())
+}
+
+/// Returns the batches to verify before `oldest` becomes the oldest restore point: the snapshots
+/// that lose their predecessors, and the preceding object data that no verification has read.
+fn replacements(manifest: &Manifest, oldest: Hlc) -> Vec<BatchId> {
+    let bases = bases_at(&manifest.batches, oldest);
+    let count = bases.values().max().map_or(0, |last| last + 1);
+    let mut partitions = BTreeSet::new();
+    let mut ids = Vec::new();
+    for (index, batch) in manifest.batches[..count].iter().enumerate() {
+        let is_replacement = match batch.kind {
+            BatchKind::Snapshot { partition, .. } => {
+                !partitions.insert(partition) && bases.get(&partition) == Some(&index)
+            }
+            BatchKind::Chunks => {
+                !partitions.is_empty() && Some(batch.id.created_at) > manifest.state.verified_at
+            }
+            BatchKind::Log { .. } => false,
+        };
+        if is_replacement && !manifest.state.damaged.contains_key(&batch.id) {
+            ids.push(batch.id);
+        }
+    }
+    ids
+}
+
+/// Returns the chunks that the restore points need, or `None` if a repair must come first.
+pub(super) async fn referenced_chunks(
+    writer: &mut ManifestWriter,
+    progress: &JobProgressTracker,
+) -> Result<Option<HashSet<ChunkHash>>, BackupError> {
+    let batches = writer
+        .manifest
+        .batches
+        .iter()
+        .filter(|batch| batch.kind != BatchKind::Chunks);
+    let readers: Vec<_> = batches
+        .map(|batch| BatchReader::new(&writer.target, batch.id))
+        .collect();
+    progress.start("finding unused object data", readers.len() as u64);
+    let reads = stream::iter(readers).map(|reader| async move { (reader.id, reader.references().await) });
+    let mut reads = reads.buffer_unordered(FILES_IN_FLIGHT).boxed();
+    let mut referenced = HashSet::new();
+    let mut has_unreadable = false;
+    while let Some((id, hashes)) = reads.next().await {
+        match hashes {
+            Err(error) if error.is_corruption() => {
+                writer.manifest.on_damage(id, &error);
+                has_unreadable = true;
+            }
+            hashes => referenced.extend(hashes?),
+        }
+        progress.advance(1);
+    }
+    // An unreadable batch may refer to any chunk, so all chunks are kept until that batch expires.
+    if has_unreadable {
+        let mut indexes = indexes(&writer.target, &writer.manifest);
+        while let Some((_, index)) = indexes.next().await {
+            referenced.extend(intact(index)?.iter().flatten().filter_map(hash_of));
+        }
+    }
+    Ok((!writer.manifest.state.needs_repair()).then_some(referenced))
+}
+
+/// Replaces batches with new batches that contain only the given blobs.
+async fn repack(
+    writer: &mut ManifestWriter,
+    mut sparse: Vec<(BatchId, Vec<Blob>)>,
+    progress: &JobProgressTracker,
+) -> Result<(), BackupError> {
+    progress.start("rewriting object data", sparse.len() as u64);
+    while !sparse.is_empty() {
+        let (mut batch, mut replaced) = (writer.start_batch()?, Vec::new());
+        while !batch.is_full()
+            && let Some((id, live)) = sparse.pop()
+        {
+            let mut blobs = BatchReader::new(&writer.target, id).read(&live);
+            let copying = async {
+                while let Some((blob, plain)) = blobs.try_next().await? {
+                    progress.add_bytes(blob.stored_bytes());
+                    batch.add(blob.kind, plain).await?;
+                }
+                Ok::<_, BackupError>(())
+            };
+            match copying.await {
+                Ok(()) => replaced.push(id),
+                Err(error) if error.is_corruption() => writer.manifest.on_damage(id, &error),
+                Err(error) => return Err(error),
+            }
+            progress.advance(1);
+        }
+        if !batch.is_empty() {
+            let batch = batch.finish(BatchKind::Chunks).await?;
+            remove_batches(writer, replaced);
+            writer.commit_batch(batch).await?;
+            writer.delete_released().await?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn remove_batches(writer: &mut ManifestWriter, mut ids: Vec<BatchId>) {
+    ids.sort_unstable();
+    let kept = writer
+        .manifest
+        .batches
+        .iter()
+        .filter(|batch| ids.binary_search(&batch.id).is_err());
+    writer.manifest.replace_batches(kept.copied().collect());
+}

@@ -1,0 +1,227 @@
+//! Finds missing and corrupt files in a backup, and copies their data from the cluster again.
+//!
+//! A damaged batch stays in the manifest for as long as a restore point needs it, because an
+//! operator may still recover its files.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind};
+use atoll_core::model::services::backup_state::Damage;
+use atoll_runtime::env::clock::Clock as _;
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use object_store::ObjectStore as _;
+use tokio::time::Instant;
+
+use crate::backup::archiver::{Archiver, Snapshots};
+use crate::backup::batch::{self, BatchReader, Blob, pack_name};
+use crate::backup::chunks::{StoredChunks, hash_of};
+use crate::backup::error::BackupError;
+use crate::backup::jobs::JobProgressTracker;
+use crate::backup::manifest::Manifest;
+use crate::backup::prune::{referenced_chunks, remove_batches};
+
+/// Lists the target, and verifies the batches whose size has changed.
+pub(super) async fn check_sizes(
+    archiver: &mut Archiver,
+    progress: &JobProgressTracker,
+) -> Result<(), BackupError> {
+    let target = archiver.writer.target.clone();
+    let failed = |error| BackupError::access("list", &target.location, &error);
+    let mut files = target.store.list(Some(&batch::DIRECTORY.into()));
+    let mut sizes: HashMap<String, u64> = HashMap::new();
+    while let Some(file) = files.try_next().await.map_err(failed)? {
+        if let Some((directory, _)) = file.location.as_ref().rsplit_once('/') {
+            *sizes.entry(directory.to_owned()).or_default() += file.size;
+        }
+    }
+    for batch in archiver.writer.manifest.batches.clone() {
+        let has_size = sizes.get(&batch::directory(batch.id)) == Some(&batch.bytes);
+        if !has_size && !archiver.writer.manifest.state.damaged.contains_key(&batch.id) {
+            verify_batch(archiver, batch.id, progress).await?;
+        }
+    }
+    archiver.writer.commit().await
+}
+
+/// Starts a verification of all batches.
+pub(super) fn start_verification(manifest: &mut Manifest) {
+    manifest.state.verify_next = manifest.batches.iter().map(|batch| batch.id).max();
+}
+
+/// Continues the running verification for about `duration`.
+pub(super) async fn verify_for(
+    archiver: &mut Archiver,
+    duration: Duration,
+    progress: &JobProgressTracker,
+) -> Result<(), BackupError> {
+    let started = Instant::now();
+    let manifest = &archiver.writer.manifest;
+    let mut remaining = manifest.batches.clone();
+    remaining.retain(|batch| Some(batch.id) <= manifest.state.verify_next);
+    remaining.sort_by_key(|batch| batch.id);
+    while let Some(batch) = remaining.pop() {
+        verify_batch(archiver, batch.id, progress).await?;
+        progress.advance(batch.bytes);
+        if started.elapsed() >= duration {
+            break;
+        }
+    }
+    let writer = &mut archiver.writer;
+    writer.manifest.state.verify_next = remaining.last().map(|batch| batch.id);
+    if remaining.is_empty() {
+        writer.check_pages().await?;
+        writer.manifest.state.verified_at = Some(writer.clock.now());
+    }
+    writer.commit().await
+}
+
+/// Opens every blob of a batch, and records whether the batch is damaged.
+pub(super) async fn verify_batch(
+    archiver: &mut Archiver,
+    id: BatchId,
+    progress: &JobProgressTracker,
+) -> Result<(), BackupError> {
+    let reader = BatchReader::new(&archiver.writer.target, id);
+    let reading = async {
+        let mut blobs = reader.read(&reader.index().await?);
+        while let Some((blob, _)) = blobs.try_next().await? {
+            progress.add_bytes(blob.stored_bytes());
+        }
+        Ok::<_, BackupError>(())
+    };
+    match reading.await {
+        Ok(()) => _ = archiver.writer.manifest.state.damaged.remove(&id),
+        Err(error) if error.is_corruption() => archiver.writer.manifest.on_damage(id, &error),
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
+
+/// Makes the newest restore point independent of all damaged batches. New copies of chunks also
+/// repair the earlier restore points.
+pub(super) async fn repair(
+    archiver: &mut Archiver,
+    progress: &JobProgressTracker,
+) -> Result<(), BackupError> {
+    let writer = &mut archiver.writer;
+    archiver.chunks = StoredChunks::load(&writer.target, &mut writer.manifest).await?;
+    let mut damaged = writer.manifest.batches.clone();
+    damaged.retain(|batch| writer.manifest.state.damaged.contains_key(&batch.id));
+    progress.start("copying the intact parts of damaged files", damaged.len() as u64);
+    for batch in &damaged {
+        if batch.kind == BatchKind::Chunks {
+            salvage(archiver, batch.id).await?;
+        }
+        progress.advance(1);
+    }
+    Box::pin(archiver.run(Snapshots::All, progress)).await?;
+    let manifest = &mut archiver.writer.manifest;
+    manifest
+        .state
+        .damaged
+        .values_mut()
+        .for_each(|damage| *damage = Damage::Bypassed);
+    damaged.retain(|batch| manifest.state.verify_next.is_none() && is_redundant_snapshot(manifest, batch));
+    remove_batches(
+        &mut archiver.writer,
+        damaged.iter().map(|batch| batch.id).collect(),
+    );
+    remove_replaced_chunks(archiver, progress).await?;
+    tracing::warn!(location = %archiver.writer.target.location, "copied the data of damaged backup files again");
+    archiver.writer.commit().await
+}
+
+/// Returns whether an earlier snapshot and the log can replace a snapshot.
+fn is_redundant_snapshot(manifest: &Manifest, batch: &BackupBatch) -> bool {
+    let BatchKind::Snapshot {
+        partition,
+        follows_gap: false,
+        ..
+    } = batch.kind
+    else {
+        return false;
+    };
+    let earlier = manifest
+        .batches
+        .iter()
+        .rev()
+        .skip_while(|other| other.id != batch.id)
+        .skip(1);
+    earlier
+        .take_while(|other| {
+            other.kind == BatchKind::Chunks || !manifest.state.damaged.contains_key(&other.id)
+        })
+        .any(|other| matches!(other.kind, BatchKind::Snapshot { partition: id, .. } if id == partition))
+}
+
+/// Removes the damaged batches of chunks whose referenced chunks all have an intact copy.
+pub(super) async fn remove_replaced_chunks(
+    archiver: &mut Archiver,
+    progress: &JobProgressTracker,
+) -> Result<(), BackupError> {
+    let writer = &mut archiver.writer;
+    let mut damaged = writer.manifest.batches.clone();
+    damaged.retain(|batch| batch.kind == BatchKind::Chunks && writer.manifest.is_bypassed(batch.id));
+    if damaged.is_empty() || writer.manifest.state.needs_repair() {
+        return Ok(());
+    }
+    let Some(mut needed) = referenced_chunks(writer, progress).await? else {
+        return Ok(());
+    };
+    needed.retain(|hash| !archiver.chunks.0.contains(hash));
+    let mut replaced = Vec::new();
+    for batch in damaged {
+        let is_needed = match intact(BatchReader::new(&writer.target, batch.id).index().await)? {
+            Some(index) => index
+                .iter()
+                .filter_map(hash_of)
+                .any(|hash| needed.contains(&hash)),
+            None => !needed.is_empty(),
+        };
+        if !is_needed {
+            replaced.push(batch.id);
+        }
+    }
+    remove_batches(writer, replaced);
+    Ok(())
+}
+
+/// Copies the readable chunks of a damaged batch, which the cluster may no longer have.
+async fn salvage(archiver: &mut Archiver, id: BatchId) -> Result<(), BackupError> {
+    let reader = BatchReader::new(&archiver.writer.target, id);
+    let mut index = intact(reader.index().await)?.unwrap_or_default();
+    index.retain(|blob| hash_of(blob).is_some_and(|hash| !archiver.chunks.0.contains(&hash)));
+    let packs: Vec<Vec<Blob>> = index
+        .chunk_by(|one, next| one.pack == next.pack)
+        .map(Vec::from)
+        .collect();
+    let mut batch = archiver.writer.start_batch()?;
+    for blobs in packs {
+        let path = reader.path(&pack_name(blobs[0].pack));
+        let stored: Bytes = intact(reader.target.get(&path, None).await)?.unwrap_or_default();
+        for blob in blobs {
+            for (blob, plain) in intact(reader.open(vec![blob], stored.clone(), 0).await)?.unwrap_or_default()
+            {
+                archiver.chunks.0.extend(hash_of(&blob));
+                batch.add(blob.kind, plain).await?;
+            }
+        }
+    }
+    if batch.is_empty() {
+        return Ok(());
+    }
+    archiver
+        .writer
+        .commit_batch(batch.finish(BatchKind::Chunks).await?)
+        .await
+}
+
+/// Converts an error for missing or corrupt data to `None`.
+pub(super) fn intact<T>(result: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
+    match result {
+        Err(error) if error.is_corruption() => Ok(None),
+        result => result.map(Some),
+    }
+}

@@ -1,0 +1,128 @@
+//! Converts the requested restore point to a cut of the archived log.
+//!
+//! The default cut comes from the backup alone. Comparing it with a clock would omit writes whose
+//! timestamps are in the future, and the restoring cluster's clock may be wrong too.
+
+use std::time::Duration;
+
+use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_runtime::env::clock::format_wall_time;
+use tokio::time::{Instant, sleep};
+
+use crate::backup::error::BackupError;
+use crate::backup::image::END;
+use crate::backup::jobs::{BackupJobRecord, JobKind, JobProgressTracker, JobState};
+use crate::backup::manifest::Manifest;
+use crate::backup::restore::RestorePoint;
+use crate::backup::service::BackupService;
+use crate::backup::target::Target;
+
+/// Time for which a restore waits for recent changes to be archived.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The part of a backup that a restore reads.
+pub(super) struct Cut {
+    /// The highest included timestamp.
+    pub(super) at: Hlc,
+    /// A time, as a timestamp, before which the cut includes the changes of all regions.
+    pub(super) archived: Hlc,
+    /// Completes the phrase "the state at".
+    pub(super) description: String,
+}
+
+/// Returns the manifest and the cut. If this cluster writes the backup, first waits for a recent
+/// time to be archived.
+pub(super) async fn find_restore_point(
+    backups: &BackupService,
+    job: &BackupJobRecord,
+    point: RestorePoint,
+    target: &Target,
+    progress: &JobProgressTracker,
+) -> Result<(Manifest, Cut), BackupError> {
+    let mut manifest = Manifest::load(target).await?;
+    let is_archived = match point {
+        RestorePoint::Newest => manifest.newest_time().is_some(),
+        // A region that was unreachable may have delivered earlier writes since the last round.
+        RestorePoint::At(time) => Some(time) <= manifest.unconfirmed_since().or(manifest.newest_time()),
+        RestorePoint::EndOfLog => true,
+    };
+    let config = backups.config(job.backup)?;
+    if !is_archived && config.region.is_some() && backups.check_restored().is_ok() {
+        progress.start("archiving recent changes", 0);
+        let archiving = Box::pin(backups.submit(job.backup, JobKind::Create { snapshot: false })).await?;
+        let deadline = Instant::now() + ARCHIVE_TIMEOUT;
+        while backups.jobs.get(archiving.id).await?.state == JobState::Running && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+        manifest = Manifest::load(target).await?;
+    }
+    let (at, time) = select(&manifest, point).ok_or_else(|| not_restorable(&manifest))?;
+    let mut description = format_wall_time(time);
+    if at == END {
+        "the end of the archived log".clone_into(&mut description);
+    }
+    if let RestorePoint::At(wanted) = point
+        && let Some(next) = manifest.state.checkpoints.iter().find(|next| next.time > wanted)
+        && next.latest > at
+        && (time < wanted || next.time < wanted.plus(config.interval) || skips(&manifest, wanted, next.time))
+    {
+        let warning = format!(
+            "a clock had been fast, so the writes just before the requested time may be missing: \
+             the next restore point is {}",
+            format_wall_time(next.time)
+        );
+        progress.count("warning", || Some(warning));
+    }
+    let mut archived = time
+        .min(job.requested_at)
+        .min(manifest.newest_time().unwrap_or_default());
+    if let Some(confirmed) = manifest.unconfirmed_since().filter(|confirmed| *confirmed < time) {
+        archived = archived.min(confirmed);
+        description += ", without the writes that an unreachable region had not replicated";
+    }
+    let cut = Cut {
+        at,
+        archived: Hlc::from_wall(archived),
+        description,
+    };
+    Ok((manifest, cut))
+}
+
+/// Returns whether the creation times of the batches jump from before `start` to `end` or later.
+fn skips(manifest: &Manifest, start: WallTime, end: WallTime) -> bool {
+    let mut times = manifest.batches.iter().map(|batch| batch.id.created_at);
+    times.find(|time| *time > start) >= Some(end)
+}
+
+/// Returns the cut for a restore point, and the time that the cut represents.
+fn select(manifest: &Manifest, point: RestorePoint) -> Option<(Hlc, WallTime)> {
+    let Manifest { header, state, .. } = manifest;
+    match (point, state.last_round) {
+        (RestorePoint::EndOfLog, _) => Some((END, manifest.newest_time().unwrap_or_default())),
+        (RestorePoint::Newest, Some(round)) if header.timeline.next_start().is_none() => {
+            Some((round.latest.max(header.timeline.newest()?), round.time))
+        }
+        (RestorePoint::Newest, _) => Some((END, manifest.newest_time()?)),
+        (RestorePoint::At(time), _) => {
+            let at = state.cut_at(time);
+            let is_restorable = time <= manifest.newest_time()? && header.timeline.contains(at);
+            is_restorable.then(|| (at, state.checkpoint_at(time).map_or(time, |round| round.time)))
+        }
+    }
+}
+
+fn not_restorable(manifest: &Manifest) -> BackupError {
+    let ranges: Vec<String> = manifest
+        .ranges()
+        .map(|(from, through)| format!("{from} to {through}"))
+        .collect();
+    let advice = if ranges.is_empty() {
+        "it has no restore point yet".to_owned()
+    } else {
+        format!("use a time from {}", ranges.join(", or from "))
+    };
+    BackupError::Rejected(format!(
+        "the backup cannot be restored to that time, so nothing was changed: {advice}"
+    ))
+}

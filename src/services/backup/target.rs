@@ -1,0 +1,315 @@
+//! Access to the files of a backup, in a directory or in an S3 bucket.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use atoll_core::config::{BackupLocation, BackupTarget};
+use atoll_core::format::codec;
+use atoll_net::https::{ClientTls, HttpClient, http_client};
+use atoll_runtime::env::error_chain;
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use http_body_util::BodyExt as _;
+use object_store::aws::AmazonS3Builder;
+use object_store::client::{
+    HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpService,
+};
+use object_store::local::LocalFileSystem;
+use object_store::prefix::PrefixStore;
+use object_store::{ClientOptions, GetOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::backup::envelope::{BlobCipher, BlobOpenError};
+use crate::backup::error::BackupError;
+
+const KEY_BYTES_MIN: usize = 32;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for one S3 request, which transfers at most about 16 MiB.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// An open backup target. Paths are relative to its root. Cloning is cheap.
+#[derive(Clone)]
+pub struct Target {
+    pub(super) store: Arc<dyn ObjectStore>,
+    pub(super) location: Arc<BackupLocation>,
+    pub(super) envelope: BlobCipher,
+}
+
+impl Target {
+    /// Reads the key and the credentials. Does not contact an S3 service yet.
+    pub async fn open(config: &BackupTarget) -> Result<Self, BackupError> {
+        let (location, mut envelope) = (&config.location, BlobCipher::default());
+        if let Some(path) = &config.key_file {
+            let secret = read_secret(path).await?;
+            if secret.len() < KEY_BYTES_MIN {
+                return Err(BackupError::Rejected(format!(
+                    "the key in {} is shorter than {KEY_BYTES_MIN} bytes: create one with `openssl rand -hex 32`",
+                    path.display()
+                )));
+            }
+            envelope = BlobCipher::encrypting(&secret);
+        }
+        let failed = |error| BackupError::access("open", location, &error);
+        let store: Arc<dyn ObjectStore> = match location {
+            BackupLocation::Directory(path) if !tokio::fs::try_exists(path).await.unwrap_or(true) => {
+                return Err(BackupError::NoBackup(location.to_string()));
+            }
+            BackupLocation::Directory(path) => Arc::new(
+                LocalFileSystem::new_with_prefix(path)
+                    .map_err(failed)?
+                    .with_fsync(true),
+            ),
+            BackupLocation::S3 { bucket, prefix } => {
+                let bucket = s3_builder(config)
+                    .await?
+                    .with_bucket_name(bucket)
+                    .build()
+                    .map_err(failed)?;
+                Arc::new(PrefixStore::new(bucket, prefix.as_str()))
+            }
+        };
+        Ok(Self {
+            store,
+            location: Arc::new(location.clone()),
+            envelope,
+        })
+    }
+
+    /// Returns the path of a file on this machine, or `None` if the target is remote.
+    pub(super) fn local_path(&self, path: &str) -> Option<PathBuf> {
+        match &*self.location {
+            BackupLocation::Directory(root) => Some(root.join(path)),
+            BackupLocation::S3 { .. } => None,
+        }
+    }
+
+    pub(super) fn describe(&self, path: &str) -> String {
+        format!("{}/{path}", self.location.to_string().trim_end_matches('/'))
+    }
+
+    pub(super) fn corrupt(&self, path: &str, reason: impl std::fmt::Display) -> BackupError {
+        BackupError::Corrupt {
+            file: self.describe(path),
+            reason: reason.to_string(),
+        }
+    }
+
+    /// Reads a file, or a range of it.
+    pub(super) async fn get(&self, path: &str, range: Option<Range<u64>>) -> Result<Bytes, BackupError> {
+        let end = range.as_ref().map(|range| range.end);
+        let options = GetOptions {
+            range: range.map(Into::into),
+            ..GetOptions::default()
+        };
+        let reading = async { self.store.get_opts(&path.into(), options).await?.bytes().await };
+        match reading.await {
+            Ok(bytes) => Ok(bytes),
+            Err(object_store::Error::NotFound { .. }) => Err(BackupError::Missing(self.describe(path))),
+            // A disk reports an unreadable sector as `EIO`.
+            Err(error) if error.to_string().contains("(os error 5)") => Err(self.corrupt(path, error)),
+            Err(error) => {
+                if let Some(end) = end
+                    && self
+                        .store
+                        .head(&path.into())
+                        .await
+                        .is_ok_and(|file| file.size < end)
+                {
+                    return Err(self.corrupt(path, "it is truncated"));
+                }
+                Err(BackupError::access("read", self.describe(path), &error))
+            }
+        }
+    }
+
+    /// Creates or replaces a file atomically and durably.
+    pub(super) async fn put(&self, path: &str, bytes: Bytes) -> Result<(), BackupError> {
+        let written = self.store.put(&path.into(), bytes.into()).await;
+        written
+            .map(drop)
+            .map_err(|error| BackupError::access("write", self.describe(path), &error))
+    }
+
+    /// Returns the names of the subdirectories of a directory.
+    pub(super) async fn list(&self, path: &str) -> Result<Vec<String>, BackupError> {
+        let listing = self.store.list_with_delimiter(Some(&path.into())).await;
+        let listing = listing.map_err(|error| BackupError::access("list", self.describe(path), &error))?;
+        Ok(listing
+            .common_prefixes
+            .iter()
+            .filter_map(|prefix| Some(prefix.filename()?.to_owned()))
+            .collect())
+    }
+
+    /// Removes a directory with all its files, including those of interrupted writes.
+    pub(super) async fn remove(&self, path: &str) -> Result<(), BackupError> {
+        if let Some(directory) = self.local_path(path) {
+            return remove_directory(&directory).await;
+        }
+        let files = self.store.list(Some(&path.into())).map_ok(|file| file.location);
+        let deleted = self
+            .store
+            .delete_stream(Box::pin(files))
+            .try_collect::<Vec<_>>()
+            .await;
+        deleted
+            .map(drop)
+            .map_err(|error| BackupError::access("delete", self.describe(path), &error))
+    }
+
+    /// Opens the blob that starts at `offset` in a file.
+    pub(super) fn open_blob(&self, path: &str, offset: u64, stored: &[u8]) -> Result<Bytes, BackupError> {
+        self.envelope
+            .open(&format!("{path}@{offset}"), stored)
+            .map_err(|error| match error {
+                BlobOpenError::Corrupt(reason) => {
+                    self.corrupt(path, format!("{reason} in the block at byte {offset}"))
+                }
+                BlobOpenError::UnknownFormat(format) => BackupError::Rejected(format!(
+                    "the backup file {} has format {format}, which this version of Atoll cannot \
+                     read: use the version that wrote the backup, or a newer one",
+                    self.describe(path)
+                )),
+                BlobOpenError::WrongKey(state) => BackupError::WrongKey {
+                    file: self.describe(path),
+                    state,
+                },
+            })
+    }
+
+    /// Appends a blob to `file`, which holds the contents of `path`.
+    pub(super) fn append_blob(&self, path: &str, plain: &[u8], file: &mut Vec<u8>) {
+        self.envelope.seal(&format!("{path}@{}", file.len()), plain, file);
+    }
+
+    /// Returns the contents of a file that holds one value.
+    pub(super) fn encode(&self, path: &str, value: &impl Serialize) -> Bytes {
+        let mut file = Vec::new();
+        self.append_blob(path, &codec::encode(value), &mut file);
+        file.into()
+    }
+
+    /// Reads a file that was written with [`Self::encode`].
+    pub(super) async fn get_value<T: DeserializeOwned>(&self, path: &str) -> Result<T, BackupError> {
+        self.decode(path, &self.get(path, None).await?)
+    }
+
+    /// Reverses [`Self::encode`].
+    pub(super) fn decode<T: DeserializeOwned>(&self, path: &str, stored: &[u8]) -> Result<T, BackupError> {
+        let plain = self.open_blob(path, 0, stored)?;
+        codec::decode("its content", &plain).map_err(|error| self.corrupt(path, error))
+    }
+}
+
+/// Removes a local directory if it exists.
+pub(super) async fn remove_directory(path: &Path) -> Result<(), BackupError> {
+    match tokio::fs::remove_dir_all(path).await {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(BackupError::access("delete", path.display(), &error))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Creates a directory in `parent` that is removed when the result is dropped.
+pub(super) fn temporary_directory(parent: &Path) -> Result<tempfile::TempDir, BackupError> {
+    let created = std::fs::create_dir_all(parent).and_then(|()| tempfile::tempdir_in(parent));
+    created.map_err(|error| BackupError::access("create a directory in", parent.display(), &error))
+}
+
+async fn read_secret(path: &Path) -> Result<Vec<u8>, BackupError> {
+    let bytes = tokio::fs::read(path)
+        .await
+        .map_err(|error| BackupError::access("read", path.display(), &error))?;
+    Ok(bytes.trim_ascii().to_vec())
+}
+
+async fn s3_builder(config: &BackupTarget) -> Result<AmazonS3Builder, BackupError> {
+    let transport = Transport {
+        ca_file: config.ca_file.clone(),
+        clients: Arc::default(),
+    };
+    let retry = RetryConfig {
+        max_retries: 5,
+        ..RetryConfig::default()
+    };
+    let mut builder = AmazonS3Builder::from_env();
+    if let Some(path) = &config.s3_credentials_file {
+        let text = String::from_utf8(read_secret(path).await?).unwrap_or_default();
+        let invalid = || {
+            BackupError::Rejected(format!(
+                "{} must contain ACCESS_KEY_ID:SECRET_ACCESS_KEY",
+                path.display()
+            ))
+        };
+        let (id, secret) = text.split_once(':').ok_or_else(invalid)?;
+        builder = AmazonS3Builder::new()
+            .with_access_key_id(id)
+            .with_secret_access_key(secret);
+    }
+    if let Some(endpoint) = &config.s3_endpoint {
+        builder = builder.with_endpoint(endpoint).with_allow_http(true);
+    }
+    if let Some(region) = &config.s3_region {
+        builder = builder.with_region(region);
+    }
+    Ok(builder.with_http_connector(transport).with_retry(retry))
+}
+
+/// Sends the requests of `object_store` with Atoll's HTTP client, which avoids a second TLS stack.
+#[derive(Debug, Clone)]
+struct Transport {
+    ca_file: Option<PathBuf>,
+    /// One client per TLS server name, because credentials can come from another host.
+    clients: Arc<Mutex<BTreeMap<Option<String>, HttpClient<HttpRequestBody>>>>,
+}
+
+impl HttpConnector for Transport {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<object_store::client::HttpClient> {
+        Ok(object_store::client::HttpClient::new(self.clone()))
+    }
+}
+
+#[async_trait]
+impl HttpService for Transport {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        // Every request of a backup is idempotent, so all failures are reported as retryable.
+        fn failed(error: impl std::error::Error + 'static) -> HttpError {
+            HttpError::new_boxed(HttpErrorKind::Request, error_chain(&error).into())
+        }
+        let host = request
+            .uri()
+            .host()
+            .filter(|_| request.uri().scheme_str() == Some("https"))
+            .map(str::to_owned);
+        let client = match self.clients.lock().entry(host) {
+            Entry::Occupied(entry) => entry.get().clone(),
+            Entry::Vacant(entry) => {
+                let tls = entry
+                    .key()
+                    .as_ref()
+                    .map(|host| ClientTls::new(host, self.ca_file.as_deref()));
+                entry
+                    .insert(http_client(tls.transpose().map_err(failed)?, CONNECT_TIMEOUT))
+                    .clone()
+            }
+        };
+        let exchange = async {
+            let (head, body) = client.request(request).await.map_err(failed)?.into_parts();
+            Ok(HttpResponse::from_parts(
+                head,
+                body.collect().await.map_err(failed)?.to_bytes().into(),
+            ))
+        };
+        tokio::time::timeout(REQUEST_TIMEOUT, exchange)
+            .await
+            .map_err(failed)?
+    }
+}

@@ -1,0 +1,141 @@
+//! Reads a whole backup, checks it against the Merkle roots in its manifest, and replays its log.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::services::backup::{BackupBatch, BatchKind, bases_at};
+
+use crate::backup::batch::{self, BatchReader, Blob, INDEX, LocalBatchCopy, merkle_root, pack_name};
+use crate::backup::chunks::hash_of;
+use crate::backup::error::BackupError;
+use crate::backup::image::Image;
+use crate::backup::jobs::JobProgressTracker;
+use crate::backup::manifest::Manifest;
+use crate::backup::target::Target;
+
+/// Maximum number of problems in the error message.
+const PROBLEMS_SHOWN_MAX: usize = 20;
+
+/// Verifies a backup and returns a summary. `scratch` is a directory for the replayed rows and for
+/// downloads, with the number of bytes to leave free.
+///
+/// # Errors
+/// Names the files that are missing or corrupt.
+pub async fn verify(
+    target: &Target,
+    scratch: (&Path, u64),
+    progress: &JobProgressTracker,
+) -> Result<String, BackupError> {
+    let manifest = Manifest::load(target).await?;
+    progress.start("verifying", manifest.size_bytes());
+    let (mut corrupt, mut stored, mut referenced) = (Vec::new(), HashSet::new(), HashSet::new());
+    for batch in &manifest.batches {
+        let reader = BatchReader::new(target, batch.id);
+        match verify_batch(&reader, batch, scratch.0, progress).await {
+            Ok(index) if batch.kind == BatchKind::Chunks => stored.extend(index.iter().filter_map(hash_of)),
+            Ok(_) => referenced.extend(reader.references().await?),
+            Err(error) if error.is_corruption() => corrupt.push((batch, error.to_string())),
+            Err(error) => return Err(error),
+        }
+    }
+    let current = Manifest::load(target).await?;
+    if corrupt.iter().any(|(batch, _)| !current.batches.contains(batch)) {
+        let changed = RequestError::unavailable("the backup was pruned or repaired during the verification");
+        return Err(changed.into());
+    }
+    let count = corrupt.len();
+    // No listed restore point needs these snapshots and logs.
+    corrupt.retain(|(batch, _)| batch.kind == BatchKind::Chunks || !current.is_bypassed(batch.id));
+    let bypassed = count - corrupt.len();
+    let mut problems: Vec<String> = corrupt.into_iter().map(|(_, problem)| problem).collect();
+    if problems.is_empty() {
+        problems = Box::pin(replay(target, &current, scratch, progress)).await?;
+    }
+    let missing = referenced.difference(&stored).count();
+    if missing > 0 && problems.is_empty() {
+        problems.push(format!(
+            "{missing} chunks of object data were unavailable when they were archived: \
+             `atoll backup restore --dry-run` shows whether a restore point needs them"
+        ));
+    }
+    problems.extend(current.check_copies(target).await?);
+    if manifest.header.timeline.newest().is_none() {
+        problems.push("the first backup has not finished, so nothing is restorable yet".to_owned());
+    }
+    match problems.len() {
+        0 if bypassed > 0 => Ok(format!(
+            "all restore points in `atoll backup list` are intact; they exclude those that need any of \
+             {bypassed} damaged batches"
+        )),
+        0 => Ok(format!("all {} batches are intact", manifest.batches.len())),
+        1 => Err(BackupError::Damaged(problems.concat())),
+        count => Err(BackupError::Damaged(format!(
+            "found {count} problems:\n{}",
+            problems[..count.min(PROBLEMS_SHOWN_MAX)].join("\n")
+        ))),
+    }
+}
+
+/// Replays each range of restore points from its oldest snapshots, and the newest restore point as a
+/// restore would. Returns the problems.
+async fn replay(
+    target: &Target,
+    manifest: &Manifest,
+    scratch: (&Path, u64),
+    progress: &JobProgressTracker,
+) -> Result<Vec<String>, BackupError> {
+    let mut ranges = manifest.intact_ranges();
+    if let Some(&(from, newest)) = ranges.last()
+        && bases_at(&manifest.batches, from) != bases_at(&manifest.batches, newest)
+    {
+        ranges.push((newest, newest));
+    }
+    let mut problems = Vec::new();
+    for range in ranges {
+        match Image::check_range((target, manifest), range, scratch, progress).await {
+            Err(BackupError::Rejected(problem) | BackupError::Damaged(problem)) => problems.push(problem),
+            checked => checked?,
+        }
+    }
+    Ok(problems)
+}
+
+/// Opens every blob of a batch, checks the batch's root, and returns its index.
+async fn verify_batch(
+    reader: &BatchReader,
+    batch: &BackupBatch,
+    scratch: &Path,
+    progress: &JobProgressTracker,
+) -> Result<Vec<Blob>, BackupError> {
+    let (target, directory, index) = (&reader.target, batch::directory(batch.id), reader.index().await?);
+    let local = target.local_path(&directory);
+    let local_copy = local
+        .is_none()
+        .then(|| LocalBatchCopy::create(scratch, batch.id))
+        .transpose()?;
+    let packs = index
+        .chunk_by(|one, next| one.pack == next.pack)
+        .map(|blobs| (pack_name(blobs[0].pack), blobs.to_vec()));
+    let files: Vec<_> = packs.chain([(INDEX.to_owned(), Vec::new())]).collect();
+    for (name, blobs) in files {
+        let bytes = target.get(&reader.path(&name), None).await?;
+        reader.open(blobs, bytes.clone(), 0).await?;
+        progress.advance(bytes.len() as u64);
+        progress.add_bytes(bytes.len() as u64);
+        if let Some(local_copy) = &local_copy {
+            local_copy.write(&name, bytes).await?;
+        }
+    }
+    let path = local_copy
+        .as_ref()
+        .map(|local_copy| local_copy.path.clone())
+        .or(local);
+    if merkle_root(path.unwrap_or_default()).await? != batch.root {
+        return Err(target.corrupt(
+            &directory,
+            "a file was added or changed since the manifest recorded its Merkle root",
+        ));
+    }
+    Ok(index)
+}

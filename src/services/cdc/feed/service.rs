@@ -1,0 +1,376 @@
+//! The state that a node's change feeds share, and the durable consumers of feeds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_auth::AuthKey;
+use atoll_auth::token::{self, OpenError};
+use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_cluster::metadata::access::AccessCatalog;
+use atoll_cluster::metadata::consumers::{ConsumerCatalog, ConsumerStatus};
+use atoll_cluster::metadata::iam_values;
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::metadata::scope::EngineScope;
+use atoll_coordinator::iam::IamRecords;
+use atoll_core::format::consumer::{self, ConsumerId, ConsumerRecord, FeedUser};
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::placement::PlacementId;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{ConsumerName, Namespace};
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::services::feed::Cursor;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use parking_lot::Mutex;
+
+use crate::cdc::region_log::{RegionLog, RegionLogEnds};
+
+/// Interval at which resolved timestamps advance.
+const FRONTIER_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between checks for changes in partitions that are stored on other nodes.
+const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval between updates of the consumer metrics.
+const STATUS_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of durable feed consumers per tenant. Log retention checks every consumer.
+const TENANT_CONSUMERS_MAX: usize = 64;
+/// Maximum length of a stored cursor, which is enough for 1,024 partitions and five regions.
+const STORED_CURSOR_BYTES_MAX: usize = 64 * 1024;
+/// Time for which unsealed cursors stay valid after sealing starts. Far exceeds usual log retention.
+const UNSEALED_GRACE_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Number of entries by which the vectors of an unsealed cursor may exceed this node's, on average.
+/// Allows for retired incarnations, and for incarnations that only another region has observed.
+const UNSEALED_EXTRA_ENTRIES_MAX: usize = 8;
+
+/// Opens change feeds and stores the cursors of named consumers.
+pub struct Feeds {
+    pub access: Arc<AccessCatalog>,
+    pub scope: EngineScope,
+    pub placement: Option<PlacementId>,
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub consumers: Arc<ConsumerCatalog>,
+    pub health: Arc<HealthMonitor>,
+    pub log: Arc<RegionLog>,
+    pub iam: Arc<IamRecords>,
+    pub retention: Duration,
+    /// A recent frontier, or `None` while nothing on this node follows the log.
+    pub frontier: Arc<Mutex<Option<Arc<RegionLogEnds>>>>,
+}
+
+/// Returns whether a consumer belongs to a dropped namespace and only awaits deletion.
+fn is_dropped(namespaces: &NamespaceCatalog, consumer: &ConsumerRecord) -> bool {
+    matches!(&consumer.id, ConsumerId::Feed(namespace, _) if namespaces.is_dropped(&namespace.with_generation(consumer.cursor.generation)))
+}
+
+impl Feeds {
+    pub fn start(self: &Arc<Self>, supervisor: &Supervisor) {
+        let feeds = Arc::clone(self);
+        let create = move || FrontierWorker(Arc::clone(&feeds));
+        supervisor.spawn_worker(Spec::new("frontier"), Schedule::every(FRONTIER_INTERVAL), create);
+        let schedule = Schedule::every(STATUS_INTERVAL);
+        supervisor.spawn_periodic(
+            Spec::new("consumers"),
+            schedule,
+            Arc::clone(self),
+            Self::check_consumers,
+        );
+    }
+
+    /// Updates the consumer metrics, and deletes the consumers of dropped namespaces.
+    async fn check_consumers(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let consumers = Arc::clone(&self.consumers);
+        let refreshing = self
+            .log
+            .database
+            .blocking
+            .run(move || consumers.refresh_statuses().and_then(|()| consumers.all()));
+        for ConsumerRecord { id, cursor, .. } in refreshing.await?.map_err(external)?.iter() {
+            if let ConsumerId::Feed(namespace, _) = id
+                && self.log.groups.leads(SYSTEM_PARTITION)
+                && self
+                    .namespaces
+                    .is_dropped(&namespace.with_generation(cursor.generation))
+            {
+                self.iam
+                    .write_all(vec![iam_values::delete(&id.key())])
+                    .await
+                    .map_err(external)?;
+            }
+        }
+        Box::pin(self.unregister_dropped_tenants())
+            .await
+            .map_err(external)
+    }
+
+    async fn unregister_dropped_tenants(&self) -> Result<(), RequestError> {
+        if !self.log.groups.leads(SYSTEM_PARTITION) {
+            return Ok(());
+        }
+        let consumers = Arc::clone(&self.consumers);
+        let users = self
+            .log
+            .database
+            .blocking
+            .run(move || consumers.feed_users())
+            .await??;
+        for user in users {
+            if user.generation < self.namespaces.tenant_generation(user.tenant) {
+                self.iam.write_all(vec![iam_values::delete(&user.key())]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the namespace's tenant uses feeds, so that its erasures wait for them.
+    pub(super) async fn register_tenant(&self, namespace: &Namespace) -> Result<(), RequestError> {
+        let Some(tenant) = namespace.tenant() else {
+            return Ok(());
+        };
+        let generation = self.namespaces.tenant_generation(tenant);
+        if self.consumers.uses_feeds(tenant, generation)? {
+            return Ok(());
+        }
+        let user = FeedUser { tenant, generation };
+        self.iam
+            .write_all(vec![iam_values::put(&user.key(), &user)])
+            .await
+    }
+
+    /// Makes all regions retain their logs for at least the retention period from now on.
+    pub(super) async fn renew_lease(&self) -> Result<(), RequestError> {
+        // The deadline depends on whether a lease existed before sealing started.
+        if self.sealing_key().is_some() && self.consumers.unsealed_deadline()?.is_none() {
+            let record = iam_values::put(consumer::UNSEALED_DEADLINE, &self.unsealed_deadline()?);
+            Box::pin(self.iam.write_all(vec![record])).await?;
+        }
+        let needed = self.log.clock.latest_time().plus(self.retention);
+        if self.retention.is_zero() || self.consumers.feed_lease()? > needed {
+            return Ok(());
+        }
+        self.iam
+            .write_all(vec![iam_values::put(
+                consumer::FEED_LEASE,
+                &needed.plus(self.retention / 2),
+            )])
+            .await
+    }
+
+    fn cursor_scope(&self, namespace: &Namespace) -> String {
+        let engine = self.placement.map(|id| format!(":{id}")).unwrap_or_default();
+        format!(
+            "{}:{}:{}{engine}",
+            self.log.identity.cluster,
+            self.namespaces.restore.id(),
+            namespace.plain_name()
+        )
+    }
+
+    /// Returns `auth.key` if the cluster has one and all nodes can open sealed cursors.
+    fn sealing_key(&self) -> Option<&AuthKey> {
+        let levels = &self.scope.global_peers.levels;
+        let is_supported = levels.expects_activation() || levels.active() >= FeatureLevel::V3;
+        self.access.rules.auth_key.as_deref().filter(|_| is_supported)
+    }
+
+    /// Returns the time until which unsealed cursors are valid, or zero if none were ever issued.
+    fn unsealed_deadline(&self) -> Result<WallTime, RequestError> {
+        // The lease is read first, because it is written last. Without retention, feeds take no lease.
+        let had_feeds = self.retention.is_zero() || self.consumers.feed_lease()? > WallTime::default();
+        let proposed = had_feeds.then(|| self.log.clock.latest_time().plus(UNSEALED_GRACE_PERIOD));
+        Ok(self
+            .consumers
+            .unsealed_deadline()?
+            .or(proposed)
+            .unwrap_or_default())
+    }
+
+    /// Returns whether a cursor has only this cluster's regions, and about as many entries as its logs.
+    fn is_plausible(&self, cursor: &Cursor) -> bool {
+        let partitions = &self.log.partitions;
+        let list = self.scope.global_peers.list();
+        let lengths = partitions
+            .ids()
+            .map(|id| partitions.read(id, |view| view.vector.len()));
+        let known = lengths.max().unwrap_or(0).max(list.entries().len());
+        let limit = cursor.position.len() * (known + UNSEALED_EXTRA_ENTRIES_MAX);
+        let delivered = || cursor.position.iter().flat_map(VersionVector::iter);
+        let mut dots = delivered().chain(cursor.unconfirmed.iter().map(|(_, dot)| *dot));
+        delivered().count().max(cursor.unconfirmed.len()) <= limit
+            && dots.all(|dot| list.entry(&dot.replica.region).is_some())
+    }
+
+    pub fn encode_cursor(&self, namespace: &Namespace, cursor: &Cursor) -> String {
+        let scope = self.cursor_scope(namespace);
+        match self.sealing_key() {
+            Some(key) => token::seal(key, &format!("feed {scope}"), consumer::encode_content(cursor)),
+            None => consumer::encode_cursor(cursor, &scope),
+        }
+    }
+
+    /// Returns `None` if the cursor was not issued for `scope`.
+    fn open_cursor(&self, scope: &str, text: &str) -> Result<Option<Cursor>, RequestError> {
+        let Some(key) = self.access.rules.auth_key.as_deref() else {
+            return Ok(consumer::decode_cursor(text, scope));
+        };
+        match token::open(key, &format!("feed {scope}"), text) {
+            Ok(content) => Ok(consumer::decode_content(&content)),
+            Err(OpenError::Invalid) => self.open_unsealed_cursor(scope, text),
+            Err(OpenError::UnknownKeyVersion) => Err(RequestError::CursorExpired(
+                "the cursor was sealed with a version of auth.key that this node does not have".to_owned(),
+            )),
+        }
+    }
+
+    fn open_unsealed_cursor(&self, scope: &str, text: &str) -> Result<Option<Cursor>, RequestError> {
+        let deadline = self.sealing_key().map(|_| self.unsealed_deadline()).transpose()?;
+        if deadline == Some(WallTime::default()) {
+            return Ok(None);
+        }
+        let cursor = consumer::decode_cursor(text, scope).filter(|cursor| self.is_plausible(cursor));
+        if cursor.is_some() && deadline.is_some_and(|deadline| deadline < self.log.clock.passed_time()) {
+            return Err(RequestError::CursorExpired(
+                "the cursor was issued before the cluster started to seal cursors".to_owned(),
+            ));
+        }
+        Ok(cursor)
+    }
+
+    pub fn decode_cursor(&self, namespace: &Namespace, text: &str) -> Result<Cursor, RequestError> {
+        let count = self.log.identity.partitions.get();
+        let cursor = self
+            .open_cursor(&self.cursor_scope(namespace), text)?
+            .filter(|cursor| {
+                cursor.position.len() == usize::from(count)
+                    && cursor.snapshot_from.is_none_or(|from| from.0 < count)
+            });
+        cursor.ok_or_else(|| {
+            RequestError::Invalid(
+                "the cursor was altered, or belongs to another namespace or cluster: pass the cursor \
+                 of a checkpoint from this feed, or start from a snapshot if the cluster was restored \
+                 or the namespace has a new placement"
+                    .to_owned(),
+            )
+        })
+    }
+
+    /// Returns the stored cursor of a named consumer.
+    pub async fn stored_cursor(
+        &self,
+        namespace: &Namespace,
+        name: ConsumerName,
+    ) -> Result<Cursor, RequestError> {
+        self.log.replicas.catch_up_with_configuration(namespace).await?;
+        let found = self.consumers.get(&ConsumerId::Feed(namespace.clone(), name))?;
+        let found = found.filter(|consumer| !is_dropped(&self.namespaces, consumer));
+        found.map(|consumer| consumer.cursor).ok_or_else(|| {
+            RequestError::NotFound(format!(
+                "the namespace has no consumer {name}: create it by storing a cursor under that name"
+            ))
+        })
+    }
+
+    /// Stores the cursor of a named consumer, creating the consumer if necessary.
+    pub async fn store_cursor(
+        &self,
+        namespace: &Namespace,
+        name: ConsumerName,
+        text: &str,
+    ) -> Result<(), RequestError> {
+        if text.len() > STORED_CURSOR_BYTES_MAX {
+            return Err(RequestError::Invalid(format!(
+                "the cursor is longer than {STORED_CURSOR_BYTES_MAX} bytes"
+            )));
+        }
+        let (cursor, id) = (
+            self.decode_cursor(namespace, text)?,
+            ConsumerId::Feed(namespace.clone(), name),
+        );
+        let is_of_tenant = |other: &&ConsumerRecord| match &other.id {
+            ConsumerId::Feed(owner, _) => {
+                owner.whole_tenant() == namespace.whole_tenant() && !is_dropped(&self.namespaces, other)
+            }
+            _ => false,
+        };
+        if self.consumers.get(&id)?.is_none()
+            && self.consumers.all()?.iter().filter(is_of_tenant).count() >= TENANT_CONSUMERS_MAX
+        {
+            return Err(RequestError::Conflict(format!(
+                "consumer {name} was not created, because the limit of {TENANT_CONSUMERS_MAX} named \
+                 consumers has been reached: delete unused consumers"
+            )));
+        }
+        self.iam
+            .store_consumer(id, cursor, self.log.clock.latest_time())
+            .await
+    }
+
+    /// Returns the current status of the consumers that match `filter`.
+    pub async fn statuses(
+        &self,
+        filter: impl Fn(&ConsumerId) -> bool + Send + 'static,
+    ) -> Result<Vec<ConsumerStatus>, RequestError> {
+        self.log
+            .replicas
+            .catch_up_with_configuration(&Namespace::iam())
+            .await?;
+        let catalog = Arc::clone(&self.consumers);
+        let namespaces = Arc::clone(&self.namespaces);
+        let reading = self.log.database.blocking.run(move || {
+            let all = catalog.all()?;
+            all.iter()
+                .filter(|consumer| filter(&consumer.id) && !is_dropped(&namespaces, consumer))
+                .map(|consumer| catalog.status(consumer))
+                .collect::<Result<_, _>>()
+        });
+        Ok(reading.await??)
+    }
+
+    /// Deletes a consumer, which releases the log entries that it holds.
+    pub async fn delete_consumer(&self, id: String) -> Result<(), RequestError> {
+        let missing =
+            RequestError::NotFound(format!("there is no consumer {id:?}: see `atoll consumer list`"));
+        let found = self
+            .statuses(move |other| other.to_string() == id)
+            .await?
+            .pop()
+            .ok_or(missing)?;
+        self.iam
+            .write_all(vec![iam_values::delete(&found.id.key())])
+            .await
+    }
+}
+
+/// Polls the ends of the logs on behalf of all feeds and sinks on this node.
+struct FrontierWorker(Arc<Feeds>);
+
+impl Worker for FrontierWorker {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let Feeds { log, frontier, .. } = &*self.0;
+        let watchers = &log.partitions.watchers;
+        if watchers.is_empty() {
+            *frontier.lock() = None;
+            return Ok(Next::Scheduled);
+        }
+        let current = log.frontier().await.map(Arc::new);
+        let previous = std::mem::replace(&mut *frontier.lock(), current.clone().ok());
+        let (current, mut next) = (current.map_err(external)?, Next::Scheduled);
+        for partition in log
+            .partitions
+            .ids()
+            .filter(|partition| log.usable_replica(*partition).is_none())
+        {
+            let index = usize::from(partition.0);
+            if previous
+                .as_ref()
+                .is_none_or(|previous| previous.position[index] != current.position[index])
+            {
+                watchers.mark_all(partition);
+            }
+            next = Next::After(REMOTE_POLL_INTERVAL);
+        }
+        if watchers.feeds() > 0 {
+            self.0.renew_lease().await.map_err(external)?;
+        }
+        Ok(next)
+    }
+}

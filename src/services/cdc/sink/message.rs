@@ -1,0 +1,104 @@
+//! The messages that sinks receive: AWS's S3 event JSON, and the events of change feeds.
+
+use atoll_core::model::cluster::placement::PlacementId;
+use atoll_core::model::objects::notification::Notification;
+use atoll_core::model::objects::object::NULL_VERSION;
+use atoll_core::model::services::feed::{ChangeId, Event, Value};
+use atoll_runtime::env::clock::format_wall_time;
+use bytes::Bytes;
+use serde_json::json;
+
+use crate::cdc::feed::json::ChangeJson;
+
+/// One event, rendered for delivery.
+#[derive(Debug)]
+pub(super) struct SinkMessage {
+    /// The same in every attempt and every region, so that receivers can discard duplicates.
+    pub(super) id: String,
+    pub(super) body: Bytes,
+    /// The change that the message reports.
+    pub(super) event: Event,
+    pub(super) is_notification: bool,
+}
+
+impl SinkMessage {
+    pub(super) fn for_change(event: Event, placement: Option<PlacementId>) -> Option<Self> {
+        let body = serde_json::to_vec(&ChangeJson::new(
+            &event,
+            event.row.record.namespace.plain_name(),
+            placement,
+        ))
+        .ok()?;
+        Some(Self {
+            id: event.change?.event_id(placement),
+            body: body.into(),
+            event,
+            is_notification: false,
+        })
+    }
+
+    /// Renders the notification that has the given index in its commit.
+    pub(super) fn for_notification(
+        (index, notification, event): (usize, Notification, Event),
+        placement: Option<PlacementId>,
+    ) -> Option<Self> {
+        let change = event.change?;
+        let id = change.event_id(placement);
+        let body = json!({ "Records": [s3_record(&notification, &event, change, &id)] });
+        Some(Self {
+            id: format!("{id}:{index}"),
+            body: body.to_string().into(),
+            event,
+            is_notification: true,
+        })
+    }
+
+    /// Returns the key whose messages are delivered in order.
+    pub(super) fn key(&self) -> String {
+        let record = &self.event.row.record;
+        format!("{}/{}", record.namespace.plain_name(), record.key)
+    }
+}
+
+fn s3_record(
+    notification: &Notification,
+    Event { row, value, .. }: &Event,
+    change: ChangeId,
+    event_id: &str,
+) -> serde_json::Value {
+    let (namespace, cause) = (row.record.namespace.without_generation(), &notification.cause);
+    let (bucket, name) = (namespace.unqualified_name(), <&str>::from(notification.event));
+    // AWS encodes the key like a form value, but keeps its slashes.
+    let key: String = form_urlencoded::byte_serialize(row.record.key.as_str().as_bytes()).collect();
+    let mut object = json!({"key": key.replace("%2F", "/"), "sequencer": format!("{:016X}", change.hlc.0)});
+    if let Some(id) = row.sub_key.as_ref().filter(|id| id.as_str() != NULL_VERSION) {
+        object["versionId"] = json!(id);
+    }
+    if let Some(Value::Object(view)) = value
+        && !view.version.is_delete_marker
+    {
+        object["size"] = json!(view.version.size);
+        object["eTag"] = json!(view.version.etag);
+    }
+    let is_basic = name.starts_with("ObjectCreated") || name.starts_with("ObjectRemoved");
+    json!({
+        "eventVersion": if is_basic { "2.1" } else { "2.3" },
+        "eventSource": "aws:s3",
+        "awsRegion": change.dot.replica.region,
+        "eventTime": format_wall_time(change.hlc.wall()),
+        "eventName": name,
+        "userIdentity": {"principalId": cause.principal},
+        "requestParameters": {"sourceIPAddress": cause.source_ip},
+        "responseElements": {"x-amz-request-id": cause.request_id, "x-amz-id-2": event_id},
+        "s3": {
+            "s3SchemaVersion": "1.0",
+            "configurationId": notification.rule_id,
+            "bucket": {
+                "name": bucket,
+                "ownerIdentity": {"principalId": notification.bucket_owner},
+                "arn": format!("arn:aws:s3:::{bucket}"),
+            },
+            "object": object,
+        },
+    })
+}

@@ -1,0 +1,129 @@
+//! Starts and stops the deliveries of each sink as leadership and cluster membership change.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use atoll_cluster::metadata::consumers::ConsumerCatalog;
+use atoll_cluster::metadata::iam_values;
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_coordinator::iam::IamRecords;
+use atoll_coordinator::request::admitter::Admitter;
+use atoll_core::config::{Delivery, SinkConfig};
+use atoll_core::format::consumer::ConsumerId;
+use atoll_core::model::cluster::placement::PlacementId;
+use atoll_core::model::cluster::region_list::MemberState;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{RegionId, SinkName};
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_objects::Objects;
+use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
+use atoll_runtime::telemetry::counts::NodeCounters;
+use futures_util::future::try_join_all;
+use tokio::time::sleep;
+
+use crate::cdc::region_log::RegionLog;
+use crate::cdc::sink::pipeline::Pipeline;
+
+/// Interval between checks of which deliveries this node is responsible for.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The configured sinks.
+pub struct SinkService {
+    pub placement: Option<PlacementId>,
+    pub configs: Vec<SinkConfig>,
+    pub consumers: Arc<ConsumerCatalog>,
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub counters: Arc<NodeCounters>,
+    pub log: Arc<RegionLog>,
+    pub iam: Arc<IamRecords>,
+    pub admitter: Arc<Admitter>,
+    pub objects: Objects,
+}
+
+impl SinkService {
+    pub fn start(self: &Arc<Self>, supervisor: &Supervisor) {
+        for config in &self.configs {
+            let (spec, argument) = (
+                Spec::new("sink").key(config.name),
+                (Arc::clone(self), config.clone()),
+            );
+            supervisor.spawn_periodic(
+                spec,
+                Schedule::every(POLL_INTERVAL),
+                argument,
+                |(sinks, config), activity| async move { sinks.deliver(&config, &activity).await },
+            );
+        }
+    }
+
+    pub fn config(&self, name: SinkName) -> Result<&SinkConfig, RequestError> {
+        let found = self.configs.iter().find(|config| config.name == name);
+        found.ok_or_else(|| {
+            RequestError::NotFound(format!(
+                "the regions.toml of this node has no sink {name}: see `atoll sink list`"
+            ))
+        })
+    }
+
+    /// Delivers events until this node's responsibilities change.
+    async fn deliver(&self, config: &SinkConfig, activity: &Activity) -> Result<(), Failure> {
+        let regions = self.regions(config).map_err(external)?;
+        if regions.is_empty() {
+            let counts = self.counters.sinks.get(config.name);
+            counts.oldest_age_ms.store(0, Ordering::Relaxed);
+            counts.lagging_tenants.store(0, Ordering::Relaxed);
+            counts.dead_letters.store(0, Ordering::Relaxed);
+        }
+        let pipelines = regions.iter().map(|&region| async move {
+            let is_inherited = region != self.log.identity.region;
+            if !is_inherited || config.delivery == Delivery::Origin {
+                Pipeline::open(self, config, region, activity)
+                    .await?
+                    .run()
+                    .await?;
+            }
+            self.iam
+                .write_all(vec![iam_values::delete(
+                    &ConsumerId::Sink(config.name, region).key(),
+                )])
+                .await
+        });
+        let changed = async {
+            while self.regions(config).is_ok_and(|current| current == regions) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            result = try_join_all(pipelines) => result.map(drop).map_err(external),
+            () = changed => Ok(()),
+        }
+    }
+
+    /// Returns the regions for which this node delivers. The first voter inherits the undelivered
+    /// events of removed regions.
+    fn regions(&self, config: &SinkConfig) -> Result<BTreeSet<RegionId>, RequestError> {
+        let (list, local) = (self.log.peers.list(), self.log.identity.region);
+        if !self.log.groups.leads(SYSTEM_PARTITION) || !list.is_voter(&local) {
+            return Ok(BTreeSet::new());
+        }
+        let mut regions = BTreeSet::from([local]);
+        for entry in list
+            .entries()
+            .iter()
+            .filter(|entry| entry.state == MemberState::Removed)
+        {
+            if list.voters().next() == Some(local)
+                && self
+                    .consumers
+                    .get(&ConsumerId::Sink(config.name, entry.id))?
+                    .is_some()
+            {
+                regions.insert(entry.id);
+            }
+        }
+        Ok(regions)
+    }
+}

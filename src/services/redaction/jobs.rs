@@ -1,0 +1,468 @@
+//! Starts erasures, reports their status, and records each region's cutoff and completion.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use atoll_cluster::metadata::scope::EngineScope;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_coordinator::request::replicas::Replicas;
+use atoll_coordinator::request::writer::Writer;
+use atoll_core::format::redaction::key_of;
+use atoll_core::model::cluster::placement::PlacementRecord;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Namespace, RegionId, Tenant};
+use atoll_core::model::limits;
+use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::security::access::Grant;
+use atoll_core::model::services::redaction::{
+    ErasureId, ErasureJob, ErasureKeys, ErasurePart, ErasureScope, ErasureVectors, NodeProgress,
+    PendingErasure, Receipt, RegionErasureState, RegionProgress, RegionStatus, Stage,
+};
+use atoll_core::model::time::hlc::Hlc;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
+use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_storage::NodeChunks;
+use tokio::sync::Notify;
+
+use crate::redaction::records::ErasureRecords;
+
+/// Maximum number of obsolete records deleted per run, which keeps the transaction small.
+const OBSOLETE_RECORDS_MAX: usize = 256;
+
+/// A pending or completed erasure, as shown to operators.
+#[derive(Debug)]
+pub struct ErasureView {
+    pub id: ErasureId,
+    pub job: ErasureJob,
+    /// Whether the erasure has a receipt.
+    pub is_complete: bool,
+    /// Number of deleted rows.
+    pub rows: u64,
+    pub regions: Vec<RegionStatus>,
+}
+
+impl From<(ErasureId, Receipt)> for ErasureView {
+    fn from((id, receipt): (ErasureId, Receipt)) -> Self {
+        let regions = receipt.regions.into_iter().map(|(region, at)| RegionStatus {
+            region,
+            state: RegionErasureState::Complete,
+            completed_at: Some(at),
+            waiting_for: Vec::new(),
+        });
+        Self {
+            id,
+            job: receipt.job,
+            is_complete: true,
+            rows: receipt.rows,
+            regions: regions.collect(),
+        }
+    }
+}
+
+/// Starts and lists erasures.
+pub struct ErasureService {
+    pub records: Arc<ErasureRecords>,
+    pub engine: EngineScope,
+    /// The global engine's records. `None` in the global engine itself.
+    pub global_records: Option<ErasureRecords>,
+    pub clock: Arc<ClusterClock>,
+    pub entropy: Arc<dyn Entropy>,
+    pub groups: Arc<GroupTable>,
+    pub chunks: Arc<NodeChunks>,
+    pub counters: Arc<NodeCounters>,
+    pub replicas: Arc<Replicas>,
+    pub writer: Arc<Writer>,
+}
+
+impl ErasureService {
+    /// Durably records an erasure of `scope`. The caller must have checked the client's access.
+    pub async fn request(&self, scope: ErasureScope, admin: &Grant) -> Result<ErasureView, RequestError> {
+        if !self.records.is_active() {
+            return Err(RequestError::unavailable(
+                "this region is not an active member of the cluster, so nothing was changed: use another region",
+            ));
+        }
+        self.check_engine(&scope)?;
+        self.writer.namespaces.check_no_object_lock(&scope.namespace)?;
+        let vectors = self.writer.settled_vectors().await?;
+        let dropped = self.dropped_through(admin.tenant);
+        check_limits(&self.records.pending()?.erasures, admin.tenant, dropped)?;
+        let id = ErasureId::new(self.clock.now(), self.entropy.next_u64());
+        self.start(id, scope, vectors).await
+    }
+
+    /// Returns the highest ID that an erasure of a tenant's predecessors can have.
+    fn dropped_through(&self, tenant: Option<Tenant>) -> Option<ErasureId> {
+        let start = self.writer.namespaces.tenant_start(tenant?);
+        (start != Hlc::ZERO).then(|| ErasureId::new(start.wall(), u64::MAX))
+    }
+
+    /// Returns whether an erasure may concern a predecessor of the admin's tenant. A repeat does not
+    /// record the time of the original erasure.
+    pub fn is_of_predecessor(&self, view: &ErasureView, admin: &Grant) -> bool {
+        self.dropped_through(admin.tenant)
+            .is_some_and(|last| view.id <= last || view.job.is_repeat())
+    }
+
+    /// Rejects an erasure that would store a key outside its placement, and miss its records.
+    fn check_engine(&self, ErasureScope { namespace, keys }: &ErasureScope) -> Result<(), RequestError> {
+        if *keys == ErasureKeys::All {
+            return Ok(());
+        }
+        if !namespace.is_whole_tenant() {
+            return self.engine.check_read(namespace);
+        }
+        match self
+            .engine
+            .global_namespaces
+            .bindings
+            .placed(namespace.as_tenant())
+            .is_empty()
+        {
+            true => Ok(()),
+            false => Err(RequestError::Conflict(
+                "a key or prefix cannot be erased across a tenant that has placed namespaces, so \
+                 nothing was changed: erase it in each namespace"
+                    .to_owned(),
+            )),
+        }
+    }
+
+    async fn start(
+        &self,
+        id: ErasureId,
+        scope: ErasureScope,
+        vectors: ErasureVectors,
+    ) -> Result<ErasureView, RequestError> {
+        let (identity, now) = (&self.records.identity, self.clock.now());
+        let job = ErasureJob {
+            scope,
+            origin: identity.region,
+            requested_at: now,
+            regions: self.records.writers(),
+        };
+        let mut erasure = PendingErasure::new(id, job.clone(), identity.partitions);
+        let mut parts = vec![
+            ErasurePart::Job(job),
+            ErasurePart::Cutoff(identity.region, erasure.cutoff_from(identity.region, vectors)),
+            ErasurePart::Region(identity.region, self.progress(&erasure)),
+        ];
+        // Bindings are ignored, because a placement can still have the files of a dropped namespace.
+        if erasure.job.scope.keys == ErasureKeys::All {
+            let placements = self.records.peers.list().placements().iter();
+            parts.extend(placements.map(|placement| ErasurePart::Placement(placement.id, None)));
+        }
+        self.records.write(id, &parts, &[]).await?;
+        parts.into_iter().for_each(|part| erasure.add(part));
+        Ok(self.view(&erasure))
+    }
+
+    /// Durably records a [repeat](ErasureJob::is_repeat) of the completed erasures of `scope`.
+    pub(super) async fn repeat(&self, scope: ErasureScope) -> Result<ErasureId, RequestError> {
+        let job = ErasureJob {
+            scope,
+            origin: self.records.identity.region,
+            requested_at: self.clock.now(),
+            regions: BTreeSet::new(),
+        };
+        let id = ErasureId::new(job.requested_at, self.entropy.next_u64());
+        self.records.write(id, &[ErasurePart::Job(job)], &[]).await?;
+        Ok(id)
+    }
+
+    /// Returns an erasure, or `None` if this region has no record of it.
+    pub async fn get(&self, id: ErasureId) -> Result<Option<ErasureView>, RequestError> {
+        self.catch_up().await;
+        // Read the receipt last, because it replaces the pending records.
+        let pending = self.records.pending()?.erasures;
+        let pending = pending.iter().find(|erasure| erasure.id == id);
+        let completed = self.records.receipt(id)?.map(ErasureView::from);
+        Ok(completed.or_else(|| pending.map(|erasure| self.view(erasure))))
+    }
+
+    /// Returns up to `limit` erasures after `after` that `admin` may see, oldest first.
+    pub async fn list(
+        &self,
+        admin: &Grant,
+        after: Option<ErasureId>,
+        limit: usize,
+    ) -> Result<Vec<ErasureView>, RequestError> {
+        self.catch_up().await;
+        let after = after.max(self.dropped_through(admin.tenant));
+        let pending = self.records.pending()?.erasures;
+        let pending = pending
+            .iter()
+            .filter(|erasure| Some(erasure.id) > after && erasure.job.is_visible_to(admin));
+        let (records, grant) = (Arc::clone(&self.records), admin.clone());
+        let receipts = self
+            .records
+            .database
+            .blocking
+            .run(move || records.receipts(&grant, after, limit));
+        let receipts = receipts
+            .await
+            .map_err(|error| RequestError::Internal(error.to_string()))??;
+        let completed = receipts.into_iter().map(ErasureView::from);
+        let mut views: Vec<_> = completed
+            .chain(pending.map(|erasure| self.view(erasure)))
+            .collect();
+        views.sort_by_key(|view| view.id);
+        views.dedup_by_key(|view| view.id);
+        views.truncate(limit);
+        Ok(views)
+    }
+
+    /// Applies the region's latest system records. Without a quorum, the local state is used.
+    async fn catch_up(&self) {
+        let scope = PartitionScope::Partition(SYSTEM_PARTITION);
+        let _ = self.replicas.catch_up_with_region(scope).await;
+    }
+
+    /// Returns the placements that still have a copy and have not completed an erasure.
+    fn awaited_placements(&self, erasure: &PendingErasure) -> Vec<&PlacementRecord> {
+        let placements = self.records.peers.list().placements().iter();
+        placements
+            .filter(|placement| erasure.awaits(placement.id) && !placement.members.is_empty())
+            .collect()
+    }
+
+    /// Starts the global erasures that this placement must repeat, and reports their receipts.
+    async fn repeat_global(&self, pending: &[PendingErasure]) -> Result<(), RequestError> {
+        let (Some(placement), Some(global)) = (self.engine.placement, &self.global_records) else {
+            return Ok(());
+        };
+        let (local, members) = (self.records.identity.region, self.records.writers());
+        for erasure in global.pending()?.erasures {
+            let id = erasure.id;
+            if !erasure.awaits(placement) || erasure.executor(&members) != Some(local) {
+                continue;
+            }
+            if let Some((_, receipt)) = self.records.receipt(id)? {
+                global
+                    .write(id, &[ErasurePart::Placement(placement, Some(receipt))], &[])
+                    .await?;
+            } else if pending.iter().all(|started| started.id != id)
+                && self
+                    .writer
+                    .namespaces
+                    .check_no_object_lock(&erasure.job.scope.namespace)
+                    .is_ok()
+            {
+                let vectors = self.writer.settled_vectors().await?;
+                self.start(id, erasure.job.scope, vectors).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn view(&self, erasure: &PendingErasure) -> ErasureView {
+        let mut regions = erasure.status(&self.records.regions());
+        for placement in self.awaited_placements(erasure) {
+            let (name, id) = (placement.id.name, erasure.id);
+            for status in regions
+                .iter_mut()
+                .filter(|status| placement.is_linked(&status.region))
+            {
+                (status.state, status.completed_at) = (RegionErasureState::Unconfirmed, None);
+                let reason =
+                    format!("placement {name} has not finished: see `atoll erase status {name}.{id}`");
+                status.waiting_for.push(reason);
+            }
+        }
+        ErasureView {
+            id: erasure.id,
+            job: erasure.job.clone(),
+            is_complete: false,
+            rows: erasure.rows(),
+            regions,
+        }
+    }
+
+    fn progress(&self, erasure: &PendingErasure) -> RegionProgress {
+        let nodes = self.records.nodes();
+        let is_complete = erasure.have_reached(&nodes, Stage::Compacted);
+        let recorded = erasure.regions.get(&self.records.identity.region);
+        RegionProgress {
+            confirmed_at: recorded.map_or_else(|| self.clock.latest_time(), |recorded| recorded.confirmed_at),
+            nodes,
+            completed_at: is_complete.then(|| self.clock.latest_time()),
+        }
+    }
+
+    /// Writes the records that this region owes for an erasure.
+    async fn advance(&self, erasure: &PendingErasure) -> Result<(), RequestError> {
+        let (local, members) = (self.records.identity.region, self.records.regions());
+        let is_executor = erasure.executor(&members) == Some(local);
+        // A placement that this node has not received yet must not be mistaken for a deleted one.
+        let epoch = self.records.peers.list().epoch();
+        let may_complete = is_executor
+            && erasure
+                .placements
+                .keys()
+                .all(|placement| placement.created <= epoch)
+            && self.awaited_placements(erasure).is_empty();
+        if let Some(receipt) = erasure.receipt(&members).filter(|_| may_complete) {
+            let job = key_of(erasure.id, &ErasurePart::Job(erasure.job.clone()));
+            self.records
+                .write(erasure.id, &[ErasurePart::Receipt(receipt)], &[job])
+                .await?;
+            tracing::info!(region = %local, erasure = %erasure.id, "completed an erasure in all regions");
+            return Ok(());
+        }
+        let mut parts = Vec::new();
+        // The writes of a region that has left the cluster are final, so the executor has them all.
+        let is_owed = |region: &RegionId| *region == local || (is_executor && !members.contains(region));
+        let owed: Vec<RegionId> = erasure.unconfirmed().filter(is_owed).collect();
+        for region in owed {
+            let vectors = self.writer.settled_vectors().await?;
+            parts.push(ErasurePart::Cutoff(region, erasure.cutoff_from(region, vectors)));
+        }
+        let (recorded, progress) = (erasure.regions.get(&local), self.progress(erasure));
+        if recorded.is_none_or(|recorded| recorded.completed_at.is_none() && *recorded != progress) {
+            parts.push(ErasurePart::Region(local, progress));
+        }
+        match parts.is_empty() {
+            true => Ok(()),
+            false => self.records.write(erasure.id, &parts, &[]).await,
+        }
+    }
+
+    fn publish(&self, pending: &[PendingErasure]) {
+        // Chunks are swept only after all regions have confirmed.
+        let is_sweeping =
+            |erasure: &PendingErasure| erasure.unconfirmed().next().is_none() && !self.has_compacted(erasure);
+        self.chunks.sweeps.set_erasing(pending.iter().any(is_sweeping));
+        let counts = &self.counters.erasures;
+        // An overdue erasure truncates the log that backups and sinks still need.
+        let now = self.clock.passed_time();
+        let age_ms = |erasure: &PendingErasure| now.millis_since(erasure.job.requested_at);
+        let ages = pending.iter().map(age_ms);
+        counts
+            .oldest_age_ms
+            .store(ages.max().unwrap_or(0), Ordering::Relaxed);
+        counts.pending.store(pending.len() as u64, Ordering::Relaxed);
+        let truncating = pending
+            .iter()
+            .filter(|erasure| !self.records.can_redact() && !self.has_compacted(erasure));
+        let truncating_age_ms = truncating.clone().map(age_ms).max().unwrap_or(0);
+        counts
+            .truncating_age_ms
+            .store(truncating_age_ms, Ordering::Relaxed);
+        counts
+            .truncating
+            .store(truncating.count() as u64, Ordering::Relaxed);
+    }
+
+    /// Returns whether every node of the region has finished, or waits only for its quarantine.
+    fn has_compacted(&self, erasure: &PendingErasure) -> bool {
+        self.records
+            .nodes()
+            .iter()
+            .all(|node| erasure.nodes.get(node).is_some_and(NodeProgress::has_compacted))
+    }
+}
+
+/// Checks that `requester` may add an erasure. One tenant's share is reserved for cluster admins.
+fn check_limits(
+    pending: &[PendingErasure],
+    requester: Option<Tenant>,
+    dropped: Option<ErasureId>,
+) -> Result<(), RequestError> {
+    let tenant = requester.map(Namespace::for_tenant);
+    let cluster_max =
+        limits::ERASURES_PENDING_MAX - requester.map_or(0, |_| limits::TENANT_ERASURES_PENDING_MAX);
+    let is_of_tenant = |erasure: &&PendingErasure| {
+        tenant.is_some() && Some(erasure.id) > dropped && erasure.job.scope.namespace.whole_tenant() == tenant
+    };
+    let of_tenant = pending.iter().filter(is_of_tenant).count();
+    // Tenants cannot prevent each other, or the operator, from having one pending erasure.
+    let is_guaranteed = pending
+        .iter()
+        .filter(|erasure| Some(erasure.id) > dropped)
+        .all(|erasure| erasure.job.scope.namespace.whole_tenant() != tenant);
+    let (holder, limit) = if of_tenant >= limits::TENANT_ERASURES_PENDING_MAX {
+        ("tenant", limits::TENANT_ERASURES_PENDING_MAX)
+    } else if pending.len() >= cluster_max && !is_guaranteed {
+        ("cluster", cluster_max)
+    } else {
+        return Ok(());
+    };
+    Err(RequestError::Conflict(format!(
+        "the {holder} has reached its limit of {limit} pending erasures, so nothing was changed: run \
+         `atoll erase list` to see what they are waiting for, and try again when one has completed"
+    )))
+}
+
+/// Polls for pending erasures. The leader of the system partition also writes the region's records.
+#[derive(Clone)]
+pub(super) struct JobWorker {
+    pub(super) erasures: Arc<ErasureService>,
+    /// Wakes the other workers while an erasure is pending.
+    pub(super) workers: [Arc<Notify>; 2],
+}
+
+impl Worker for JobWorker {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let erasures = &self.erasures;
+        // Store failures have their own health checks.
+        let mut pending = erasures.records.pending().map_err(external)?;
+        erasures.publish(&pending.erasures);
+        if !erasures.records.is_active() {
+            return Ok(Next::Scheduled);
+        }
+        let mut result = Ok(());
+        if erasures.groups.leads(SYSTEM_PARTITION) {
+            for erasure in &pending.erasures {
+                result = result.and(erasures.advance(erasure).await);
+            }
+            result = result.and(erasures.repeat_global(&pending.erasures).await);
+            pending.obsolete.truncate(OBSOLETE_RECORDS_MAX);
+            if !pending.obsolete.is_empty() {
+                result = result.and(erasures.records.delete(&pending.obsolete).await);
+            }
+        }
+        if !pending.erasures.is_empty() {
+            self.workers.iter().for_each(|worker| worker.notify_one());
+        }
+        result.map(|()| Next::Scheduled).map_err(external)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_core::model::ids::PartitionCount;
+    use atoll_core::model::time::hlc::WallTime;
+
+    use super::*;
+
+    #[test]
+    fn every_tenant_can_start_one_erasure_in_a_full_cluster() {
+        let tenant = |number: usize| format!("tenant{number}").parse::<Tenant>().unwrap();
+        let id = ErasureId::new(WallTime::from_millis(1), 0);
+        let erasure = |number: usize| {
+            let job = ErasureJob {
+                scope: ErasureScope {
+                    namespace: Namespace::for_tenant(tenant(number)),
+                    keys: ErasureKeys::All,
+                },
+                origin: "us".parse().unwrap(),
+                requested_at: WallTime::from_millis(1),
+                regions: BTreeSet::new(),
+            };
+            PendingErasure::new(id, job, PartitionCount::new(2).unwrap())
+        };
+        let mut pending: Vec<PendingErasure> = (0..limits::ERASURES_PENDING_MAX)
+            .map(|index| erasure(index % 8))
+            .collect();
+        assert!(check_limits(&pending, None, None).is_ok());
+        assert!(check_limits(&pending, Some(tenant(8)), None).is_ok());
+        pending.push(erasure(8));
+        assert!(check_limits(&pending, Some(tenant(8)), None).is_err());
+        // The erasure of a predecessor does not count.
+        assert!(check_limits(&pending, Some(tenant(8)), Some(id)).is_ok());
+    }
+}

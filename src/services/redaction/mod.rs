@@ -1,0 +1,70 @@
+//! The right to erasure: removes a key, a prefix or a tenant from every file of every node
+//! (decision 0071).
+//!
+//! An erasure is a set of replicated system records (`records`), which the workers on every node
+//! advance. `core/model/services/redaction.rs` describes the protocol.
+//!
+//! - `jobs` records the region's cutoff and its completion.
+//! - `deleter` deletes the values in the partitions that this node leads.
+//! - `purger` removes the deleted values from this node's logs, chunks and files.
+//! - `repeater` repeats the erasures that a restored disk snapshot has undone.
+//!
+//! Every step is idempotent and records its result only afterward, so a restart repeats at most
+//! one step.
+
+mod deleter;
+mod jobs;
+mod purger;
+mod records;
+mod repeater;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+
+pub use deleter::Deleter;
+pub use jobs::{ErasureService, ErasureView};
+pub use purger::ErasurePurger;
+pub use records::ErasureRecords;
+pub use repeater::{Repeater, track_rollbacks};
+
+use atoll_runtime::supervision::{Backoff, Schedule, Spec, Supervisor};
+
+/// Interval between checks for pending erasures.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Schedule of the workers that run when `jobs` notifies them of a pending erasure. Failures back
+/// off, because a retry may repeat a scan or a compaction.
+const ON_DEMAND: Schedule = Schedule::every(Duration::MAX)
+    .first_after(Duration::ZERO)
+    .retry(Backoff::new(POLL_INTERVAL, Duration::from_secs(60)));
+
+/// Starts the workers. They are separate so that a long compaction delays neither the cutoffs nor
+/// the deletes of later erasures.
+pub fn start(
+    erasures: Arc<ErasureService>,
+    deleter: Deleter,
+    purger: ErasurePurger,
+    repeater: Repeater,
+    supervisor: &Supervisor,
+) {
+    let [delete, purge] = [(); 2].map(|()| Arc::new(Notify::new()));
+    let jobs = jobs::JobWorker {
+        erasures,
+        workers: [Arc::clone(&delete), Arc::clone(&purge)],
+    };
+    supervisor.spawn_worker(Spec::new("jobs"), Schedule::every(POLL_INTERVAL), move || {
+        jobs.clone()
+    });
+    let deleter = deleter::DeleteWorker {
+        deleter: Arc::new(deleter),
+        pending: delete,
+    };
+    supervisor.spawn_worker(Spec::new("delete"), ON_DEMAND, move || deleter.clone());
+    let purger = purger::PurgeWorker::new(purger, purge);
+    supervisor.spawn_worker(Spec::new("purge"), ON_DEMAND, move || purger.clone());
+    supervisor.spawn_worker(Spec::new("repeat"), Schedule::every(POLL_INTERVAL), move || {
+        repeater.clone()
+    });
+}

@@ -1,0 +1,564 @@
+//! Removes the values that an erasure has deleted from this node's logs, chunks and files.
+//!
+//! The node is cleared twice. After the first round, it can no longer send the values to another
+//! node, but it may still receive them in a snapshot. The second round starts when every node of
+//! the region has been cleared, so nothing can bring the values back after the compaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_coordinator::request::replicas::Replicas;
+use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::format::keys::staging::Staged;
+use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::ids::{LogIndex, Namespace, PartitionId};
+use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
+use atoll_core::model::objects::quarantine::{Remainder, Uptime};
+use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::records::record::RowId;
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::services::redaction::{
+    ErasureId, ErasureJob, ErasureKeys, ErasurePart, ErasureScope, ErasureVectors, NodeProgress,
+    PendingErasure, Stage,
+};
+use atoll_objects::Sweeper;
+use atoll_objects::erasure_coding::{Compactor, ErasureProgress};
+use atoll_replication::maintenance::holds::{
+    ERASURE_DELAY_MS_MAX, REGISTRATION_TIME, RETENTION_DURING_ERASURE,
+};
+use atoll_replication::maintenance::redaction::{Readers, RedactionSelection, Redactor};
+use atoll_replication::multiraft::LogPurger;
+use atoll_replication::partition::{Maintenance, PartitionHandle, PartitionMessage};
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::env::error_chain;
+use atoll_runtime::env::store::{Durability, Store, commit};
+use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
+use atoll_storage::NodeChunks;
+use atoll_storage::partition::{
+    discard_staged_snapshot, erasable_conflicts, erasable_outcomes, has_logged, has_raft_entries, has_staged,
+    read_position,
+};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+use crate::redaction::records::ErasureRecords;
+use crate::redaction::repeater::markers;
+
+/// Maximum wait for a replica to catch up with its leader, which shows that its staged snapshot was
+/// abandoned.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Limits compactions to a quarter of the time, because any tenant's admin can request them.
+const COMPACTION_THROTTLE: Throttle = Throttle::new(3);
+
+/// Maximum interval between checks of the unknown data that an erasure is waiting for.
+const RECHECK_INTERVAL_MAX: Duration = Duration::from_secs(300);
+
+/// Time for which an erasure redacts the logs before it yields to the other erasures.
+const REDACTION_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The status of a node whose logs still have erased values.
+const LOG_BLOCKER: &str = "waiting for all regions and consumers to acknowledge the replication log";
+
+/// Returns the status of a node that has to keep `remainder`.
+fn waiting_detail(remainder: &Remainder) -> String {
+    let advice = match remainder {
+        Remainder::Foreign(directory) => format!(
+            "delete the directory {directory} in the cold store once `atoll verify` succeeds and no \
+             other cluster needs it"
+        ),
+        Remainder::Unconfirmed => {
+            "unless this cluster is a clone, run `atoll storage claim --force` in this region".to_owned()
+        }
+        Remainder::PossiblyListed => "an object is missing its chunk list, so restore or delete the objects \
+             that `atoll verify` lists"
+            .to_owned(),
+        _ => "wait for up to a week, or run `atoll storage purge --force` in this region if no \
+              recovery is in progress"
+            .to_owned(),
+    };
+    NodeProgress::quarantine_detail(&advice)
+}
+
+/// `None` if a step is finished, or else a description of the condition that it is waiting for.
+type Blocker = Option<String>;
+
+/// The in-memory progress of one round. A restart repeats the round.
+#[derive(Clone, Default)]
+struct Round {
+    /// Whether the conflict log has been cleaned while the deletes were outstanding.
+    has_hidden_conflicts: bool,
+    /// Time at which this node had applied the deletes.
+    deleted_at: Option<Instant>,
+    /// The entries of each log that may still have erased values.
+    unredacted: BTreeMap<PartitionId, Range<LogIndex>>,
+    /// Each partition's Raft index at a time when its rows had no erased values.
+    raft_indexes: Option<BTreeMap<PartitionId, RaftIndex>>,
+    is_cleared: bool,
+    /// Unreferenced chunks that have not been removed yet.
+    chunks: Option<BTreeSet<ChunkId>>,
+    packs: Option<ErasureProgress>,
+    /// Keeps the chunk owners registered as erased, except while the erasure waits.
+    owners: Option<Arc<BTreeSet<ChunkOwner>>>,
+    /// The object data that the latest attempt left.
+    remainder: Remainder,
+    /// Whether the files have been compacted, although unknown data remains.
+    is_compacted: bool,
+    /// The next check of the unknown data. Purging the quarantine makes the check due.
+    recheck_at: Uptime,
+    recheck_interval: Duration,
+}
+
+/// Purges deleted values from one node.
+pub struct ErasurePurger {
+    pub records: Arc<ErasureRecords>,
+    pub groups: Arc<GroupTable>,
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub chunks: Arc<NodeChunks>,
+    pub replicas: Arc<Replicas>,
+    pub clock: Arc<ClusterClock>,
+    pub feed_retention: Duration,
+    pub redactor: Arc<Redactor>,
+    pub sweeper: Arc<Sweeper>,
+    pub compactor: Compactor,
+    /// Indexed by partition ID.
+    pub handles: Arc<[PartitionHandle]>,
+    /// `None` in a single-node region.
+    pub raft_logs: Option<LogPurger>,
+}
+
+impl ErasurePurger {
+    fn store(&self) -> &dyn Store {
+        self.records.database.store.as_ref()
+    }
+
+    /// Advances an erasure as far as possible. Returns `true` if the files must be compacted.
+    async fn advance(&self, erasure: &PendingErasure, round: &mut Round) -> Result<bool, Failure> {
+        let Some(barriers) = erasure.barriers() else {
+            // An unreachable region can delay the barriers for days.
+            if !round.has_hidden_conflicts {
+                self.clear_conflicts(&erasure.job).await?;
+                round.has_hidden_conflicts = true;
+            }
+            return Ok(false);
+        };
+        let stage = erasure.stage(self.records.identity.node);
+        if stage == Stage::Cleared && !erasure.have_reached(&self.records.nodes(), Stage::Cleared) {
+            // This node may now lead a partition that it did not store before. Its followers wait for it.
+            Box::pin(self.clear_logs(&erasure.job, &barriers, round)).await?;
+            return Ok(false);
+        }
+        let started = self.chunks.quarantine.now();
+        if started < round.recheck_at {
+            return Ok(false);
+        }
+        if let Some(blocker) = self.clear(erasure, &barriers, round).await? {
+            self.report(erasure, stage, &blocker).await?;
+            return Ok(false);
+        }
+        let owners = Arc::new(self.chunk_owners(&erasure.job.scope).await?);
+        if stage == Stage::Started {
+            // The other nodes purge their release records in the second round.
+            Box::pin(self.sweeper.import_releases(&owners)).await?;
+            self.report(erasure, Stage::Cleared, "clearing the logs").await?;
+            return Ok(false);
+        }
+        if let Some(blocker) = Box::pin(self.remove_chunks(&owners, round)).await? {
+            self.report(erasure, stage, &blocker).await?;
+            return Ok(false);
+        }
+        if round.remainder == Remainder::Nothing || !round.is_compacted {
+            self.report(erasure, stage, "compacting the files").await?;
+            return Ok(true);
+        }
+        drop(round.owners.take());
+        round.recheck_interval = RECHECK_INTERVAL_MAX.min(round.recheck_interval + super::POLL_INTERVAL);
+        round.recheck_at = started.plus(round.recheck_interval);
+        self.report(erasure, stage, &waiting_detail(&round.remainder))
+            .await?;
+        Ok(false)
+    }
+
+    /// Removes the released chunks of `owners`, and records in `round` which data remains.
+    async fn remove_chunks(
+        &self,
+        owners: &Arc<BTreeSet<ChunkOwner>>,
+        round: &mut Round,
+    ) -> Result<Blocker, Failure> {
+        self.chunks.sweeps.add_erased(owners);
+        round.owners = Some(Arc::clone(owners));
+        let replicas = Box::pin(self.sweeper.remove_unreferenced(owners, &mut round.chunks)).await?;
+        if replicas == Remainder::Removable {
+            return Ok(Some(
+                "removing unreferenced chunks that are no longer in use".to_owned(),
+            ));
+        }
+        let packs = Box::pin(self.compactor.erase(owners, &mut round.packs)).await?;
+        if packs == Remainder::Removable {
+            return Ok(Some(
+                "rewriting the packs that contain unreferenced chunks".to_owned(),
+            ));
+        }
+        round.remainder = replicas.max(packs);
+        Ok(None)
+    }
+
+    /// Removes the erased values from everything that the store can still read.
+    async fn clear(
+        &self,
+        erasure: &PendingErasure,
+        barriers: &ErasureVectors,
+        round: &mut Round,
+    ) -> Result<Blocker, Failure> {
+        if round.is_cleared {
+            return Ok(None);
+        }
+        if let Some(blocker) = self.check_partitions(barriers).await? {
+            return Ok(Some(blocker));
+        }
+        if !Box::pin(self.clear_logs(&erasure.job, barriers, round)).await? {
+            return Ok(Some(LOG_BLOCKER.to_owned()));
+        }
+        if round.raft_indexes.is_none() {
+            if !self.clear_outcomes(erasure).await? {
+                return Ok(Some("removing idempotency records".to_owned()));
+            }
+            round.raft_indexes = Some(self.verify_rows(erasure).await?);
+        }
+        let mut has_entries = false;
+        for (&partition, &index) in round.raft_indexes.iter().flatten() {
+            let group = self.groups.layout().group_of(partition);
+            if let Some(logs) = &self.raft_logs
+                && has_raft_entries(self.store(), group, index)?
+            {
+                logs.purge_through(partition, index);
+                has_entries = true;
+            }
+        }
+        if has_entries {
+            let blocker = "truncating the Raft log, which needs all nodes of the region";
+            return Ok(Some(blocker.to_owned()));
+        }
+        self.clear_conflicts(&erasure.job).await?;
+        round.is_cleared = true;
+        Ok(None)
+    }
+
+    /// Checks that the partitions have applied their barriers, and have no staged data. A resync
+    /// cleans up on its own schedule.
+    async fn check_partitions(&self, barriers: &ErasureVectors) -> Result<Blocker, Failure> {
+        if self.replicas.is_resyncing() {
+            return Ok(Some("waiting for a resync to finish".to_owned()));
+        }
+        for (&partition, barrier) in barriers {
+            let applied = read_position(self.store(), partition)?.vector;
+            let is_stored = self.groups.holds(partition) || !applied.is_empty();
+            let blocker = if is_stored && !applied.covers_all(barrier) {
+                "waiting for the deletes to arrive"
+            } else if has_staged(self.store(), partition, Staged::Rows)?
+                || !self.clear_snapshot(partition).await?
+            {
+                "waiting for a resync or a snapshot transfer to finish"
+            } else {
+                continue;
+            };
+            return Ok(Some(blocker.to_owned()));
+        }
+        Ok(None)
+    }
+
+    /// Removes the scope's changes up to the barriers from the logs. Returns whether none remain.
+    async fn clear_logs(
+        &self,
+        job: &ErasureJob,
+        barriers: &ErasureVectors,
+        round: &mut Round,
+    ) -> Result<bool, Failure> {
+        let waited = round.deleted_at.get_or_insert_with(Instant::now).elapsed();
+        let readers = self.awaited_readers(job, waited)?;
+        let deadline = Instant::now() + REDACTION_TIME_MAX;
+        let mut is_clear = true;
+        for (&partition, barrier) in barriers {
+            if !self.records.can_redact() {
+                is_clear &= !has_logged(self.store(), partition, barrier)?;
+                continue;
+            }
+            // The log of a partition that moves to this node must be checked once it has arrived.
+            if !read_position(self.store(), partition)?.vector.covers_all(barrier) {
+                round.unredacted.remove(&partition);
+                continue;
+            }
+            let selection = RedactionSelection {
+                partition,
+                scope: job.scope.clone(),
+                through: barrier.clone(),
+                readers,
+            };
+            let entries = round
+                .unredacted
+                .entry(partition)
+                .or_insert(LogIndex(0)..LogIndex(u64::MAX));
+            while self.redactor.step(&selection, entries).await? && Instant::now() < deadline {}
+            is_clear &= entries.start >= entries.end;
+        }
+        Ok(is_clear)
+    }
+
+    /// Returns the readers that can still delay an erasure whose deletes were applied `waited` ago.
+    fn awaited_readers(&self, job: &ErasureJob, waited: Duration) -> Result<Readers, Failure> {
+        let now = self.clock.passed_time();
+        let consumers = &self.redactor.consumers;
+        let uses_feeds = match job.scope.namespace.tenant() {
+            Some(tenant) => consumers.uses_feeds(tenant, self.namespaces.tenant_generation(tenant))?,
+            None => true,
+        };
+        let has_feeds = uses_feeds && consumers.feed_lease()? > now;
+        let grace = if has_feeds {
+            RETENTION_DURING_ERASURE
+        } else {
+            REGISTRATION_TIME
+        };
+        Ok(if waited < grace.min(self.feed_retention) {
+            Readers::Feeds
+        } else if now.millis_since(job.requested_at) <= ERASURE_DELAY_MS_MAX {
+            Readers::NamedConsumers
+        } else {
+            Readers::Regions
+        })
+    }
+
+    /// Discards the remains of an abandoned snapshot transfer. Returns whether nothing is staged.
+    async fn clear_snapshot(&self, partition: PartitionId) -> Result<bool, Failure> {
+        if !has_staged(self.store(), partition, Staged::Snapshot)? {
+            return Ok(true);
+        }
+        let _exclusive = self.handles[usize::from(partition.0)].lock_staging().await;
+        let caught_up = self
+            .replicas
+            .catch_up_with_region(PartitionScope::Partition(partition));
+        if self.groups.holds(partition) && matches!(timeout(CATCH_UP_TIMEOUT, caught_up).await, Ok(Ok(()))) {
+            let set = discard_staged_snapshot(self.store(), partition)?;
+            commit(
+                self.records.database.committer.as_ref(),
+                set,
+                Durability::Deferred,
+            )
+            .await?;
+        }
+        Ok(!has_staged(self.store(), partition, Staged::Snapshot)?)
+    }
+
+    /// Fails if a local row still has an erased value, which means that the replica has diverged.
+    /// Otherwise returns the Raft index of each partition that has one.
+    async fn verify_rows(
+        &self,
+        erasure: &PendingErasure,
+    ) -> Result<BTreeMap<PartitionId, RaftIndex>, Failure> {
+        let mut indexes = BTreeMap::new();
+        for &partition in &erasure.partitions {
+            let cutoff = erasure.cutoff(partition, &erasure.job.regions);
+            // A busy counter can continue an erased series of additions after the reset.
+            let is_erased = move |id: &RowId, row: &Row| {
+                !matches!(row, Row::Counter(_)) && row.erasure(id.sub_key.as_ref(), &cutoff).is_some()
+            };
+            if self
+                .records
+                .has_row(partition, &erasure.job.scope, is_erased)
+                .await?
+            {
+                return Err(
+                    format!("partition {partition} still has erased rows: run `atoll scrub --now`").into(),
+                );
+            }
+            let last = read_position(self.store(), partition)?.last;
+            indexes.extend(last.map(|last| (partition, last.index)));
+        }
+        Ok(indexes)
+    }
+
+    /// Requests the removal of idempotency records that hold erased values, and returns whether none
+    /// remain. A record does not name its key, so this applies only if all keys are erased.
+    async fn clear_outcomes(&self, erasure: &PendingErasure) -> Result<bool, Failure> {
+        let (job, mut is_clear) = (&erasure.job, true);
+        let confirmed = erasure.regions.get(&self.records.identity.region);
+        let confirmed_at = confirmed.map_or(job.requested_at, |region| region.confirmed_at);
+        let until = self.records.repeated_until(job).await?.unwrap_or(confirmed_at);
+        for &partition in erasure
+            .partitions
+            .iter()
+            .filter(|_| job.scope.keys == ErasureKeys::All)
+        {
+            let namespace = job.scope.namespace.clone();
+            let find = move |store: &dyn Store| erasable_outcomes(store, partition, &namespace, until);
+            let outcomes = self.records.database.run(find).await??;
+            is_clear &= outcomes.is_empty();
+            if !outcomes.is_empty() && self.groups.leads(partition) {
+                let message = PartitionMessage::Maintain(Maintenance::PurgeOutcomes(outcomes), None);
+                self.handles[usize::from(partition.0)].send(message);
+            }
+        }
+        Ok(is_clear)
+    }
+
+    async fn clear_conflicts(&self, job: &ErasureJob) -> Result<(), Failure> {
+        let until = self.records.repeated_until(job).await?;
+        let (database, mut rest) = (&self.records.database, Some(ConflictLogKey::full_range()));
+        while let Some(range) = rest.take() {
+            let scope = job.scope.clone();
+            let find = move |store: &dyn Store| erasable_conflicts(store, &range, &scope, until);
+            let deletions;
+            (deletions, rest) = database.run(find).await??;
+            if !deletions.is_empty() {
+                commit(database.committer.as_ref(), deletions, Durability::Deferred).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns every owner that the scope's chunks may have been charged to. The owner depends on
+    /// the quotas at the time of each upload.
+    async fn chunk_owners(&self, scope: &ErasureScope) -> Result<BTreeSet<ChunkOwner>, Failure> {
+        let owners_of = |namespace: &Namespace| {
+            let tenant = namespace.whole_tenant();
+            let shared = tenant.as_ref().map(ChunkOwner::for_namespace).unwrap_or_default();
+            [ChunkOwner::for_namespace(namespace), shared]
+        };
+        if !scope.namespace.is_whole_tenant() {
+            return Ok(owners_of(&scope.namespace).into());
+        }
+        // The names of a tenant's dropped buckets are unknown, so exclude the other owners instead.
+        let mut owners = self.sweeper.owners().await?;
+        let mut others = self.namespaces.configured();
+        others.retain(|namespace| !scope.namespace.covers(namespace));
+        for owner in others.iter().flat_map(owners_of) {
+            owners.remove(&owner);
+        }
+        Ok(owners)
+    }
+
+    /// Rewrites the files once for all of `erasures`, and records those in `finished` as complete on
+    /// this node.
+    async fn compact(
+        &self,
+        erasures: &[&PendingErasure],
+        finished: &[&PendingErasure],
+    ) -> Result<(), Failure> {
+        let partitions = || {
+            erasures
+                .iter()
+                .flat_map(|erasure| erasure.partitions.iter().copied())
+        };
+        let (Some(first), Some(last)) = (partitions().min(), partitions().max()) else {
+            return Ok(());
+        };
+        let rows = KeyRange {
+            from: RowKey::partition_range(first).from,
+            to: RowKey::partition_range(last).to,
+        };
+        self.chunks.stored().shred().await?;
+        self.records
+            .database
+            .run(move |store| store.shred(&rows))
+            .await??;
+        let completed = markers(finished.iter().map(|erasure| erasure.id));
+        self.records.commit_locally(completed).await?;
+        for erasure in finished {
+            self.report(erasure, Stage::Compacted, "complete").await?;
+        }
+        Ok(())
+    }
+
+    /// Records this node's progress if it has changed.
+    async fn report(&self, erasure: &PendingErasure, stage: Stage, detail: &str) -> Result<(), Failure> {
+        let (node, detail) = (self.records.identity.node, detail.to_owned());
+        let progress = NodeProgress { stage, detail };
+        if erasure.nodes.get(&node) != Some(&progress) {
+            let parts = [ErasurePart::Node(node, progress)];
+            self.records.write(erasure.id, &parts, &[]).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes a failure visible in the erasure's status, if the store still accepts writes.
+    async fn report_failure(&self, erasure: &PendingErasure, failure: &Failure) {
+        let detail = format!("failed and will retry: {}", error_chain(&**failure));
+        let stage = erasure.stage(self.records.identity.node);
+        let _ = self.report(erasure, stage, &detail).await;
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct PurgeWorker {
+    purger: Arc<ErasurePurger>,
+    /// Notified while an erasure is pending.
+    pending: Arc<Notify>,
+    rounds: BTreeMap<(ErasureId, Stage), Round>,
+    next_compaction: Instant,
+}
+
+impl PurgeWorker {
+    pub(super) fn new(purger: ErasurePurger, pending: Arc<Notify>) -> Self {
+        Self {
+            purger: Arc::new(purger),
+            pending,
+            rounds: BTreeMap::new(),
+            next_compaction: Instant::now(),
+        }
+    }
+}
+
+impl Worker for PurgeWorker {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let (purger, mut rounds) = (&self.purger, std::mem::take(&mut self.rounds));
+        let pending = purger.records.pending().map_err(external)?;
+        let (mut ready, mut result) = (Vec::new(), Ok(()));
+        for erasure in &pending.erasures {
+            let key = (erasure.id, erasure.stage(purger.records.identity.node));
+            if key.1 == Stage::Compacted {
+                continue;
+            }
+            let mut round = rounds.remove(&key).unwrap_or_default();
+            match Box::pin(purger.advance(erasure, &mut round)).await {
+                Ok(is_ready) => {
+                    ready.extend(is_ready.then_some(erasure));
+                    self.rounds.insert(key, round);
+                }
+                Err(failure) => {
+                    purger.report_failure(erasure, &failure).await;
+                    result = Err(failure);
+                }
+            }
+        }
+        let started = Instant::now();
+        if ready.is_empty() || started < self.next_compaction {
+            return result.map(|()| Next::Scheduled).map_err(external);
+        }
+        let mut finished = Vec::new();
+        for &erasure in &ready {
+            if let Some(round) = self.rounds.get_mut(&(erasure.id, Stage::Cleared)) {
+                round.is_compacted = true;
+                finished.extend((round.remainder == Remainder::Nothing).then_some(erasure));
+            }
+        }
+        let compacted = purger.compact(&ready, &finished).await;
+        self.next_compaction = Instant::now() + COMPACTION_THROTTLE.delay(started);
+        if let Err(failure) = compacted {
+            // Repeat the rounds, because reopening the store may have undone their deferred writes.
+            self.rounds.clear();
+            for erasure in ready {
+                purger.report_failure(erasure, &failure).await;
+            }
+            result = Err(failure);
+        }
+        result.map(|()| Next::Scheduled).map_err(external)
+    }
+
+    async fn notified(&mut self) {
+        self.pending.notified().await;
+    }
+}

@@ -1,0 +1,211 @@
+//! Reads and writes the system records of erasures, and searches the rows in their scopes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use atoll_cluster::metadata::iam_values;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_coordinator::iam::IamRecords;
+use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::redaction::{self, PENDING_PREFIX, RECEIPT_PREFIX};
+use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::region_list::MemberState;
+use atoll_core::model::errors::RequestError;
+use atoll_core::model::ids::{Key, NodeId, PartitionId, RegionId};
+use atoll_core::model::records::record::RowId;
+use atoll_core::model::records::rows::Row;
+use atoll_core::model::request::{Precondition, WriteRequest};
+use atoll_core::model::security::access::Grant;
+use atoll_core::model::services::redaction::{
+    ErasureId, ErasureJob, ErasurePart, ErasureScope, PendingErasure, Receipt,
+};
+use atoll_core::model::time::hlc::WallTime;
+use atoll_replication::multiraft::Router;
+use atoll_runtime::env::store::{Durability, Store, WriteSet, commit};
+use atoll_runtime::supervision::Failure;
+use atoll_storage::Database;
+use atoll_storage::partition::{ReadError, erasable_rows};
+
+/// The records of pending erasures.
+#[derive(Default)]
+pub(super) struct Pending {
+    /// The erasures, oldest first.
+    pub(super) erasures: Vec<PendingErasure>,
+    /// Keys of the parts that belong to completed erasures.
+    pub(super) obsolete: Vec<Key>,
+}
+
+/// Access to the state of erasures, and to the members that must complete them.
+pub struct ErasureRecords {
+    pub identity: NodeIdentity,
+    pub database: Database,
+    pub peers: Arc<PeerRegions>,
+    /// `None` in a single-node region.
+    pub router: Option<Arc<Router>>,
+    pub iam: Arc<IamRecords>,
+}
+
+impl ErasureRecords {
+    /// Returns the regions that must complete erasures. A region that is being evicted counts until
+    /// it is removed, because its last writes may still be on their way.
+    pub(super) fn regions(&self) -> BTreeSet<RegionId> {
+        let list = self.peers.list();
+        let leaving = list.changing().map(|entry| entry.id);
+        list.linked().chain(leaving).collect()
+    }
+
+    /// Returns the regions that may have accepted writes, which excludes joining regions.
+    pub(super) fn writers(&self) -> BTreeSet<RegionId> {
+        let mut regions = self.regions();
+        regions.retain(|region| self.peers.list().state(region) != Some(MemberState::Joining));
+        regions
+    }
+
+    /// Returns whether this region can write records, which it cannot while it joins or leaves.
+    pub(super) fn is_active(&self) -> bool {
+        self.peers.local_state() == Some(MemberState::Active)
+    }
+
+    /// Returns whether erasures redact the logs. Below feature level 3, they have to truncate them.
+    pub(super) fn can_redact(&self) -> bool {
+        self.peers.levels.active() >= FeatureLevel::V3
+    }
+
+    /// Returns the members of this region.
+    pub(super) fn nodes(&self) -> BTreeSet<NodeId> {
+        match &self.router {
+            Some(router) => router.region_nodes().into_iter().collect(),
+            None => [self.identity.node].into(),
+        }
+    }
+
+    /// Reads the pending erasures from this node's replica.
+    pub(super) fn pending(&self) -> Result<Pending, ReadError> {
+        let mut pending = Pending::default();
+        for (id, part) in self.read(PENDING_PREFIX, None, usize::MAX, |_| true)? {
+            let current = pending.erasures.last_mut().filter(|erasure| erasure.id == id);
+            match (part, current) {
+                (ErasurePart::Job(job), _) => {
+                    pending
+                        .erasures
+                        .push(PendingErasure::new(id, job, self.identity.partitions))
+                }
+                (part, Some(erasure)) => erasure.add(part),
+                (part, None) => pending.obsolete.push(redaction::key_of(id, &part)),
+            }
+        }
+        Ok(pending)
+    }
+
+    /// Reads up to `limit` receipts after `after` that `admin` may see, oldest first.
+    pub(super) fn receipts(
+        &self,
+        admin: &Grant,
+        after: Option<ErasureId>,
+        limit: usize,
+    ) -> Result<Vec<(ErasureId, Receipt)>, ReadError> {
+        let after = after.map(|id| format!("{RECEIPT_PREFIX}{id}"));
+        let is_visible = |part: &ErasurePart| matches!(part, ErasurePart::Receipt(receipt) if receipt.job.is_visible_to(admin));
+        let parts = self.read(RECEIPT_PREFIX, after.as_deref(), limit, is_visible)?;
+        Ok(parts.into_iter().filter_map(as_receipt).collect())
+    }
+
+    pub(super) fn receipt(&self, id: ErasureId) -> Result<Option<(ErasureId, Receipt)>, ReadError> {
+        let parts = self.read(&format!("{RECEIPT_PREFIX}{id}"), None, 1, |_| true)?;
+        Ok(parts.into_iter().find_map(as_receipt))
+    }
+
+    /// Returns the time at which the erasure that `job` repeats was completed, or `None` if `job` is
+    /// not a repeat. A repeat must keep the history of later writes.
+    pub(super) async fn repeated_until(&self, job: &ErasureJob) -> Result<Option<WallTime>, Failure> {
+        if !job.is_repeat() {
+            return Ok(None);
+        }
+        let read = |store: &dyn Store| iam_values::all(store, RECEIPT_PREFIX);
+        let receipts = self.database.run(read).await??.into_iter().filter_map(as_receipt);
+        let originals =
+            receipts.filter(|(_, receipt)| receipt.job.scope == job.scope && !receipt.job.is_repeat());
+        let completed_at = originals.flat_map(|(_, receipt)| receipt.regions.into_values());
+        Ok(Some(completed_at.max().unwrap_or_default()))
+    }
+
+    /// Durably writes records that are not replicated.
+    pub(super) async fn commit_locally(&self, set: WriteSet) -> Result<(), Failure> {
+        commit(self.database.committer.as_ref(), set, Durability::Synced).await?;
+        Ok(())
+    }
+
+    fn read(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+        limit: usize,
+        filter: impl Fn(&ErasurePart) -> bool,
+    ) -> Result<Vec<(ErasureId, ErasurePart)>, ReadError> {
+        iam_values::page(
+            self.database.store.as_ref(),
+            (prefix, after),
+            limit,
+            |(_, part)| filter(part),
+        )
+    }
+
+    /// Returns whether any local row of a partition is in the scope and matches `filter`.
+    pub(super) async fn has_row(
+        &self,
+        partition: PartitionId,
+        scope: &ErasureScope,
+        filter: impl Fn(&RowId, &Row) -> bool + Clone + Send + 'static,
+    ) -> Result<bool, Failure> {
+        let mut rest = Some(RowKey::partition_range(partition));
+        while let Some(range) = rest.take() {
+            let (scope, filter) = (scope.clone(), filter.clone());
+            let find = move |store: &dyn Store| erasable_rows(store, &range, &scope, filter);
+            let rows;
+            (rows, rest) = self.database.run(find).await??;
+            if !rows.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Atomically writes `parts` and deletes the records in `deleted`.
+    pub(super) async fn write(
+        &self,
+        id: ErasureId,
+        parts: &[ErasurePart],
+        deleted: &[Key],
+    ) -> Result<(), RequestError> {
+        let puts = parts.iter().map(|part| {
+            // A cutoff must never move, or it would cover writes that were promised to survive.
+            let precondition = match part {
+                ErasurePart::Job(_) | ErasurePart::Cutoff(..) => Precondition::Absent,
+                _ => Precondition::None,
+            };
+            let stored: redaction::StoredPart = (id, part.clone());
+            WriteRequest {
+                precondition,
+                ..iam_values::put(redaction::key_of(id, part).as_str(), &stored)
+            }
+        });
+        let writes = puts.chain(deleted.iter().map(delete)).collect();
+        self.iam.write_all(writes).await
+    }
+
+    pub(super) async fn delete(&self, keys: &[Key]) -> Result<(), RequestError> {
+        self.iam.write_all(keys.iter().map(delete).collect()).await
+    }
+}
+
+fn delete(key: &Key) -> WriteRequest {
+    iam_values::delete(key.as_str())
+}
+
+fn as_receipt((id, part): (ErasureId, ErasurePart)) -> Option<(ErasureId, Receipt)> {
+    match part {
+        ErasurePart::Receipt(receipt) => Some((id, receipt)),
+        _ => None,
+    }
+}

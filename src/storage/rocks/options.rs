@@ -1,0 +1,242 @@
+//! All RocksDB options, with the rationale for each.
+//!
+//! Invariant 10: no option may put an acknowledged write at risk. RocksDB's resource use is bounded
+//! by [`RocksConfig`] and `core/model/limits.rs`.
+
+use std::collections::BTreeSet;
+
+use atoll_core::model::limits;
+use atoll_runtime::env::store::Family;
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode,
+    Options, WriteBufferManager,
+};
+
+use super::codec::Codec;
+
+/// Operator-configurable RocksDB settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RocksConfig {
+    /// Size of the cache for data blocks, indexes and filters, shared by all families.
+    pub block_cache_bytes: usize,
+    /// Total memtable budget across all families. It may be exceeded slightly during a flush.
+    pub memtable_bytes: usize,
+    /// Free-space threshold below which writes are rejected. Leaves space for compactions and the
+    /// rest of the system.
+    pub disk_reserve_bytes: u64,
+}
+
+/// Returns the length in bytes of the key prefix used for memtable insert hints. Hints apply only
+/// to column families that are written sequentially within each prefix, such as a partition's log
+/// entries.
+fn insert_hint_prefix_len(family: Family) -> Option<usize> {
+    match family {
+        // The prefix is the partition.
+        Family::Log | Family::LogSeqs => Some(2),
+        // `Meta` keys start with tag and partition, and every entry rewrites the partition state.
+        // In `Raft` keys, the prefix identifies a partition's applied position, which every entry
+        // rewrites, or a group, whose entries are sequential.
+        Family::Meta | Family::Raft => Some(3),
+        _ => None,
+    }
+}
+
+/// Applies options that can only be set through an option string.
+fn with_option_string(options: &mut Options, text: String) -> Options {
+    options
+        .get_options_from_string(text)
+        .expect("RocksDB supports this option")
+}
+
+/// Enables memtable insert hints, so that each insert starts searching at the position of the
+/// previous insert with the same key prefix. Without hints, a search costs about twenty cache
+/// misses, and each write needs several searches.
+fn with_insert_hints(options: &mut Options, prefix_bytes: usize) -> Options {
+    let hints = format!("memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.{prefix_bytes}");
+    with_option_string(options, hints)
+}
+
+/// Configures RocksDB to flush a memtable of any size once it holds too many range tombstones.
+/// Tombstones slow down reads, because the first read after each new tombstone sorts all tombstones
+/// in the memtable.
+fn with_tombstone_limit(options: &mut Options) -> Options {
+    let max = limits::STORE_RANGE_TOMBSTONES_MAX;
+    with_option_string(options, format!("memtable_max_range_deletions={max}"))
+}
+
+impl Default for RocksConfig {
+    /// Returns a 256 MiB cache, 128 MiB of memtables and a 1 GiB disk reserve. With these settings,
+    /// an idle node with 10 million rows stays under 600 MiB.
+    fn default() -> Self {
+        Self {
+            block_cache_bytes: 256 * 1024 * 1024,
+            memtable_bytes: 128 * 1024 * 1024,
+            disk_reserve_bytes: 1024 * 1024 * 1024,
+        }
+    }
+}
+
+/// The memory pools and the encoding, which are reused when the database is reopened.
+pub struct Resources {
+    pub cache: Cache,
+    pub memtables: WriteBufferManager,
+    memtable_bytes: usize,
+    pub codec: Codec,
+}
+
+impl Resources {
+    pub fn new(config: RocksConfig, codec: Codec) -> Self {
+        Self {
+            codec,
+            cache: Cache::new_lru_cache(config.block_cache_bytes),
+            // Stalls are disabled, because a writer would wait forever for a flush that fails on a
+            // full disk. A family is flushed at 7/8 of the limit, and `set_max_write_buffer_number`
+            // stops writers that outpace the flushes.
+            memtables: WriteBufferManager::new_write_buffer_manager(config.memtable_bytes, false),
+            memtable_bytes: config.memtable_bytes,
+        }
+    }
+
+    /// Returns the database-wide options.
+    pub fn database(&self) -> Options {
+        let mut options = Options::default();
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        options.set_write_buffer_manager(&self.memtables);
+
+        // This is the only recovery mode that tolerates torn writes without losing acknowledged
+        // writes to a flipped byte. It discards an incomplete record at the end of the WAL, which
+        // was never acknowledged, and fails the open on any other corruption. The default,
+        // point-in-time, silently drops everything after the first bad record. `wal_tail` covers
+        // the remaining gap: a corrupt length near the end.
+        options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+        // Recycled logs end in stale records, which this recovery mode cannot distinguish from
+        // corruption.
+        options.set_recycle_log_file_num(0);
+        // Fail the open if a closed WAL file is missing or too short, instead of leaving a gap.
+        options.set_track_and_verify_wals_in_manifest(true);
+        options.set_max_total_wal_size(limits::STORE_WAL_BYTES_MAX);
+        options.set_paranoid_checks(true);
+
+        options.set_max_open_files(limits::STORE_OPEN_FILES_MAX);
+        options.set_max_file_opening_threads(2);
+        options.set_max_background_jobs(limits::STORE_BACKGROUND_JOBS_MAX);
+        options.set_max_subcompactions(1);
+        // Write back incrementally, so that a commit's fsync does not queue behind 64 MiB of
+        // compaction output.
+        options.set_bytes_per_sync(1024 * 1024);
+        // An erasure replaces the manifest by filling it. RocksDB raises this limit in proportion
+        // to the number of files.
+        options.set_max_manifest_file_size(1024 * 1024);
+
+        // Bound RocksDB's info log and disable its periodic statistics threads. `engine_stats`
+        // reads statistics on demand.
+        options.set_max_log_file_size(limits::STORE_LOG_FILE_BYTES_MAX);
+        options.set_keep_log_file_num(limits::STORE_LOG_FILES_MAX);
+        options.set_stats_dump_period_sec(0);
+        options.set_stats_persist_period_sec(0);
+        // Reading every file's statistics would make the open time proportional to the file count.
+        options.set_skip_stats_update_on_db_open(true);
+        // Preallocation takes 40 MiB per store, and does not make a sync any faster.
+        with_option_string(&mut options, "allow_fallocate=false".to_owned())
+    }
+
+    /// Returns descriptors for all known families and for any unknown families in `existing`. A
+    /// directory written by a newer version must open so that the identity check can reject it with
+    /// a clear message.
+    pub fn families(&self, existing: &[String]) -> Vec<ColumnFamilyDescriptor> {
+        let known: BTreeSet<&str> = Family::ALL.iter().map(|family| family.name()).collect();
+        let unknown = existing
+            .iter()
+            .filter(|name| !known.contains(name.as_str()) && *name != "default");
+        Family::ALL
+            .iter()
+            .map(|family| ColumnFamilyDescriptor::new(family.name(), self.family(*family)))
+            .chain(unknown.map(|name| ColumnFamilyDescriptor::new(name, self.base_options())))
+            // Required by RocksDB, but unused.
+            .chain([ColumnFamilyDescriptor::new("default", self.base_options())])
+            .collect()
+    }
+
+    fn family(&self, family: Family) -> Options {
+        let point_reads = match family {
+            // These are read by key before nearly every write, and most new keys are absent, so a
+            // Bloom filter saves a disk read.
+            Family::Meta
+            | Family::LogSeqs
+            | Family::Rows
+            | Family::Names
+            | Family::Idempotency
+            | Family::Chunks
+            | Family::Search
+            | Family::Packs => true,
+            // These are mostly scanned, and point reads target keys that exist.
+            Family::Log | Family::ConflictLog | Family::Raft | Family::Staging | Family::References => false,
+        };
+        let mut options = with_tombstone_limit(&mut self.base_options());
+        if let Some(bytes) = insert_hint_prefix_len(family) {
+            options = with_insert_hints(&mut options, bytes);
+        }
+        if family == Family::Rows {
+            // Every write reads the previous row. A memtable Bloom filter rules out most new keys
+            // with one probe, whereas a search costs as much as an insert.
+            options.set_memtable_whole_key_filtering(true);
+            options.set_memtable_prefix_bloom_ratio(0.02);
+        }
+        if matches!(family, Family::Names | Family::Search) {
+            // Compact files with long runs of deletion markers, which listings would have to skip.
+            // This also covers a namespace that is only a small part of the family.
+            options.add_compact_on_deletion_collector_factory(4096, 4000, 0.0);
+        }
+        options.set_block_based_table_factory(&self.table(point_reads));
+        options.set_compression_type(DBCompressionType::Lz4);
+        if matches!(family, Family::Rows | Family::Names | Family::ConflictLog) {
+            // About 90% of long-lived data is in the last level, where it is written once and
+            // rarely read in full.
+            options.set_bottommost_compression_type(DBCompressionType::Zstd);
+        }
+        if self.codec.needs_comparator(family) {
+            let codec = self.codec.clone();
+            let compare = move |left: &[u8], right: &[u8]| codec.compare(family, left, right);
+            // The name is persisted.
+            options.set_comparator("atoll.EncryptedSuffix.1", Box::new(compare));
+        }
+        options
+    }
+
+    fn base_options(&self) -> Options {
+        let mut options = Options::default();
+        // Use half the budget: rows and log grow at similar rates, and a single family should not
+        // keep hitting the global limit.
+        options.set_write_buffer_size((self.memtable_bytes / 2).clamp(1024 * 1024, 128 * 1024 * 1024));
+        options.set_max_write_buffer_number(4);
+        options.set_target_file_size_base(64 * 1024 * 1024);
+        options.set_level_compaction_dynamic_level_bytes(true);
+        options.set_block_based_table_factory(&self.table(false));
+        options
+    }
+
+    fn table(&self, point_reads: bool) -> BlockBasedOptions {
+        let mut table = BlockBasedOptions::default();
+        table.set_block_cache(&self.cache);
+        // Charge indexes and filters to the cache, so that memory stays bounded regardless of the
+        // row count.
+        table.set_cache_index_and_filter_blocks(true);
+        table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        // Partition indexes and filters into 4 KiB blocks. A whole-table filter takes hundreds of
+        // KiB, so if only some fit in the cache, nearly every point read would load and verify one.
+        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        table.set_partition_filters(true);
+        table.set_metadata_block_size(4 * 1024);
+        table.set_pin_top_level_index_and_filter(true);
+        // 8 KiB blocks halve the index size compared with the 4 KiB default, and keep point reads
+        // cheap.
+        table.set_block_size(8 * 1024);
+        table.set_format_version(6);
+        if point_reads {
+            table.set_bloom_filter(10.0, false); // 10 bits per key: 1% false positives
+            table.set_optimize_filters_for_memory(true);
+        }
+        table
+    }
+}

@@ -1,0 +1,140 @@
+//! The types that are stored or sent. Nested types need no entry.
+
+use super::sampler::Sampler;
+
+/// Serializable types that are never encoded with the binary codec and are not sampled.
+pub(super) const TEXT_FORMATS: &[&str] = &[
+    // Defined by the OpenID Connect specification.
+    "atoll_auth::oidc::discovery::Metadata",
+    // Bodies of the HTTP API.
+    "atoll_cluster::health::durability::DataDurability",
+    "atoll_cluster::health::durability::DurabilityReport",
+    "atoll_cluster::health::problems::HealthProblem",
+    "atoll_core::model::durability::findings::DurabilityState",
+    // Flattened or untagged JSON, pinned by `samples.rs` or by the tests of its module.
+    "atoll_auth::audit::line::AuditLine",
+    "atoll_node::encryption::DataKeyFile",
+    "atoll_node::encryption::root_key::WrappedKey",
+    "atoll_core::format::namespace::StoredHome",
+    "atoll_core::format::namespace::StoredSetting",
+];
+
+pub(super) fn sample() -> Sampler {
+    let mut sampler = Sampler::default();
+    sampler.add::<atoll_api::s3::access_log::configuration::AccessLogConfig>();
+    sampler.add::<atoll_api::v1::auth::code_flow::Approved>();
+    sampler.add::<atoll_auth::audit::AuditCall>();
+    sampler.add::<atoll_auth::oidc::Refresh>();
+    sampler.add::<atoll_auth::revocation::SignedRevocations>();
+    sampler.add::<atoll_auth::session::SessionOrigin>();
+    sampler.add::<atoll_auth::session::Session>();
+    sampler.add::<atoll_auth::temporary::TemporaryKey>();
+    sampler.add::<atoll_services::backup::BackupJobRecord>();
+    sampler.add::<atoll_services::backup::batch::Blob>();
+    sampler.add::<atoll_services::backup::manifest::Reference>();
+    sampler.add::<atoll_services::backup::manifest::Root>();
+    sampler.add::<atoll_cluster::metadata::dns_drains::DnsDrain>();
+    sampler.add::<atoll_cluster::metadata::retention_caps::RetentionCap>();
+    sampler.add::<atoll_cluster::metadata::tenant_names::TenantName>();
+    sampler.add::<atoll_cli::recovery_secrets::RecoverySecrets>();
+    sampler.add::<atoll_services::admin::departure_survey::UnshippedRange>();
+    sampler.add::<atoll_coordinator::namespaces::elections::ArbiterCandidate>();
+    sampler.add::<atoll_coordinator::namespaces::elections::BucketNameReservation>();
+    sampler.add::<atoll_coordinator::consistency::proxied::member::BucketAccess>();
+    sampler.add::<atoll_coordinator::consistency::proxied::record::DependencyUpdate>();
+    sampler.add::<atoll_coordinator::request::response::Response>();
+    sampler.add::<atoll_coordinator::cluster::rollback_survey::RollbackReport>();
+    sampler.add::<atoll_cluster::health::status::StatusView>();
+    sampler.add::<atoll_core::model::causality::footprint::Footprint>();
+    sampler.add::<atoll_core::model::security::access::AccessKeyRecord>();
+    sampler.add::<atoll_core::model::cluster::bandwidth::LinkUsage>();
+    sampler.add::<atoll_core::model::security::access::SealedSecret>();
+    sampler.add::<atoll_core::model::services::backup_state::BackupState>();
+    sampler.add::<atoll_core::model::namespaces::binding::BindingState>();
+    sampler.add::<atoll_core::model::objects::bucket::Bucket>();
+    sampler.add::<atoll_core::model::records::change::Commit>();
+    sampler.add::<atoll_core::model::records::change::CommitTrailer>();
+    sampler.add::<atoll_core::model::consensus::bootstrap::BootstrapState>();
+    sampler.add::<atoll_core::model::partitions::entry::Entry>();
+    sampler.add::<atoll_core::model::services::redaction::ErasureId>();
+    sampler.add::<atoll_core::model::services::redaction::ErasurePart>();
+    sampler.add::<atoll_core::model::cluster::exposure::ExposureReport>();
+    sampler.add::<atoll_core::model::services::feed::Resolution>();
+    sampler.add::<atoll_core::model::records::idempotency::IdempotencyRecord>();
+    sampler.add::<atoll_core::model::causality::lineage::Lineage>();
+    sampler.add::<atoll_core::model::objects::notification::NotificationRule>();
+    sampler.add::<atoll_core::model::objects::object::ObjectValue>();
+    sampler.add::<atoll_core::model::services::ownership::TargetOwner>();
+    sampler.add::<atoll_core::model::services::ownership::Site>();
+    sampler.add::<atoll_core::model::objects::pack::CatalogTotals>();
+    sampler.add::<atoll_core::model::objects::pack::PackContents>();
+    sampler.add::<atoll_core::model::objects::pack::Extent>();
+    sampler.add::<atoll_core::model::objects::pack::Pack>();
+    sampler.add::<atoll_core::model::objects::pack::PackDescription>();
+    sampler.add::<atoll_core::model::objects::pack::ShardState>();
+    sampler.add::<atoll_core::model::partitions::partition::PartitionState>();
+    sampler.add::<atoll_core::model::cluster::pauses::LinkPause>();
+    sampler.add::<atoll_core::model::cluster::paxos::Acceptor>();
+    sampler.add::<atoll_core::model::cluster::paxos::Vote>();
+    sampler.add::<atoll_core::model::security::policy::Acl>();
+    sampler.add::<atoll_core::model::objects::quarantine::Evidence>();
+    sampler.add::<atoll_core::model::objects::quarantine::HeldChunk>();
+    sampler.add::<atoll_core::model::objects::quarantine::HeldPack>();
+    sampler.add::<atoll_core::model::objects::quarantine::QuarantineReport>();
+    sampler.add::<atoll_core::model::objects::quarantine::ChunkRelease>();
+    sampler.add::<atoll_core::model::objects::quarantine::UnknownKind>();
+    sampler.add::<atoll_core::model::cluster::region_list::RegionList>();
+    sampler.add::<atoll_core::model::causality::frontier::Frontier>();
+    sampler.add::<atoll_core::model::causality::releases::Releases>();
+    sampler.add::<atoll_core::model::request::Applied>();
+    sampler.add::<atoll_core::model::request::BatchRejection>();
+    sampler.add::<atoll_core::model::results::DigestView>();
+    sampler.add::<atoll_core::model::records::rows::Row>();
+    sampler.add::<atoll_core::model::records::rows::Summary>();
+    sampler.add::<atoll_core::model::objects::storage_report::Reclaimable>();
+    sampler.add::<atoll_core::model::objects::storage_report::StorageReport>();
+    sampler.add::<atoll_core::model::namespaces::usage::Usage>();
+    sampler.add::<atoll_core::model::cluster::witnesses::Witnesses>();
+    sampler.add::<atoll_objects::ScanPosition>();
+    sampler.add::<atoll_services::cdc::sink::DeadLetterRecord>();
+    sampler.add::<atoll_storage::Identity>();
+    sampler.add::<atoll_storage::disks::marker::DiskRegistry>();
+    sampler.add::<atoll_storage::pack_catalog::IndexEntry>();
+    sampler.add::<atoll_runtime::supervision::ActivityStatus>();
+    sampler.add::<atoll_core::format::access_key::SignedKey>();
+    sampler.add::<atoll_core::format::chunks::ChunkLocation>();
+    sampler.add::<atoll_core::format::chunks::SegmentUsage>();
+    sampler.add::<atoll_core::format::consumer::ConsumerRecord>();
+    sampler.add::<atoll_core::format::consumer::FeedUser>();
+    sampler.add::<atoll_core::format::consumer::SinkProgress>();
+    sampler.add::<atoll_core::format::durability::HeldPartitions>();
+    sampler.add::<atoll_core::format::durability::NodeDurabilityReport>();
+    sampler.add::<atoll_core::format::redaction::StoredPart>();
+    sampler.add::<atoll_core::format::fenced::FencedMembers>();
+    sampler.add::<atoll_core::format::group::BatchHeader>();
+    sampler.add::<atoll_core::format::group::GroupRequest>();
+    sampler.add::<atoll_core::format::group::GroupResponse>();
+    sampler.add::<atoll_core::format::log_requests::LogEnd>();
+    sampler.add::<atoll_core::format::log_requests::LogPage>();
+    sampler.add::<atoll_core::format::messages::Commits>();
+    sampler.add::<atoll_core::format::messages::Message>();
+    sampler.add::<atoll_core::format::namespace::StoredTakeover>();
+    sampler.add::<atoll_core::format::packs::ReleaseSurvey>();
+    sampler.add::<atoll_core::format::packs::ReferenceSurvey>();
+    sampler.add::<atoll_core::format::raft::StoredApplied>();
+    sampler.add::<atoll_core::format::raft::StoredDrop>();
+    sampler.add::<atoll_core::format::raft::StoredEntry>();
+    sampler.add::<atoll_core::format::raft::StoredVote>();
+    sampler.add::<atoll_core::format::relay::ProxiedRequest>();
+    sampler.add::<atoll_core::format::relay::ProxyFrame>();
+    sampler.add::<atoll_core::format::relay::RelayOutcome>();
+    sampler.add::<atoll_core::format::relay::RelayedRequest>();
+    sampler.add::<atoll_core::format::relay::RelayedResponse>();
+    sampler.add::<atoll_core::format::requests::PeerRequest>();
+    sampler.add::<atoll_core::format::snapshot::SnapshotChunk>();
+    sampler.add::<atoll_core::format::snapshot::PendingRowMerge>();
+    sampler.add::<atoll_core::format::snapshot::StoredProgress>();
+    sampler.add::<atoll_core::format::values::CommitHeader>();
+    sampler.add::<atoll_core::format::values::ConflictLogEntry>();
+    sampler
+}

@@ -1,0 +1,37 @@
+//! Tests of the native HTTP API.
+
+pub(crate) mod access;
+pub(crate) mod audit;
+mod batch;
+mod canaries;
+mod cluster;
+mod conflict_restore;
+mod console;
+mod counters;
+pub(crate) mod disclosure;
+mod expiration;
+mod flags;
+mod guarantees;
+mod headers;
+mod health;
+mod http_service;
+mod idempotency;
+mod keys;
+mod limits;
+mod maps;
+mod merge_handlers;
+mod namespaces;
+mod parsing_memory;
+pub(crate) mod placement_routing;
+mod policies;
+mod records;
+mod registers;
+mod relay;
+mod route_table;
+mod sessions;
+mod sets;
+mod siblings;
+mod socket;
+mod sso;
+mod tenants;
+mod traces;

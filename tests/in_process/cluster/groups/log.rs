@@ -1,0 +1,52 @@
+//! Tests of the size limits and the purging of a log that several partitions share.
+
+use std::time::Duration;
+
+use atoll_core::model::limits;
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use super::{
+    GROUP, assert_recovers, assert_value, purge_logs, region, region_with_short_logs, settle,
+    snapshots_received, start_stalled_snapshot, write, write_all,
+};
+
+/// Each proposal exceeds the size limit of a batch.
+///
+/// <https://github.com/redpanda-data/redpanda/issues/1503>
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_writes_of_maximum_size_do_not_block_the_group() {
+    let cluster = region(3).start().await;
+    for value in ["x".repeat(limits::VALUE_BYTES_MAX), "small".to_owned()] {
+        join_all(GROUP.partitions().map(|id| write(&cluster[0], id, &value))).await;
+        join_all(GROUP.partitions().map(|id| assert_value(&cluster, id, &value))).await;
+    }
+    cluster.converge().await;
+    cluster.stop().await;
+}
+
+/// <https://github.com/cockroachdb/cockroach/issues/8639>
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: scripts/test --full ignored"]
+async fn writes_during_a_slow_snapshot_do_not_cause_another_snapshot() {
+    let mut cluster = region_with_short_logs(3).start().await;
+    write_all(&cluster, "value").await;
+    settle(&cluster).await;
+    let stall = start_stalled_snapshot(&mut cluster).await;
+    // Exceed the log's entry limit, and span several of the once-per-second compactions.
+    let (started, mut rounds) = (Instant::now(), 0);
+    while rounds < 30 || started.elapsed() < Duration::from_secs(3) {
+        join_all(GROUP.partitions().map(|id| write(&cluster[0], id, "value"))).await;
+        rounds += 1;
+    }
+    drop(stall);
+    assert_recovers(&cluster, "value").await;
+    let received = snapshots_received(cluster.node("eu-3"));
+    assert!(
+        (1..=GROUP.partition_count() as u64).contains(&received),
+        "{received} snapshots"
+    );
+    // The completed snapshot must not keep pinning the log.
+    purge_logs(&cluster).await;
+    cluster.stop().await;
+}

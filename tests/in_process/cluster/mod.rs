@@ -1,0 +1,34 @@
+//! Tests of replication, membership and recovery.
+
+mod barriers;
+mod bootstrap;
+mod callbacks;
+mod departures;
+mod drop;
+mod elections;
+mod escrow;
+mod failover;
+mod forward;
+mod groups;
+mod hubs;
+mod hung_disk;
+mod partial;
+pub(crate) mod placed_features;
+mod placement_host;
+mod placement_operations;
+mod proxied_dependencies;
+mod purge;
+mod quarantine;
+mod quota;
+mod raft_restart;
+mod regions;
+mod restart;
+mod scrub;
+mod secondaries;
+mod sessions;
+mod space;
+mod stale_state;
+mod stolen_certificate;
+mod upgrades;
+mod visibility;
+mod workers;

@@ -1,0 +1,13 @@
+//! Tests of the storage and replication of object data.
+
+mod basics;
+mod buckets;
+mod default_scheme;
+mod durability;
+mod exposure;
+mod missing_objects;
+mod object_transfer;
+pub(crate) mod packs;
+mod restart;
+mod search;
+mod uploads;

@@ -1,0 +1,202 @@
+//! Tests of S3 client quirks that other object stores have mishandled.
+
+use std::time::SystemTime;
+
+use atoll_api::s3::headers::http_date;
+use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
+use atoll_core::model::limits;
+use s3s::dto::{Timestamp, TimestampFormat};
+
+use crate::harness::s3_client::{Client, UNSIGNED, assert_s3_error, form, presigned, texts};
+
+/// SHA-256 hashes of `hello` and of an empty body.
+const HASHES: [&str; 2] = [
+    "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824",
+    "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
+];
+
+#[tokio::test(start_paused = true)]
+async fn single_digit_days_and_non_date_expires_are_accepted() {
+    let client = Client::start().await;
+    for expires in ["Fri, 1 Sep 2028 01:01:01 GMT", "0"] {
+        let headers = [("expires", expires)];
+        let wrong = client.send_signed("PUT /photos/k", &headers, (HASHES[1], "hello"));
+        assert_s3_error(&wrong.await, 400, "XAmzContentSHA256Mismatch");
+        let put = client.send_signed("PUT /photos/k", &headers, (HASHES[0], "hello"));
+        put.await.expect(200);
+        let head = client.call("HEAD /photos/k").await.expect(200);
+        assert_eq!(head.header("expires"), expires);
+    }
+    let old = [("if-unmodified-since", "Thu, 1 Jan 1970 00:00:00 GMT")];
+    let old = client.send("GET /photos/k", &old, "").await;
+    assert_s3_error(&old, 412, "PreconditionFailed");
+    let target = "GET /photos/k?response-expires=Fri%2C%201%20Sep%202028%2001%3A01%3A01%20GMT";
+    let got = client.send_signed(target, &[], (UNSIGNED, "")).await.expect(200);
+    assert_eq!(got.header("expires"), "Fri, 01 Sep 2028 01:01:01 GMT");
+}
+
+#[tokio::test(start_paused = true)]
+async fn trailing_checksum_is_verified_despite_invalid_expires() {
+    let client = Client::start().await;
+    let headers = [
+        ("expires", "never"),
+        ("x-amz-decoded-content-length", "5"),
+        ("x-amz-trailer", "x-amz-checksum-crc32"),
+    ];
+    let hash = "STREAMING-UNSIGNED-PAYLOAD-TRAILER";
+    let put = async |sum: &str| {
+        let body = format!("5\r\nhello\r\n0\r\nx-amz-checksum-crc32:{sum}\r\n\r\n");
+        client.send_signed("PUT /photos/k", &headers, (hash, body)).await
+    };
+    assert_s3_error(&put("AAAAAA==").await, 400, "BadDigest");
+    assert_eq!(
+        put("NhCmhg==").await.expect(200).header("x-amz-checksum-crc32"),
+        "NhCmhg=="
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn xml_keys_support_whitespace_character_references_and_cdata() {
+    let client = Client::start().await;
+    for key in ["%20", "a", "a%26b", "%F0%9F%98%80"] {
+        client.put(&format!("PUT /photos/{key}"), "").await;
+    }
+    let names =
+        ["&#128512;", " ", "<![CDATA[a&b]]>"].map(|name| format!("<Object><Key>{name}</Key></Object>"));
+    let list = format!("<Delete>{}</Delete>", names.concat());
+    let target = "POST /photos?delete=";
+    let other = client.send_signed(target, &[], (HASHES[0], list.clone())).await;
+    assert_s3_error(&other, 400, "XAmzContentSHA256Mismatch");
+    let deleted = client
+        .send_signed(target, &[], (UNSIGNED, list))
+        .await
+        .expect(200);
+    assert_eq!(texts(&deleted, "Key"), ["😀", " ", "a&amp;b"]);
+    assert_eq!(texts(&client.call("GET /photos").await, "Key"), ["a"]);
+
+    // Each `&` expands to five bytes when escaped outside CDATA.
+    let name = "&".repeat(limits::S3_DOCUMENT_BYTES_MAX / 5);
+    let list = format!("<Delete><Object><Key><![CDATA[{name}]]></Key></Object></Delete>");
+    let long = client.send("POST /photos?delete", &[], list).await;
+    assert_s3_error(&long, 400, "EntityTooLarge");
+}
+
+#[tokio::test(start_paused = true)]
+async fn presigned_url_can_carry_metadata() {
+    let client = Client::start().await;
+    let (key, name) = ((ANONYMOUS_ID, ANONYMOUS_SECRET), "x-amz-meta-colour");
+    // The checksum is that of an empty body.
+    let target = format!("PUT /photos/k?x-amz-checksum-crc32=AAAAAA%3D%3D&{name}=dark%20blue");
+    let put = presigned(key, &target, SystemTime::now(), 60);
+    let sent = client.send(&put, &[(name, "red")], "hello").await;
+    sent.expect(200);
+    assert_eq!(client.call("HEAD /photos/k").await.header(name), "dark blue");
+    let other = client.send(&put.replace("dark", "light"), &[], "hello").await;
+    assert_s3_error(&other, 403, "SignatureDoesNotMatch");
+}
+
+#[tokio::test(start_paused = true)]
+async fn metadata_may_repeat_and_needs_valid_header_names() {
+    let client = Client::start().await;
+    let name = "x-amz-meta-test";
+    let twice = [(name, "a"), (name, "c")];
+    client.send("PUT /photos/k", &twice, "").await.expect(200);
+    assert_eq!(client.call("HEAD /photos/k").await.header(name), "a,c");
+    let headers = [("content-type", "multipart/form-data; boundary=x")];
+    let fields = [("key", "form"), ("x-amz-meta-original name", "a.txt")];
+    let sent = client
+        .send("POST /photos", &headers, form(&fields, "hello"))
+        .await;
+    assert_s3_error(&sent, 400, "InvalidArgument");
+}
+
+#[tokio::test(start_paused = true)]
+async fn download_resumes_only_if_the_object_is_unchanged() {
+    let client = Client::start().await;
+    let put = client.put("PUT /photos/k", "0123456789").await;
+    let range = ("range", "bytes=5-");
+    let head = client.call("HEAD /photos/k").await.expect(200);
+    for same in [put.header("etag"), head.header("last-modified")] {
+        let rest = client
+            .send("GET /photos/k", &[range, ("if-range", same)], "")
+            .await;
+        assert_eq!(rest.expect(206).body, "56789", "{same}");
+    }
+    client.put("PUT /photos/k", "abc").await;
+    for other in [put.header("etag"), "Tue, 01 Jan 2013 00:00:00 GMT"] {
+        let all = client
+            .send("GET /photos/k", &[range, ("if-range", other)], "")
+            .await;
+        assert_eq!(all.expect(200).body, "abc", "{other}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn last_modified_is_consistent_across_operations() {
+    let client = Client::start().await;
+    client.put("PUT /photos/k", "").await;
+    let source = [("x-amz-copy-source", "/photos/k")];
+    let copied = client.send("PUT /photos/copy", &source, "").await.expect(200);
+    let time = texts(&copied, "LastModified")[0];
+    assert!(time.ends_with(".000Z"), "{time}");
+    for query in ["", "list-type=2&", "versions&"] {
+        let listed = client.call(&format!("GET /photos?{query}prefix=copy")).await;
+        assert_eq!(texts(&listed, "LastModified"), [time], "{query}");
+    }
+    let head = client.call("HEAD /photos/copy").await.expect(200);
+    let time = Timestamp::parse(TimestampFormat::DateTime, time).unwrap();
+    assert_eq!(head.header("last-modified"), http_date(&time).unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn response_header_override_is_applied_or_rejected() {
+    let client = Client::start().await;
+    client.put("PUT /photos/k", "").await;
+    let get = async |name: &str| {
+        let target = format!("GET /photos/k?response-content-disposition={name}");
+        client.send_signed(&target, &[], (UNSIGNED, "")).await
+    };
+    let got = get("%C3%A9").await.expect(200);
+    assert_eq!(got.headers["content-disposition"].as_bytes(), b"\xe9");
+    assert_s3_error(&get("%E2%82%AC").await, 400, "InvalidArgument");
+    assert_s3_error(&get("a%0Ab").await, 400, "InvalidRequest");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_upload_that_expects_continue_closes_its_connection() {
+    let client = Client::start().await;
+    let (expect, empty) = (("expect", "100-continue"), ("content-length", "0"));
+    for (headers, expected) in [(&[expect, empty][..], "close"), (&[empty], "")] {
+        let put = client.send("PUT /photos/k", headers, "").await.expect(200);
+        assert_eq!(put.header("connection"), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_form_upload_returns_the_url_of_its_object() {
+    let client = Client::start().await;
+    let post = async |status: &str| {
+        let headers = [("content-type", "multipart/form-data; boundary=x")];
+        let body = form(&[("key", "up/a #1"), ("success_action_status", status)], "hello");
+        client.send("POST /photos", &headers, body).await
+    };
+    let url = "http://a:9/photos/up/a%20%231";
+    assert_eq!(post("204").await.expect(204).header("location"), url);
+    let created = post("201").await.expect(201);
+    assert_eq!(texts(&created, "Location"), [url]);
+    assert_eq!(texts(&created, "ETag"), [created.header("etag")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_bucket_can_be_created_with_tags() {
+    let client = Client::start().await;
+    let body = |count: usize| {
+        let tags = "<Tag><Key>team</Key><Value>web</Value></Tag>".repeat(count);
+        format!("<CreateBucketConfiguration><Tags>{tags}</Tags></CreateBucketConfiguration>")
+    };
+    assert_s3_error(&client.send("PUT /music", &[], body(2)).await, 400, "InvalidTag");
+    client.put("PUT /music", body(1)).await;
+    assert_eq!(texts(&client.call("GET /music?tagging").await, "Value"), ["web"]);
+    client.put("PUT /films", body(0)).await;
+    assert_s3_error(&client.call("GET /films?tagging").await, 404, "NoSuchTagSet");
+}

@@ -1,0 +1,397 @@
+//! Backups of clusters of real nodes. `scripts/ci/test-integrations` covers S3 targets and crashes.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use atoll_core::model::ids::Incarnation;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_runtime::env::clock::format_wall_time;
+use serde_json::{Value, json};
+use tempfile::{TempDir, tempdir};
+use tokio::time::sleep;
+
+use crate::harness::objects::content;
+use crate::harness::{ClusterNode, TestCluster, check, until, wait_until, write_all_types};
+
+pub(crate) const WRITER: &str = "region = 'us'\ninterval_ms = 3600000";
+pub(crate) const READER: &str = "read_only = true";
+const VERSIONING: &str = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+const SETTINGS: [(&str, &str); 3] = [
+    ("carts", r#"{"conflict_policy": "siblings", "quota_records": 1}"#),
+    (
+        "locks",
+        r#"{"home_region": "us", "default_consistency": "strong"}"#,
+    ),
+    ("orders", r#"{"home_region": "us", "mode": "home_writes"}"#),
+];
+
+pub(crate) fn table(target: &TempDir, options: &str) -> String {
+    format!(
+        "[[backup]]\nname = 'main'\ntarget = '{}'\n{options}",
+        target.path().display()
+    )
+}
+
+pub(crate) async fn finish(node: &ClusterNode, operation: &str) -> Value {
+    finish_in(node, "main", operation).await
+}
+
+pub(crate) async fn finish_in(node: &ClusterNode, backup: &str, operation: &str) -> Value {
+    let started = node
+        .api(&format!("POST /v1/cluster/backups/{backup}/{operation}"), &[], "")
+        .await;
+    let status = format!(
+        "GET /v1/cluster/backup-jobs/{}",
+        started.expect(202).json()["id"].as_str().unwrap()
+    );
+    wait_until("the job finishes", async || {
+        let job = node.api(&status, &[], "").await.expect(200).json();
+        check(job["state"] != "running", &job).map(|()| job)
+    })
+    .await
+}
+
+/// Runs a job that must succeed, and returns its row counts.
+pub(crate) async fn run(node: &ClusterNode, operation: &str) -> Value {
+    let mut job = finish(node, operation).await;
+    assert_eq!(job["state"], "succeeded", "{job}");
+    job["rows"].take()
+}
+
+pub(crate) async fn assert_fails(node: &ClusterNode, operation: &str, cause: &str) {
+    let job = finish(node, operation).await;
+    assert!(
+        job["state"] == "failed" && job["message"].as_str().unwrap().contains(cause),
+        "expected {cause:?}: {job}"
+    );
+}
+
+/// Returns a time that separates the earlier writes from the later ones.
+pub(crate) async fn restore_point(node: &ClusterNode) -> String {
+    sleep(Duration::from_millis(5)).await;
+    let time = format_wall_time(node.now());
+    sleep(Duration::from_millis(5)).await;
+    time
+}
+
+pub(crate) async fn put(node: &ClusterNode, key: &str, seed: &str) {
+    node.s3(&format!("PUT /photos/{key}"), &[], &content(seed, 200_000))
+        .await
+        .expect(200);
+}
+
+pub(crate) async fn has_object(node: &ClusterNode, key: &str, seed: &str) -> bool {
+    node.s3(&format!("GET /photos/{key}"), &[], "").await.body == content(seed, 200_000)
+}
+
+/// Returns the files that hold the data of objects from [`put`].
+pub(crate) fn large_files(target: &TempDir) -> Vec<PathBuf> {
+    let list = |path| {
+        fs::read_dir(path)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.path())
+    };
+    let files = list(target.path().join("batches")).flat_map(list);
+    files
+        .filter(|path| fs::metadata(path).is_ok_and(|file| file.len() > 100_000))
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn whole_backup_is_restored_into_a_cluster_of_another_shape() {
+    let target = tempdir().unwrap();
+    let source = TestCluster::builder()
+        .region("us", 4)
+        .partitions(16)
+        .tables(&table(&target, WRITER));
+    let mut source = source.start_with_bucket().await;
+    source[0]
+        .s3("PUT /photos?versioning", &[], VERSIONING)
+        .await
+        .expect(200);
+    write_all_types(&source[0], "k", "in the snapshot").await;
+    put(&source[0], "k", "first").await;
+    source[0]
+        .write(
+            "PUT /v1/data/photos",
+            r#"{"search_index": true, "read_after_create": false}"#,
+        )
+        .await;
+    for (namespace, settings) in SETTINGS {
+        source[0]
+            .write(&format!("PUT /v1/data/{namespace}"), settings)
+            .await;
+        source[0]
+            .write(&format!("PUT /v1/data/{namespace}/registers/k"), namespace)
+            .await;
+    }
+    run(&source[1], "create?snapshot=true").await;
+    // Another node continues the backup.
+    let writer = source.leader_among(&[0, 1, 2, 3], SYSTEM_PARTITION).await;
+    source.stop_node(&source[writer].id.to_string()).await;
+    let node = &source[0];
+    write_all_types(node, "k", "in the log").await;
+    put(node, "k", "second").await;
+    let (expected, at) = (
+        [node.rows("shop").await, node.rows("photos").await],
+        restore_point(node).await,
+    );
+    write_all_types(node, "k", "too late").await;
+    put(node, "k", "third").await;
+    run(node, "create").await;
+    run(node, "verify").await;
+    let rejected = node
+        .api("POST /v1/cluster/backups/main/restore?all=true", &[], "")
+        .await;
+    rejected.problem_containing(409, "conflict", "empty cluster");
+    source.stop().await;
+
+    let clone = TestCluster::builder()
+        .region("ap", 1)
+        .region("sa", 1)
+        .partitions(2);
+    let clone = clone.tables(&table(&target, READER)).start().await;
+    run(&clone[0], &format!("restore?all=true&at={at}")).await;
+    for node in clone.nodes() {
+        assert_eq!([node.rows("shop").await, node.rows("photos").await], expected);
+        assert!(has_object(node, "k", "second").await);
+        let found = node
+            .api("GET /v1/data/photos/search?q=size=200000", &[], "")
+            .await;
+        assert_eq!(found.expect(200).json()["objects"][0]["key"], "k");
+        let bucket = node.api("GET /v1/data/photos", &[], "").await;
+        assert_eq!(bucket.json()["read_after_create"], false);
+        for (namespace, settings) in SETTINGS {
+            let read = node
+                .api(&format!("GET /v1/data/{namespace}/registers/k"), &[], "")
+                .await;
+            assert_eq!(read.expect(200).body, namespace);
+            let restored = node
+                .api(&format!("GET /v1/data/{namespace}"), &[], "")
+                .await
+                .json();
+            let expected: Value = serde_json::from_str(&settings.replace("us", "ap")).unwrap();
+            for (name, value) in expected.as_object().unwrap() {
+                assert_eq!(&restored[name], value, "{namespace}");
+            }
+        }
+    }
+    clone.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn live_restore_reverts_only_the_selected_data() {
+    let target = tempdir().unwrap();
+    let cluster = TestCluster::two_regions()
+        .tables(&table(&target, WRITER))
+        .start_with_bucket()
+        .await;
+    let eu = cluster.node("eu-2");
+    run(eu, "create").await;
+    eu.s3("PUT /photos?versioning", &[], VERSIONING).await.expect(200);
+    write_all_types(eu, "k", "good").await;
+    for key in ["deleted", "overwritten"] {
+        put(eu, key, "good").await;
+    }
+    let (expected, at) = (eu.rows("shop").await, restore_point(eu).await);
+    write_all_types(eu, "k", "bad").await;
+    write_all_types(eu, "extra", "bad").await;
+    eu.s3("DELETE /photos/deleted", &[], "").await.expect(204);
+    for key in ["extra", "overwritten"] {
+        put(eu, key, "bad").await;
+    }
+    eu.write("PUT /v1/data/shop2/registers/k", "untouched").await;
+
+    let (restore, mistaken) = (format!("restore?at={at}&namespace"), eu.rows("shop").await);
+    let planned = run(eu, &format!("{restore}=shop&dry_run=true")).await;
+    assert_eq!(planned, json!({"deleted": 6, "unchanged": 2, "written": 3}));
+    assert_fails(eu, &format!("{restore}=typo&into=shop"), "nothing was changed").await;
+    assert_fails(
+        eu,
+        "restore?at=1999-01-01T00:00:00Z&namespace=shop",
+        "nothing was changed",
+    )
+    .await;
+    assert_fails(eu, &format!("{restore}=photos&into=ab"), "nothing was changed").await;
+    run(eu, &format!("{restore}=shop&into=copy")).await;
+    assert_eq!(eu.rows("shop").await, mistaken);
+    assert_eq!(run(eu, &format!("{restore}=shop")).await, planned);
+    run(eu, &format!("{restore}=photos")).await;
+    cluster.converge().await;
+    for node in cluster.nodes() {
+        assert_eq!(
+            [&node.rows("shop").await, &node.rows("copy").await],
+            [&expected; 2]
+        );
+        assert_eq!(node.rows("shop2").await["register/k/"], "untouched");
+        assert!(has_object(node, "deleted", "good").await && has_object(node, "overwritten", "good").await);
+        node.s3("GET /photos/extra", &[], "").await.expect(404);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_restore_names_the_file_and_keeps_the_cluster_closed() {
+    let target = tempdir().unwrap();
+    let start = |options| {
+        TestCluster::builder()
+            .region("us", 1)
+            .tables(&table(&target, options))
+            .start()
+    };
+    let source = start(WRITER).await;
+    source.create_bucket().await;
+    put(&source[0], "k", "data").await;
+    run(&source[0], "create").await;
+    // Clusters of the same name differ only in their incarnations, which are in whole seconds.
+    let incarnation = source[0].replica_id().incarnation;
+    until(async || Incarnation::starting_at(source[0].now(), None) > incarnation).await;
+    source.stop().await;
+    let pack = large_files(&target).remove(0);
+    let intact = fs::read(&pack).unwrap();
+    let mut flipped = intact.clone();
+    flipped[1000] ^= 1;
+
+    // A new cluster with the old configuration must not overwrite the backup.
+    let clone = start(WRITER).await;
+    assert_fails(&clone[0], "create", "belongs to another cluster").await;
+    for (contents, cause) in [
+        (Some(&flipped[..]), "corrupt"),
+        (Some(&[][..]), "corrupt"),
+        (None, "missing"),
+    ] {
+        contents
+            .map_or_else(|| fs::remove_file(&pack), |bytes| fs::write(&pack, bytes))
+            .unwrap();
+        for operation in ["verify", "restore?all=true"] {
+            assert_fails(&clone[0], operation, &format!("{} is {cause}", pack.display())).await;
+        }
+        let read = clone[0].request("GET /v1/data/shop/registers/k", &[], "").await;
+        read.problem_containing(503, "unavailable", "restore");
+    }
+    fs::write(&pack, intact).unwrap();
+    run(&clone[0], "restore?all=true").await;
+    assert!(has_object(&clone[0], "k", "data").await);
+    clone.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prune_removes_only_the_data_that_no_restore_point_needs() {
+    let target = tempdir().unwrap();
+    let table = table(&target, &format!("{WRITER}\nretention_ms = 1000"));
+    let cluster = TestCluster::builder()
+        .region("us", 1)
+        .tables(&table)
+        .start_with_bucket()
+        .await;
+    let node = &cluster[0];
+    run(node, "create").await;
+    for key in ["kept", "deleted"] {
+        put(node, key, key).await;
+    }
+    let expired = restore_point(node).await;
+    run(node, "create").await;
+    node.s3("DELETE /photos/deleted", &[], "").await.expect(204);
+    run(node, "create?snapshot=true").await;
+    until(async || {
+        run(node, "prune").await;
+        let sizes = large_files(&target)
+            .into_iter()
+            .flat_map(fs::metadata)
+            .map(|file| file.len());
+        sizes.sum::<u64>() < 250_000
+    })
+    .await;
+    run(node, "verify").await;
+    assert_fails(
+        node,
+        &format!("restore?namespace=photos&at={expired}"),
+        "use a time from",
+    )
+    .await;
+    put(node, "kept", "mistake").await;
+    run(node, "restore?namespace=photos&force=true").await;
+    assert!(has_object(node, "kept", "kept").await);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dropped_namespace_is_restored_without_its_erased_keys() {
+    let target = tempdir().unwrap();
+    let cluster = TestCluster::builder()
+        .region("us", 1)
+        .tables(&table(&target, WRITER))
+        .start()
+        .await;
+    let node = &cluster[0];
+    run(node, "create").await;
+    write_all_types(node, "kept", "v").await;
+    let expected = node.rows("shop").await;
+    write_all_types(node, "erased", "v").await;
+    let at = restore_point(node).await;
+    node.write("POST /v1/cluster/erasures?namespace=shop&key=erased", "")
+        .await;
+    node.write("DELETE /v1/data/shop", "").await;
+    let rows = run(node, &format!("restore?namespace=shop&at={at}")).await;
+    assert_eq!(rows, json!({"skipped_erased": 5, "written": 5}));
+    assert_eq!(node.rows("shop").await, expected);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_target_gets_a_new_backup() {
+    let target = tempdir().unwrap();
+    let cluster = TestCluster::builder()
+        .region("us", 1)
+        .tables(&table(&target, WRITER))
+        .start_with_bucket()
+        .await;
+    let node = &cluster[0];
+    run(node, "create").await;
+    until(async || fs::remove_dir_all(target.path()).is_ok()).await;
+    put(node, "k", "good").await;
+    until(async || finish(node, "create").await["state"] == "succeeded").await;
+    run(node, "verify").await;
+    run(node, "restore?namespace=photos&into=copy").await;
+    assert_eq!(
+        node.s3("GET /copy/k", &[], "").await.body,
+        content("good", 200_000)
+    );
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn redaction_keeps_the_restore_points_of_other_keys() {
+    let target = tempdir().unwrap();
+    let cluster = TestCluster::builder()
+        .region("us", 1)
+        .tables(&table(&target, WRITER))
+        .start()
+        .await;
+    let node = &cluster[0];
+    run(node, "create").await;
+    write_all_types(node, "kept", "v").await;
+    let expected = node.rows("shop").await;
+    write_all_types(node, "erased", "v").await;
+    let at = restore_point(node).await;
+    write_all_types(node, "kept", "later").await;
+    let started = node
+        .api("POST /v1/cluster/erasures?namespace=shop&key=erased", &[], "")
+        .await;
+    let id = started.expect(202).json()["id"].take();
+    let request = format!("GET /v1/cluster/erasures/{}", id.as_str().unwrap());
+    wait_until("the erasure is complete", async || {
+        run(node, "create").await;
+        let status = node.api(&request, &[], "").await.json();
+        check(status["state"] == "complete", &status)
+    })
+    .await;
+    run(node, "verify").await;
+    node.write("DELETE /v1/data/shop", "").await;
+    run(node, &format!("restore?namespace=shop&at={at}")).await;
+    assert_eq!(node.rows("shop").await, expected);
+    cluster.stop().await;
+}

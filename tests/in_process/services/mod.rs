@@ -1,0 +1,10 @@
+//! Tests of backups, change data capture and redaction.
+
+pub(crate) mod backup;
+mod backup_claim;
+mod backup_placement;
+mod dns;
+mod feeds;
+mod redaction;
+mod restore;
+mod sinks;

@@ -108,7 +108,9 @@ fn build(
 
 #[divan::bench(args = [1, 64])]
 fn prepare_apply_and_seal(bencher: Bencher<'_, '_>, writes: u64) {
-    let (store, hasher, mut digest) = (MemoryStore::new(), RowHasher::default(), DigestTree::default());
+    let store = MemoryStore::new();
+    let hasher = RowHasher::default();
+    let mut digest = DigestTree::default();
     let all: Vec<Transaction> = (0..writes).map(put).collect();
     // Measure overwrites, which are more common and more expensive than inserts.
     let first = build(&store, &mut digest, &hasher, &all);
@@ -131,7 +133,9 @@ fn commit_decoding(bencher: Bencher<'_, '_>) {
 }
 
 fn sample_commit() -> atoll_core::model::records::change::Commit {
-    let (store, hasher, mut digest) = (MemoryStore::new(), RowHasher::default(), DigestTree::default());
+    let store = MemoryStore::new();
+    let hasher = RowHasher::default();
+    let mut digest = DigestTree::default();
     let mut built = build(&store, &mut digest, &hasher, &[put(1)]);
     let commit = built.entry.commits.pop();
     commit.expect("a write produces a commit").commit
@@ -139,8 +143,10 @@ fn sample_commit() -> atoll_core::model::records::change::Commit {
 
 #[divan::bench]
 fn update_row_digest(bencher: Bencher<'_, '_>) {
-    let (hasher, mut digest) = (RowHasher::default(), DigestTree::default());
-    let (before, after) = ([1; 320], [2; 320]);
+    let hasher = RowHasher::default();
+    let mut digest = DigestTree::default();
+    let before = [1; 320];
+    let after = [2; 320];
     let row = DigestUpdate {
         key: b"0123456789012345678901234567890123456789",
         before: Some(&before),
@@ -151,7 +157,8 @@ fn update_row_digest(bencher: Bencher<'_, '_>) {
 
 #[divan::bench]
 fn map_key_to_partition(bencher: Bencher<'_, '_>) {
-    let (namespace, key) = (namespace(), key(1));
+    let namespace = namespace();
+    let key = key(1);
     let count = PartitionCount::new(64).expect("a power of two");
     bencher.bench_local(|| partition_of(black_box(&namespace), black_box(&key), count));
 }
@@ -165,9 +172,7 @@ fn issue_timestamp(bencher: Bencher<'_, '_>) {
 
 #[divan::bench]
 fn compare_vectors(bencher: Bencher<'_, '_>) {
-    let (one, other) = (
-        vector(&["ap-south", "eu-west", "us-east"]),
-        vector(&["ap-south", "eu-west"]),
-    );
+    let one = vector(&["ap-south", "eu-west", "us-east"]);
+    let other = vector(&["ap-south", "eu-west"]);
     bencher.bench_local(|| black_box(&one).covers_all(black_box(&other)));
 }

@@ -110,10 +110,13 @@ impl Departure {
     /// Runs the workload through the departure and reports violations to the recorder. Returns the
     /// number of acknowledged writes.
     pub fn run(self, params: &RunParams, world: &mut World, chaos: &mut Chaos) -> usize {
-        let (rng, regions) = (Rng::new(params.seed, "departing region"), world.regions());
-        let (clients, winners) = (Arc::<Mutex<Clients>>::default(), Arc::<Mutex<Winners>>::default());
+        let rng = Rng::new(params.seed, "departing region");
+        let regions = world.regions();
+        let clients = Arc::<Mutex<Clients>>::default();
+        let winners = Arc::<Mutex<Winners>>::default();
         for id in 0..WRITERS {
-            let (gateway, rng) = (world.gateway(), Rng::new(params.seed, &format!("writer {id}")));
+            let gateway = world.gateway();
+            let rng = Rng::new(params.seed, &format!("writer {id}"));
             world.spawn_client(write_registers(
                 id,
                 gateway,
@@ -163,14 +166,16 @@ impl Departure {
 
     /// Repeats the operator's command until a remaining region lists the first region as removed.
     fn remove(self, params: &RunParams, world: &mut World, chaos: &mut Chaos, rng: &Rng) {
-        let (regions, started) = (world.regions(), world.now());
+        let regions = world.regions();
+        let started = world.now();
         let returns_early = rng.percent(40);
         let command = match self {
             Self::Decommission => "decommission",
             Self::Eviction if regions.len() == 2 => "evict?force=true",
             Self::Eviction => "evict",
         };
-        let (target, mut is_healed) = (format!("/v1/cluster/regions/{}/{command}", regions[0]), false);
+        let target = format!("/v1/cluster/regions/{}/{command}", regions[0]);
+        let mut is_healed = false;
         while world.now() - started < FAULT_DURATION + params.settle_time {
             let handles = remaining_sites(world)
                 .into_iter()
@@ -198,7 +203,9 @@ impl Departure {
                 let request = Request::post(&target)
                     .body(Body::empty())
                     .expect("the target is valid");
-                let (gateway, endpoint, delay) = (world.gateway(), *rng.pick(&regions[1..]), world.tick);
+                let gateway = world.gateway();
+                let endpoint = *rng.pick(&regions[1..]);
+                let delay = world.tick;
                 world.spawn_client(async move {
                     gateway.call(endpoint, request, delay, FAULT_DURATION).await;
                 });
@@ -218,7 +225,8 @@ impl Departure {
     /// Checks that only an eviction lost writes, and only writes that the departing region
     /// acknowledged without a global quorum.
     fn check_outcome(self, world: &World, clients: &Clients, winners: &Winners) {
-        let (recorder, regions) = (world.recorder(), world.regions());
+        let recorder = world.recorder();
+        let regions = world.regions();
         for region in &regions[1..] {
             let stored = stored_keys(world, &world.sites_of(*region));
             for write in clients.writes.iter().filter(|write| !stored.contains(&write.key)) {
@@ -268,8 +276,8 @@ fn check_settled(world: &World) -> Result<(), String> {
         let list = handles.peers.list();
         let changes = list
             .entry(&departed)
-            .and_then(|entry| entry.final_changes.as_ref());
-        let changes = changes.ok_or_else(|| format!("{site} still follows {list}"))?;
+            .and_then(|entry| entry.final_changes.as_ref())
+            .ok_or_else(|| format!("{site} still follows {list}"))?;
         for partition in handles.partitions.ids().filter(|id| handles.groups.holds(*id)) {
             let view = handles.partitions.view(partition);
             if let Some(late) = changes.first_beyond(departed, partition, &view.vector, None) {

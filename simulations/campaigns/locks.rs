@@ -136,9 +136,10 @@ impl Client {
                 continue;
             }
             let index = count - 1 - self.rng.index(count.min(RECENT));
-            match self.rng.percent(35) {
-                true => self.lock(index).await,
-                false => self.delete(index).await,
+            if self.rng.percent(35) {
+                self.lock(index).await
+            } else {
+                self.delete(index).await
             }
         }
     }
@@ -180,16 +181,18 @@ impl Client {
     }
 
     async fn lock(&self, index: usize) {
-        let ((key, id), retention) = (self.target(index), self.retention());
-        let (change, until) = match self.rng.percent(25) {
-            true => (LockChange::LegalHold(true), FOREVER),
-            false => (
+        let (key, id) = self.target(index);
+        let retention = self.retention();
+        let (change, until) = if self.rng.percent(25) {
+            (LockChange::LegalHold(true), FOREVER)
+        } else {
+            (
                 LockChange::Retention {
                     retention: Some(retention),
                     bypasses_governance: true,
                 },
                 retention.until,
-            ),
+            )
         };
         let action = write(&key, Precondition::Exists, Operation::LockObject { id, change });
         if matches!(call(&self.gateway, self.region, action).await, Ok(QueryResult::Written(result)) if result.outcome.is_ok())
@@ -201,7 +204,8 @@ impl Client {
     }
 
     async fn delete(&self, index: usize) {
-        let ((key, id), started) = (self.target(index), time::now());
+        let (key, id) = self.target(index);
+        let started = time::now();
         let removal = match version_from_id(&id).filter(|_| self.rng.percent(30)) {
             Some(timestamp) => Operation::ExpireVersion {
                 id,
@@ -241,7 +245,8 @@ async fn operate(
 ) {
     while time::now() < until {
         tokio::time::sleep(rng.around(5 * SECOND)).await;
-        let (region, is_drop) = (*rng.pick(&regions), rng.percent(25));
+        let region = *rng.pick(&regions);
+        let is_drop = rng.percent(25);
         let change = NamespaceChange {
             home_region: Some(Some(region)),
             is_forced: true,
@@ -347,7 +352,8 @@ fn check(
 
 /// Runs the workload and reports violations to the recorder. Returns the number of versions.
 pub fn run(params: &RunParams, world: &mut World, chaos: &mut Chaos) -> usize {
-    let (regions, observed) = (world.regions(), Arc::<Mutex<Observed>>::default());
+    let regions = world.regions();
+    let observed = Arc::<Mutex<Observed>>::default();
     run_for(world, 3 * SECOND);
     if create_bucket(world, regions[0]).is_none() {
         world
@@ -360,10 +366,8 @@ pub fn run(params: &RunParams, world: &mut World, chaos: &mut Chaos) -> usize {
     }
     let until = world.now() + params.duration;
     for (id, &region) in regions.iter().chain(&regions).enumerate() {
-        let (gateway, rng) = (
-            world.gateway(),
-            Rng::new(params.seed, &format!("lock client {id}")),
-        );
+        let gateway = world.gateway();
+        let rng = Rng::new(params.seed, &format!("lock client {id}"));
         world.spawn_client(
             Client {
                 gateway,

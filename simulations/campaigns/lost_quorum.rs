@@ -66,7 +66,8 @@ impl Disaster {
         let partitions: Vec<PartitionId> = world.partitions().ids().collect();
         let partition = *rng.pick(&partitions);
         let is_voter = |site: &Site| {
-            let (applied, member) = (world.applied(*site, partition), world.member(*site));
+            let applied = world.applied(*site, partition);
+            let member = world.member(*site);
             let voters = applied.map(|applied| applied.members.voters).unwrap_or_default();
             member.is_some_and(|member| voters.iter().any(|voters| voters.contains(&member.into())))
         };
@@ -133,7 +134,8 @@ impl Disaster {
         if self.rng.percent(50) {
             // By now, the connections to the lost nodes have timed out and delay no survey.
             run_for(world, Duration::from_secs(5));
-            let (gateway, request) = (world.gateway(), self.command(world));
+            let gateway = world.gateway();
+            let request = self.command(world);
             world.spawn_client(async move {
                 gateway
                     .call(region, request, Duration::ZERO, RESPONSE_TIMEOUT)

@@ -63,10 +63,8 @@ pub fn params(seed: u64) -> RunParams {
 }
 
 fn catalog(world: &World, site: Site) -> Vec<Pack> {
-    let (catalog, mut packs) = (
-        PackCatalog(world.machine(site).disk.contents()),
-        Vec::<Pack>::new(),
-    );
+    let catalog = PackCatalog(world.machine(site).disk.contents());
+    let mut packs = Vec::<Pack>::new();
     loop {
         match catalog.page(packs.last().map(|pack| pack.id)) {
             Ok(page) if !page.is_empty() => packs.extend(page),
@@ -105,7 +103,9 @@ struct Monitor {
 
 impl Monitor {
     fn observe(&mut self, world: &World) -> Result<(), String> {
-        let (region, recorder, mut present) = (self.region, world.recorder(), BTreeSet::new());
+        let region = self.region;
+        let recorder = world.recorder();
+        let mut present = BTreeSet::new();
         let mut packs: Vec<Pack> = world
             .sites_of(region)
             .into_iter()
@@ -208,7 +208,8 @@ fn check_settled(world: &World, region: RegionId) -> Result<(), String> {
 
 fn check_empty(world: &World, region: RegionId) -> Result<(), String> {
     for site in world.sites_of(region) {
-        let (packs, chunks) = (catalog(world, site), world.machine(site).disk.chunks().ids());
+        let packs = catalog(world, site);
+        let chunks = world.machine(site).disk.chunks().ids();
         if !packs.is_empty() || !chunks.is_empty() {
             return Err(format!(
                 "all objects are deleted, but {site} still has {packs:?} and {chunks:?}"

@@ -160,17 +160,20 @@ impl RegionOperator {
 
 fn request_addition(world: &World, endpoint: RegionId, region: RegionId) {
     let config = &world.machine(world.sites_of(region)[0]).cluster;
-    let nodes = config
+    let nodes: Vec<String> = config
         .region(&region)
         .expect("a node lists its region")
         .nodes()
-        .iter();
-    let nodes: Vec<String> = nodes.map(|node| format!("{}={}", node.id, node.quic)).collect();
+        .iter()
+        .map(|node| format!("{}={}", node.id, node.quic))
+        .collect();
     let target = format!("/v1/cluster/regions?region={region}&nodes={}", nodes.join(","));
     let request = Request::post(target)
         .body(Body::empty())
         .expect("the target is valid");
-    let (gateway, recorder, delay) = (world.gateway(), world.recorder().clone(), world.tick);
+    let gateway = world.gateway();
+    let recorder = world.recorder().clone();
+    let delay = world.tick;
     recorder.event(format_args!("command to {endpoint}: add region {region}"));
     world.spawn_client(async move {
         if let CallResult::Responded(response) = gateway.call(endpoint, request, delay, TIMEOUT).await {

@@ -151,7 +151,8 @@ pub async fn write_registers(
         } else {
             regions[0]
         };
-        let (key, is_global) = (format!("k{id}-{number}"), id % 3 == 1);
+        let key = format!("k{id}-{number}");
+        let is_global = id % 3 == 1;
         let request = Request::put(format!("/v1/data/{NAMESPACE}/registers/{key}"))
             .header(
                 "atoll-consistency",
@@ -211,8 +212,9 @@ pub fn stored_keys(world: &World, sites: &[Site]) -> BTreeSet<String> {
     let rows = sites
         .iter()
         .flat_map(|site| world.machine(*site).disk.all(Family::Rows));
-    let records = rows.filter_map(|(key, _)| Some(RowKey::decode(&key).ok()?.row.record));
-    let records = records.filter(|record| record.namespace.as_str() == NAMESPACE);
+    let records = rows
+        .filter_map(|(key, _)| Some(RowKey::decode(&key).ok()?.row.record))
+        .filter(|record| record.namespace.as_str() == NAMESPACE);
     records.map(|record| record.key.as_str().to_owned()).collect()
 }
 
@@ -252,10 +254,12 @@ impl Rollback {
         world: &mut World,
         (chaos, nodes): (&mut Chaos, &mut NodeOperator),
     ) -> Outcome {
-        let (rng, regions) = (Rng::new(params.seed, "restores"), world.regions());
+        let rng = Rng::new(params.seed, "restores");
+        let regions = world.regions();
         let clients = Arc::<Mutex<Clients>>::default();
         for id in 0..CLIENTS {
-            let (gateway, rng) = (world.gateway(), Rng::new(params.seed, &format!("writer {id}")));
+            let gateway = world.gateway();
+            let rng = Rng::new(params.seed, &format!("writer {id}"));
             world.spawn_client(write_registers(
                 id,
                 gateway,
@@ -264,9 +268,10 @@ impl Rollback {
                 Arc::clone(&clients),
             ));
         }
-        let mut outcome = match self.is_quorum_lost {
-            true => self.lose_quorum(params, world, regions[0]),
-            false => self.roll_back(params, world, nodes, &rng),
+        let mut outcome = if self.is_quorum_lost {
+            self.lose_quorum(params, world, regions[0])
+        } else {
+            self.roll_back(params, world, nodes, &rng)
         };
         let until = world.now() + Duration::from_secs(rng.between(6, 14));
         while world.now() < until {

@@ -101,11 +101,15 @@ async fn client(gateway: Gateway, recorder: Recorder, region: RegionId, number: 
 
 /// Runs the workload and reports violations to the recorder. Returns the number of increments.
 pub fn run(params: &RunParams, world: &mut World, chaos: &mut Chaos) -> usize {
-    let (regions, recorder) = (world.regions(), world.recorder().clone());
-    let (primary, secondary) = (regions[0], regions[regions.len() - 1]);
-    let (mut started, finished) = (0, Arc::new(AtomicUsize::new(0)));
+    let regions = world.regions();
+    let recorder = world.recorder().clone();
+    let primary = regions[0];
+    let secondary = regions[regions.len() - 1];
+    let mut started = 0;
+    let finished = Arc::new(AtomicUsize::new(0));
     for isolated in [None, Some(primary), None, Some(secondary), None] {
-        let (mut next, until) = (world.now(), world.now() + OUTAGE);
+        let mut next = world.now();
+        let until = world.now() + OUTAGE;
         chaos.separate(world, isolated.as_slice(), until);
         while world.now() < until {
             if world.now() >= next {
@@ -149,9 +153,10 @@ pub fn run(params: &RunParams, world: &mut World, chaos: &mut Chaos) -> usize {
         }
     }
     let result = call(world, secondary, increment(started));
-    match success(&result).is_some_and(|response| response.headers()["atoll-region"] == primary.as_str()) {
-        true => recorder.reached(HANDED_BACK),
-        false => recorder.report_violation(CHECKER, format!("a write after the outage returned {result:?}")),
+    if success(&result).is_some_and(|response| response.headers()["atoll-region"] == primary.as_str()) {
+        recorder.reached(HANDED_BACK)
+    } else {
+        recorder.report_violation(CHECKER, format!("a write after the outage returned {result:?}"))
     }
     started
 }

@@ -228,8 +228,10 @@ impl Sale {
 
     /// Runs the sale and reports violations to the recorder. Returns the number of tickets sold.
     pub fn run(self, params: &RunParams, world: &mut World, chaos: &mut Chaos) -> usize {
-        let (regions, sales) = (world.regions(), Arc::<Mutex<Sales>>::default());
-        let (shipped, lost) = (3, 40);
+        let regions = world.regions();
+        let sales = Arc::<Mutex<Sales>>::default();
+        let shipped = 3;
+        let lost = 40;
         if self == Self::Rollback {
             insist(world, regions[0], ("PUT", ""), &json!({"value": TICKETS}));
             roll_back(world, chaos, regions[0], (shipped, lost));
@@ -270,7 +272,8 @@ impl Sale {
             regions[1],
             request("GET", "/rights", None, &Value::Null),
         ));
-        let (sales, recorder) = (sales.lock(), world.recorder());
+        let sales = sales.lock();
+        let recorder = world.recorder();
         if sales.unavailable.is_some() {
             recorder.reached(UNAVAILABLE);
         }

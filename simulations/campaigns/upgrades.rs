@@ -151,9 +151,10 @@ impl UpgradeOperator {
 
     fn restart(&mut self, world: &mut World, site: Site, level: FeatureLevel) {
         world.install(site, level);
-        match self.rng.percent(50) && world.is_serving(site) {
-            true => world.stop(site),
-            false => world.crash(site, 0),
+        if self.rng.percent(50) && world.is_serving(site) {
+            world.stop(site)
+        } else {
+            world.crash(site, 0)
         }
         self.restarting.push(site);
     }
@@ -162,7 +163,8 @@ impl UpgradeOperator {
     pub fn unfinished(&self, world: &World) -> Option<String> {
         let mut sites = self.is_enabled.then(|| world.sites())?.into_iter();
         sites.find_map(|site| {
-            let (level, binary) = (stored_level(world, site), world.machine(site).supported_level);
+            let level = stored_level(world, site);
+            let binary = world.machine(site).supported_level;
             let is_done = level.active == NEW && binary == NEW && !self.restarting.contains(&site);
             (!is_done).then(|| format!("{site} has {level:?} and a binary for level {binary}"))
         })
@@ -176,7 +178,8 @@ fn stored_level(world: &World, site: Site) -> LevelState {
 
 /// Checks invariant 27, and that no log has a new format while an old binary could still start.
 fn check_disks(world: &World) {
-    let (recorder, sites) = (world.recorder(), world.sites());
+    let recorder = world.recorder();
+    let sites = world.sites();
     let downgradable = sites
         .iter()
         .find(|site| stored_level(world, **site).required == OLD);
@@ -186,7 +189,8 @@ fn check_disks(world: &World) {
             decode_commit(bytes).is_ok_and(|commit| EncodedCommit::new(commit, OLD).bytes == bytes)
         };
         let old_commits = log.iter().filter(|(_, bytes)| is_old(bytes)).count();
-        let (has_new_commit, is_active) = (old_commits < log.len(), stored_level(world, site).active == NEW);
+        let has_new_commit = old_commits < log.len();
+        let is_active = stored_level(world, site).active == NEW;
         if has_new_commit {
             recorder.reached(NEW_COMMIT);
         }
@@ -206,7 +210,9 @@ fn request_finalization(world: &World, Site { region, .. }: Site) {
     let request = Request::post("/v1/cluster/upgrade/finalize")
         .body(Body::empty())
         .expect("the target is valid");
-    let (gateway, recorder, delay) = (world.gateway(), world.recorder().clone(), world.tick);
+    let gateway = world.gateway();
+    let recorder = world.recorder().clone();
+    let delay = world.tick;
     world.spawn_client(async move {
         if let CallResult::Responded(response) = gateway.call(region, request, delay, TIMEOUT).await {
             let status = response.status();

@@ -84,8 +84,10 @@ fn check_batch(analysis: &Analysis<'_>, parts: &[Part<'_>], report: &mut Report)
             change_name(journal, *first)
         ));
     }
-    let commits = found.iter().map(|change| journal.change(*change).commit);
-    let commits: BTreeSet<CommitNumber> = commits.collect();
+    let commits: BTreeSet<CommitNumber> = found
+        .iter()
+        .map(|change| journal.change(*change).commit)
+        .collect();
     let name = OperationName(parts[0].operation);
     if commits.len() > 1 {
         report.add(format!(

@@ -20,7 +20,8 @@ pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     let mut logs: BTreeMap<(RegionId, PartitionId), Log> = BTreeMap::new();
     let mut originals: HashMap<(PartitionId, ReplicaId, Seq), &Logged> = HashMap::new();
     for logged in &analysis.evidence.logged {
-        let (name, commit) = (LoggedName(logged), &logged.commit);
+        let name = LoggedName(logged);
+        let commit = &logged.commit;
         let original = *originals
             .entry((logged.partition, commit.origin, commit.first_seq))
             .or_insert(logged);
@@ -49,7 +50,8 @@ struct Log {
 
 impl Log {
     fn append(&mut self, logged: &Logged, is_original: bool, report: &mut Report) {
-        let (name, commit) = (LoggedName(logged), &logged.commit);
+        let name = LoggedName(logged);
+        let commit = &logged.commit;
         if logged.index != LogIndex(0) {
             if logged.index != self.index.next() {
                 report.add(format!("{name} follows index {}", self.index));
@@ -72,7 +74,8 @@ impl Log {
     }
 
     fn check_order(&self, logged: &Logged, report: &mut Report) {
-        let (name, commit) = (LoggedName(logged), &logged.commit);
+        let name = LoggedName(logged);
+        let commit = &logged.commit;
         let applied = self.vector.get(&commit.origin);
         if commit.first_seq > applied + 1 {
             report.add(format!("{name} leaves a gap after seq {applied}"));
@@ -86,7 +89,9 @@ impl Log {
     }
 
     fn check_dependencies(&self, logged: &Logged, is_original: bool, report: &mut Report) {
-        let (name, commit, vector) = (LoggedName(logged), &logged.commit, &self.vector);
+        let name = LoggedName(logged);
+        let commit = &logged.commit;
+        let vector = &self.vector;
         let deps = &commit.deps;
         if deps.get(&commit.origin) > 0 {
             report.add(format!("{name} depends on its own replica: {deps:?}"));
@@ -119,7 +124,9 @@ impl fmt::Display for LoggedName<'_> {
             commit,
             ..
         } = self.0;
-        let (origin, first, last) = (commit.origin, commit.first_seq, commit.last_seq());
+        let origin = commit.origin;
+        let first = commit.first_seq;
+        let last = commit.last_seq();
         write!(
             f,
             "commit {origin}:{first}-{last} (partition {partition}, in {region} at index {index}, {at})"

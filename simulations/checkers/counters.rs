@@ -124,8 +124,9 @@ fn check_without_logs(evidence: &Evidence, report: &mut Report) {
         if record.record_type != RecordType::Counter {
             continue;
         }
-        let resets = operations.iter().copied();
-        let resets: Vec<&Operation> = resets
+        let resets: Vec<&Operation> = operations
+            .iter()
+            .copied()
             .filter(|other| matches!(other.action, Action::Reset))
             .collect();
         if is_settled {
@@ -178,7 +179,8 @@ struct Sums {
 
 impl Sums {
     fn new(operations: &[&Operation], classify: impl Fn(&Operation) -> Inclusion) -> Self {
-        let (mut certain, mut possible) = (0, Vec::new());
+        let mut certain = 0;
+        let mut possible = Vec::new();
         for add in operations.iter().filter(|add| add.may_have_happened()) {
             if let Action::Add { delta, .. } = add.action {
                 match classify(add) {

@@ -9,7 +9,8 @@ use super::report::Report;
 
 pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     for (region, final_region) in &analysis.evidence.final_states {
-        let (reported, scanned) = (&final_region.digests, &final_region.scanned_digests);
+        let reported = &final_region.digests;
+        let scanned = &final_region.scanned_digests;
         // Scanned digests are empty in black-box runs.
         if reported != scanned && !scanned.is_empty() {
             report.add(format!(

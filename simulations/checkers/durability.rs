@@ -171,13 +171,15 @@ fn check_replicated(
 type LosingVersionKey<'a> = (&'a RecordId, Option<&'a str>, Version);
 
 fn check_conflict_logs(analysis: &Analysis<'_>, report: &mut Report) {
-    let (journal, lost) = (&analysis.journal, lost_everywhere(&analysis.journal));
+    let journal = &analysis.journal;
+    let lost = lost_everywhere(&analysis.journal);
     // For resynced partitions, the source region resolved the conflicts and recorded them in its
     // own conflict log.
     let logged = analysis.evidence.logged.iter();
-    let resynced = logged.filter(|logged| logged.index == LogIndex(0));
-    let resynced: HashSet<(RegionId, PartitionId)> =
-        resynced.map(|logged| (logged.region, logged.partition)).collect();
+    let resynced: HashSet<(RegionId, PartitionId)> = logged
+        .filter(|logged| logged.index == LogIndex(0))
+        .map(|logged| (logged.region, logged.partition))
+        .collect();
     for (region, final_region) in analysis.settled_regions() {
         let mut conflict_log: HashMap<LosingVersionKey<'_>, Option<&Bytes>> = HashMap::new();
         for entry in &final_region.conflict_log {

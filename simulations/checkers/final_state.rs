@@ -80,7 +80,8 @@ impl<'a> Expected<'a> {
                 ));
                 continue;
             };
-            let (held, wanted) = (row_content(&row), self.row_content(number));
+            let held = row_content(&row);
+            let wanted = self.row_content(number);
             if held != wanted {
                 report.add(format!(
                     "final state in {region} has the wrong content for {id:?}: {held:?}; \
@@ -106,8 +107,8 @@ impl<'a> Expected<'a> {
             listed += 1;
             let held = final_region
                 .names
-                .get(NameKey::encode_for(id, &wanted).as_slice());
-            let held = held.map(|bytes| decode_summary(bytes));
+                .get(NameKey::encode_for(id, &wanted).as_slice())
+                .map(|bytes| decode_summary(bytes));
             if held != Some(Ok(wanted.clone())) {
                 report.add(format!(
                     "final index in {region} lists {} as {held:?}; expected the summary {wanted:?}",
@@ -126,7 +127,8 @@ impl<'a> Expected<'a> {
     fn check_reads(&self, region: RegionId, final_region: &FinalRegion, report: &mut Report) {
         let journal = self.journal;
         for (id, observed) in &final_region.reads {
-            let (name, expectation) = (RecordName(id), Expectation::from_observed(observed));
+            let name = RecordName(id);
+            let expectation = Expectation::from_observed(observed);
             let Some(number) = journal.record_number(id) else {
                 if !expectation.is_empty() {
                     report.add(format!(
@@ -144,7 +146,8 @@ impl<'a> Expected<'a> {
             for row in &journal.record(number).rows {
                 let facts = journal.row(*row);
                 if !expectation.matches_row(journal, facts, Some(&self.states[row.0])) {
-                    let (part, wanted) = (facts.sub_key.unwrap_or_default(), self.row_content(*row));
+                    let part = facts.sub_key.unwrap_or_default();
+                    let wanted = self.row_content(*row);
                     report.add(format!(
                         "final read in {region} returned {observed:?} for {name} {part}; \
                          expected {wanted:?}"
@@ -283,8 +286,11 @@ impl<'a> Expected<'a> {
 fn row_content(row: &Row) -> RowContent<'_> {
     match row {
         Row::Register(row) => {
-            let versions = row.versions().iter().rev();
-            let versions = versions.map(|version| (version.dot, version.version(), version.content.as_ref()));
+            let versions = row
+                .versions()
+                .iter()
+                .rev()
+                .map(|version| (version.dot, version.version(), version.content.as_ref()));
             RowContent::Versions(versions.collect())
         }
         Row::Counter(row) => RowContent::Total(row.value()),

@@ -24,7 +24,8 @@ pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
 }
 
 fn check_history(history: &HealthHistory, report: &mut Report) {
-    let (region, stabilization_ms) = (history.region, history.stabilization_ms);
+    let region = history.region;
+    let stabilization_ms = history.stabilization_ms;
     let period_micros = Duration::from_millis(stabilization_ms).as_micros().max(1);
     let bound =
         JOIN_TRANSITIONS + TRANSITIONS_PER_PERIOD * (history.duration.as_micros() / period_micros + 1);
@@ -38,7 +39,8 @@ fn check_history(history: &HealthHistory, report: &mut Report) {
         ));
     }
     for pair in history.transitions.windows(2) {
-        let (entered, left) = (&pair[0], &pair[1]);
+        let entered = &pair[0];
+        let left = &pair[1];
         let stayed_ms = left.at.millis_since(entered.at);
         // For a quarantine, the stabilization period starts at the last rejected timestamp, which
         // may precede the transition.

@@ -89,7 +89,8 @@ impl OperationCheck<'_> {
         let window = self
             .window
             .map(|window| {
-                let (lower, upper) = (window.lower, window.upper);
+                let lower = window.lower;
+                let upper = window.upper;
                 format!(": {lower} commits of its partition were known to be visible, {upper} were durable")
             })
             .unwrap_or_default();
@@ -102,7 +103,8 @@ impl OperationCheck<'_> {
     fn check_position(&self, change: ChangeNumber) -> Option<String> {
         let journal = &self.analysis.journal;
         let region = self.operation.region;
-        let (log_position, window) = (journal.log_position(region, change)?, self.window?);
+        let log_position = journal.log_position(region, change)?;
+        let window = self.window?;
         let durable_at = journal.logged_at(region, change)?;
         // A write may become durable at the same instant it is sent.
         if durable_at < self.operation.started {
@@ -180,7 +182,8 @@ impl OperationCheck<'_> {
 
     /// Checks that a request's removals took effect before its additions.
     fn check_removals(&self, last: ChangeNumber) -> Option<String> {
-        let (journal, window) = (&self.analysis.journal, self.window?);
+        let journal = &self.analysis.journal;
+        let window = self.window?;
         let log_position = journal.log_position(self.operation.region, last)?;
         let additions = match &self.operation.action {
             Action::ChangeMembers { add, .. } => add.len(),
@@ -210,8 +213,9 @@ impl OperationCheck<'_> {
         let row = self.precondition_row(window);
         let initial = row.and_then(|row| replay.at(row, window.lower));
         let steps = row.map_or(&[][..], |row| replay.steps(row)).iter();
-        let later = steps.filter(|step| is_within(step.log_position, window));
-        let later = later.map(|step| self.precondition_state(Some(&step.state)));
+        let later = steps
+            .filter(|step| is_within(step.log_position, window))
+            .map(|step| self.precondition_state(Some(&step.state)));
         std::iter::once(self.precondition_state(initial))
             .chain(later)
             .collect()
@@ -258,7 +262,8 @@ impl OperationCheck<'_> {
     }
 
     fn check_noop_removal(&self) -> Option<String> {
-        let (window, replay) = (self.window?, self.replay?);
+        let window = self.window?;
+        let replay = self.replay?;
         let always_present = |part: &&String| {
             let Some(row) = self.analysis.journal.part(window.record, part) else {
                 return false;

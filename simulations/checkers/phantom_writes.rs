@@ -61,8 +61,9 @@ impl<'a> ChangeSignature<'a> {
                 adds.chain(removals).collect()
             }
             Action::ChangeFields { set, remove } => {
-                let sets = set.iter();
-                let sets = sets.map(|(field, value)| Self::SetField(field, value.as_bytes()));
+                let sets = set
+                    .iter()
+                    .map(|(field, value)| Self::SetField(field, value.as_bytes()));
                 let removals = remove.iter().map(|field| Self::RemoveField(field));
                 sets.chain(removals).collect()
             }
@@ -80,11 +81,13 @@ fn write_target<'a>(homed: &HashSet<&RecordId>, record: &'a RecordId, region: Re
 }
 
 fn check_logs(analysis: &Analysis<'_>, report: &mut Report) {
-    let (journal, operations) = (&analysis.journal, &analysis.evidence.operations);
-    let homed = operations
+    let journal = &analysis.journal;
+    let operations = &analysis.evidence.operations;
+    let homed: HashSet<&RecordId> = operations
         .iter()
-        .filter(|operation| operation.guarantee == Guarantee::Home);
-    let homed: HashSet<&RecordId> = homed.map(|operation| &operation.record).collect();
+        .filter(|operation| operation.guarantee == Guarantee::Home)
+        .map(|operation| &operation.record)
+        .collect();
     // Start times of the requests for each change, earliest first.
     let mut requested: HashMap<(WriteTarget<'_>, ChangeSignature<'_>), Vec<Moment>> = HashMap::new();
     for operation in operations

@@ -17,10 +17,10 @@ pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     let journal = &analysis.journal;
     for row in journal.rows() {
         let changes = &journal.row(row).changes;
-        let by_dot = changes
+        let by_dot: HashMap<Dot, ChangeNumber> = changes
             .iter()
-            .map(|change| (journal.change(*change).dot, *change));
-        let by_dot: HashMap<Dot, ChangeNumber> = by_dot.collect();
+            .map(|change| (journal.change(*change).dot, *change))
+            .collect();
         for change in changes.iter().copied() {
             let Delta::Purge(purge) = journal.change(change).delta else {
                 continue;

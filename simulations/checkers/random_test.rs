@@ -50,7 +50,8 @@ impl Script {
             3 => self.execute(&mut choices),
             4..=5 => self.end(&mut choices),
             6 => {
-                let (from, to) = (choices.index(REGIONS), choices.index(REGIONS));
+                let from = choices.index(REGIONS);
+                let to = choices.index(REGIONS);
                 let count = match choices.index(4) {
                     0 => usize::MAX,
                     count => count,

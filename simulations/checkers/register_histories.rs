@@ -66,7 +66,8 @@ fn single_region_history(mut operations: Vec<&Operation>) -> Option<(RegionId, V
 /// Returns the operations that constrain the search, and their search representation.
 fn attempts(operations: Vec<&Operation>) -> (Vec<&Operation>, Vec<Attempt>) {
     let values = Values::from_operations(&operations);
-    let (mut relevant, mut attempts) = (Vec::new(), Vec::new());
+    let mut relevant = Vec::new();
+    let mut attempts = Vec::new();
     let mut last_by_client: HashMap<ClientId, usize> = HashMap::new();
     for operation in operations {
         let Some(step) = values.step(operation) else {

@@ -93,10 +93,12 @@ impl fmt::Display for OperationName<'_> {
 
 /// Formats a change with its dot, version and record.
 pub(crate) fn change_name(journal: &Journal<'_>, change: ChangeNumber) -> String {
-    let (facts, record) = (journal.change(change), journal.record_of(change));
+    let facts = journal.change(change);
+    let record = journal.record_of(change);
     let part = journal.row(facts.row).sub_key;
     let part = part.map(|part| format!(" {part:?}")).unwrap_or_default();
-    let (dot, version) = (facts.dot, facts.version);
+    let dot = facts.dot;
+    let version = facts.version;
     format!(
         "change {dot:?} (version {version}) of {}{part}",
         RecordName(record.id)

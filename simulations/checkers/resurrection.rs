@@ -25,10 +25,10 @@ pub(crate) fn check(analysis: &Analysis<'_>, report: &mut Report) {
     }
     let journal = &analysis.journal;
     // For each row, the changes observed by its removals and writes.
-    let frontiers = journal
+    let frontiers: Vec<Frontier> = journal
         .rows()
-        .map(|row| Frontier::for_row(journal, row, supersedes_observed));
-    let frontiers: Vec<Frontier> = frontiers.collect();
+        .map(|row| Frontier::for_row(journal, row, supersedes_observed))
+        .collect();
     let is_removed = |change: ChangeNumber| frontiers[journal.change(change).row.0].covers(journal, change);
     check_rows(analysis, &is_removed, report);
     for (region, final_region) in analysis.settled_regions() {
@@ -94,8 +94,11 @@ fn resurrected_values(
     };
     // Considers every change to the row that wrote the value. For a set member, that is every add.
     let all_gone = |row: RowNumber, wrote: &dyn Fn(ChangeNumber) -> bool| {
-        let changes = journal.row(row).changes.iter().copied();
-        let mut changes = changes
+        let mut changes = journal
+            .row(row)
+            .changes
+            .iter()
+            .copied()
             .filter(|change| is_present(*change) && wrote(*change))
             .peekable();
         changes.peek().is_some() && changes.all(is_removed)

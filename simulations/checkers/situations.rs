@@ -72,8 +72,11 @@ impl Counts {
 
 fn count_outcomes(analysis: &Analysis<'_>, counts: &mut Counts) {
     let journal = &analysis.journal;
-    let written = journal.changes().filter_map(|change| content(journal, change));
-    let written: HashSet<&[u8]> = written.map(AsRef::as_ref).collect();
+    let written: HashSet<&[u8]> = journal
+        .changes()
+        .filter_map(|change| content(journal, change))
+        .map(AsRef::as_ref)
+        .collect();
     for (operation, effect, window) in analysis.operations() {
         let is_conditional = *operation.action.condition() != Condition::None;
         let is_non_register = is_conditional && operation.record.record_type != RecordType::Register;
@@ -144,7 +147,8 @@ fn count_conflicts(journal: &Journal<'_>, counts: &mut Counts) {
         for (position, later) in changes.iter().enumerate() {
             for earlier in changes[..position].iter().rev().take(NEIGHBORS_MAX) {
                 if journal.are_concurrent(*earlier, *later) {
-                    let (one, other) = (journal.change(*earlier).delta, journal.change(*later).delta);
+                    let one = journal.change(*earlier).delta;
+                    let other = journal.change(*later).delta;
                     if let Some(name) = conflict(one, other).or_else(|| conflict(other, one)) {
                         counts.add(name, 1);
                     }
@@ -220,8 +224,10 @@ fn is_reordered_elsewhere(journal: &Journal<'_>, before: CommitNumber, after: Co
 /// replica and arrived after the second was created. Had the second arrived first, it would have
 /// been held back.
 fn is_late_dependency(journal: &Journal<'_>, region: RegionId, pair: &[LogEntry]) -> bool {
-    let (cause, dependent) = (journal.commit(pair[0].commit), journal.commit(pair[1].commit));
-    let (cause_origin, dependent_origin) = (cause.commit.origin, dependent.commit.origin);
+    let cause = journal.commit(pair[0].commit);
+    let dependent = journal.commit(pair[1].commit);
+    let cause_origin = cause.commit.origin;
+    let dependent_origin = dependent.commit.origin;
     let is_remote = |facts: &CommitFacts<'_>| facts.commit.origin.region != region;
     is_remote(cause)
         && is_remote(dependent)

@@ -52,7 +52,8 @@ fn conflicts_are_counted_by_kind() {
         concurrent("map/a", set("0"), set("1"), set("2")),
         [("concurrent values of a field", 1), conflict_log]
     );
-    let (added, removed) = (members(&["m"], &[]), members(&[], &["m"]));
+    let added = members(&["m"], &[]);
+    let removed = members(&[], &["m"]);
     assert_eq!(
         concurrent("set/a", added.clone(), added, removed),
         [("member added against concurrent remove", 1)]

@@ -57,7 +57,8 @@ pub fn check_failures(world: &World) {
         }
         let failing = statuses(world, site, &handles, Registry::failing);
         for activity in failing.into_iter().filter(|activity| activity.critical) {
-            let (path, error) = (activity.path, activity.last_error.map(|error| error.message));
+            let path = activity.path;
+            let error = activity.last_error.map(|error| error.message);
             recorder.report_violation("actors", format!("{path} on {site} keeps failing: {error:?}"));
         }
     }
@@ -67,7 +68,8 @@ pub fn check_failures(world: &World) {
 pub fn check_restarted(world: &World) -> Result<(), String> {
     for (site, handles) in world.members_serving()? {
         for activity in statuses(world, site, &handles, Registry::snapshot) {
-            let (path, error) = (activity.path, activity.last_error);
+            let path = activity.path;
+            let error = activity.last_error;
             if activity.state == ActivityState::Restarting
                 && error.is_some_and(|error| error.message.contains(INJECTED_PANIC))
             {

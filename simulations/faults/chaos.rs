@@ -182,8 +182,10 @@ impl Chaos {
     fn crash_targets(&self, world: &World, site: Site) -> Vec<Site> {
         let mut targets = vec![site];
         if self.nodes > 1 && self.rng.percent(MULTI_NODE_CRASH_PERCENT) {
-            let others = world.sites_of(site.region).into_iter();
-            let others = others.filter(|other| *other != site && world.is_up(*other));
+            let others = world
+                .sites_of(site.region)
+                .into_iter()
+                .filter(|other| *other != site && world.is_up(*other));
             let more = usize::try_from(self.rng.between(1, self.nodes - 1)).unwrap_or(1);
             targets.extend(others.take(more));
         }
@@ -217,7 +219,8 @@ impl Chaos {
     }
 
     fn inject_disk_faults(&mut self, world: &World, site: Site, faults: &Faults) {
-        let (disk, recorder) = (&world.machine(site).disk, world.recorder());
+        let disk = &world.machine(site).disk;
+        let recorder = world.recorder();
         if self.should_inject(faults.stall) {
             let time = self.rng.around(Duration::from_millis(700));
             let millis = time.as_millis();
@@ -237,7 +240,8 @@ impl Chaos {
     }
 
     fn inject_network_faults(&mut self, world: &World, site: Site, peer: Site, faults: &Faults) {
-        let (fabric, recorder) = (world.fabric(), world.recorder());
+        let fabric = world.fabric();
+        let recorder = world.recorder();
         if self.should_inject(faults.cut) {
             recorder.reached("link cut in both directions");
             let directions = both_ways(self.links_to_cut(world, site, peer));
@@ -289,7 +293,8 @@ impl Chaos {
                 // Consume randomness only if this fault is enabled, so that other runs keep their
                 // random sequence.
                 if percent > 0 && self.rng.percent(percent) && !world.is_up(site) {
-                    let (is_in_digest, is_stuck) = (self.rng.percent(50), self.rng.percent(30));
+                    let is_in_digest = self.rng.percent(50);
+                    let is_stuck = self.rng.percent(30);
                     world.machine(site).disk.add_stray_row(is_in_digest, is_stuck);
                 }
                 world.boot(site);
@@ -321,7 +326,8 @@ impl Chaos {
             world.fabric().set_path(*from, *to, good);
         }
         for site in world.sites() {
-            let (machine, offset) = (world.machine(site), self.rng.error(self.clock_error_ms));
+            let machine = world.machine(site);
+            let offset = self.rng.error(self.clock_error_ms);
             machine.disk.set_full(false);
             machine.clock.set(offset.clamp(-100, 100), 0);
         }
@@ -385,7 +391,8 @@ fn command(world: &World, site: Site, peer: RegionId, verb: &'static str) {
         .recorder()
         .event(format_args!("requesting that {site} {verb} its link to {peer}"));
     world.spawn_client(async move {
-        let (delay, timeout) = (Duration::from_millis(5), Duration::from_secs(5));
+        let delay = Duration::from_millis(5);
+        let timeout = Duration::from_secs(5);
         let _ = gateway.call_one_of(&[site], request, delay, timeout).await;
     });
 }
@@ -396,10 +403,8 @@ fn command(world: &World, site: Site, peer: RegionId, verb: &'static str) {
 /// A higher count means that it either overreported or replaced rows that were never deliberately
 /// corrupted, which would mask the cause of a divergence.
 pub fn check_repairs(world: &World, site: Site, handles: &Handles) {
-    let (repaired, removed) = (
-        handles.scrub.progress().repaired,
-        world.machine(site).disk.stray_rows_removed(),
-    );
+    let repaired = handles.scrub.progress().repaired;
+    let removed = world.machine(site).disk.stray_rows_removed();
     if repaired > removed {
         let detail = format!("{site} reports {repaired} repairs, but only {removed} stray rows were removed");
         world.recorder().report_violation("repairs", detail);

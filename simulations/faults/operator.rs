@@ -117,7 +117,8 @@ impl Operator {
             self.pending_crash = Some((home, world.now() + CRASH_TIMEOUT));
         }
         let request = configure(&self.homed, "lww", Some(target), self.mode);
-        let (gateway, recorder) = (world.gateway(), world.recorder().clone());
+        let gateway = world.gateway();
+        let recorder = world.recorder().clone();
         recorder.event(format_args!(
             "command to {endpoint}: move the home region from {home} to {target}"
         ));

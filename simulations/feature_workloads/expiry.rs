@@ -87,7 +87,8 @@ pub fn check(params: &RunParams, world: &mut World) {
     for region in world.regions() {
         set_clocks(world, region, &rng);
     }
-    let (regions, tick) = (world.regions(), params.tick);
+    let regions = world.regions();
+    let tick = params.tick;
     let writer = *rng.pick(&regions);
     let result = run_client_task(world, RESPONSE_TIMEOUT * 4, move |gateway| async move {
         verify_expiry(&gateway, &regions, writer, tick).await

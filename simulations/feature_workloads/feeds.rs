@@ -145,7 +145,8 @@ impl Consumers {
             .into_iter()
             .filter(|_| params.has_feeds)
         {
-            let (mut consumer, regions) = (Consumer::new(namespace, world), world.regions());
+            let mut consumer = Consumer::new(namespace, world);
+            let regions = world.regions();
             // Resolved timestamps rely on the bound on clock drift.
             consumer.received = (params.faults.clock == 0).then(BTreeSet::new);
             let first = regions[0];
@@ -160,10 +161,8 @@ impl Consumers {
                 continue;
             };
             consumers.push((namespace, Arc::clone(&consumer)));
-            let (rng, until) = (
-                Rng::new(params.seed, &format!("feed of {namespace}")),
-                world.now() + params.duration,
-            );
+            let rng = Rng::new(params.seed, &format!("feed of {namespace}"));
+            let until = world.now() + params.duration;
             world.spawn_client(async move { consumer.lock().await.roam(&regions, rng, until).await });
         }
         Self(consumers)
@@ -179,7 +178,8 @@ impl Consumers {
                 replica.catch_up(region).await;
                 store.catch_up(region).await;
                 replica.rows.keys().chain(store.rows.keys()).find_map(|row| {
-                    let (actual, expected) = (replica.rows.get(row), store.rows.get(row));
+                    let actual = replica.rows.get(row);
+                    let expected = store.rows.get(row);
                     (actual != expected).then(|| format!("has {actual:?} for {row} instead of {expected:?}"))
                 })
             });

@@ -69,8 +69,10 @@ pub fn check(evidence: &Evidence) -> Vec<Violation> {
     let final_states = evidence.final_states.iter();
     for (region, final_region) in final_states.filter(|_| matches!(evidence.settled, Settled::After(_))) {
         for (key, (record, writes)) in &flags {
-            let row = final_region.rows.get(key.as_slice());
-            let row = row.map(|bytes| decode_row(RecordType::Flag, bytes));
+            let row = final_region
+                .rows
+                .get(key.as_slice())
+                .map(|bytes| decode_row(RecordType::Flag, bytes));
             let is_on = matches!(&row, Some(Ok(Row::Flag(row))) if row.is_enabled());
             if is_on != must_be_on(writes) {
                 violations.push(Violation {

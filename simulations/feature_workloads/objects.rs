@@ -150,9 +150,10 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, rng: Rng, tick: Dur
             _ => None,
         };
         if let (Some(written), Some(keeps_versions)) = (written, keeps_versions) {
-            let id = match keeps_versions {
-                true => version_id(written),
-                false => null_version(),
+            let id = if keeps_versions {
+                version_id(written)
+            } else {
+                null_version()
             };
             known.push(KnownVersion {
                 bucket: number,
@@ -169,7 +170,8 @@ pub async fn write(gateway: Gateway, regions: Vec<RegionId>, rng: Rng, tick: Dur
 
 /// Checks that all regions return the same listings.
 pub fn check(params: &RunParams, world: &mut World) {
-    let (regions, tick) = (world.regions(), params.tick);
+    let regions = world.regions();
+    let tick = params.tick;
     let result = run_client_task(world, RESPONSE_TIMEOUT * 4, move |gateway| async move {
         compare_listings(&gateway, &regions, tick).await
     });

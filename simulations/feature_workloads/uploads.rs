@@ -118,9 +118,10 @@ impl Uploader {
         while time::now() < until {
             tokio::time::sleep(self.rng.around(PAUSE)).await;
             let index = self.rng.index(OBJECTS);
-            let mut object = match index < objects.len() {
-                true => objects.swap_remove(index),
-                false => self.new_object(),
+            let mut object = if index < objects.len() {
+                objects.swap_remove(index)
+            } else {
+                self.new_object()
             };
             // An older object is more likely to be reported as replicated.
             if self.regions.len() > 1 && object.content.is_some() {
@@ -199,15 +200,17 @@ impl Uploader {
     /// Reads an object back from the writing region or from another region, which may return an
     /// older version.
     async fn read(&self, object: &ExpectedObject) {
-        let region = match self.rng.percent(50) {
-            true => object.region,
-            false => *self.rng.pick(&self.regions),
+        let region = if self.rng.percent(50) {
+            object.region
+        } else {
+            *self.rng.pick(&self.regions)
         };
         let get = request(Method::GET, &object.path, Bytes::new());
         let CallResult::Responded(response) = self.call(region, get).await else {
             return;
         };
-        let (path, body) = (&object.path, response.body());
+        let path = &object.path;
+        let body = response.body();
         if response.status().is_success() {
             exposure::check_status(&self.recorder, path, &response);
             if content_number(body).is_none() {

@@ -57,9 +57,11 @@ pub fn check_settled(world: &World) -> Result<(), String> {
             continue;
         }
         let plan = plan_of(world, site).ok_or_else(|| format!("{site} has not joined its region"))?;
-        let (layout, nodes) = (plan.layout(), plan.members().len());
+        let layout = plan.layout();
+        let nodes = plan.members().len();
         let needed = Layout::new(layout.partitions(), SplitLevel::for_nodes(nodes)).level();
-        let (running, stored) = (handles.groups.layout().level(), levels(world, site.region));
+        let running = handles.groups.layout().level();
+        let stored = levels(world, site.region);
         if running < needed || stored != BTreeSet::from([running]) {
             return Err(format!(
                 "{site} runs at {running:?} among {nodes} members, which have stored {stored:?}"
@@ -106,18 +108,20 @@ fn check_balanced(site: Site, table: &GroupTable, replicas: usize) -> Result<(),
     let groups = table.layout().groups().filter(|group| *group != REGION_GROUP);
     let led = groups.clone().filter(|group| table.leads(group.first)).count();
     let held = groups.filter(|group| table.holds(group.first)).count();
-    match (led, held) == (1, replicas) {
-        true => Ok(()),
-        false => Err(format!(
+    if (led, held) == (1, replicas) {
+        Ok(())
+    } else {
+        Err(format!(
             "{site} leads {led} data groups and holds {held}, expected 1 and {replicas}"
-        )),
+        ))
     }
 }
 
 /// Checks each member's final checkpoints, and that no key of a split group remains.
 pub fn check_stored(world: &World, region: RegionId) {
     for site in world.members_of(region) {
-        let (disk, layout) = (&world.machine(site).disk, world.layout(site));
+        let disk = &world.machine(site).disk;
+        let layout = world.layout(site);
         layout
             .groups()
             .for_each(|group| disk.audit().check_checkpoint(group));

@@ -16,7 +16,8 @@ pub fn first_unhealthy(world: &World) -> Option<String> {
     members.iter().find_map(|(site, handles)| {
         // Outside the node's runtime, the uptime of a worker would be measured in real time.
         let report = world.enter(*site, || handles.health_checker.check())?;
-        let (state, reasons) = (report.state.name(), report.reasons);
+        let state = report.state.name();
+        let reasons = report.reasons;
         (report.state != RegionState::Healthy)
             .then(|| format!("{site} is still {state} long after all faults were healed: {reasons:?}"))
     })
@@ -36,7 +37,8 @@ pub fn record_transitions(world: &World) {
         }
         let transitions = handles.health.transitions();
         for transition in transitions.iter().skip(seen) {
-            let (from, to) = (transition.from.name(), transition.to.name());
+            let from = transition.from.name();
+            let to = transition.to.name();
             let reasons = &transition.reasons;
             recorder.event(format_args!("{site} changed from {from} to {to}: {reasons:?}"));
             recorder.reached(match transition.to {

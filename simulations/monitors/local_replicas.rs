@@ -126,7 +126,8 @@ fn combine_replicas(
         reads,
         ..FinalRegion::default()
     };
-    let (mut roots, mut conflict_log) = (Vec::new(), BTreeMap::new());
+    let mut roots = Vec::new();
+    let mut conflict_log = BTreeMap::new();
     for (partition, (_, mut replica)) in held {
         let mut take = |family| replica.families.remove(&family).unwrap_or_default();
         found.rows.extend(take(Family::Rows));
@@ -145,16 +146,18 @@ fn combine_replicas(
 }
 
 fn collect_node(world: &World, site: Site) -> Result<BTreeMap<PartitionId, ReplicaContents>, String> {
-    let (disk, count) = (&world.machine(site).disk, world.partitions());
+    let disk = &world.machine(site).disk;
+    let count = world.partitions();
     let handles = world.handles(site).ok_or("the node is not serving")?;
-    let replicas = count
+    let mut replicas: BTreeMap<PartitionId, ReplicaContents> = count
         .ids()
-        .map(|partition| (partition, ReplicaContents::default()));
-    let mut replicas: BTreeMap<PartitionId, ReplicaContents> = replicas.collect();
+        .map(|partition| (partition, ReplicaContents::default()))
+        .collect();
     for family in FAMILIES.into_iter().chain([Family::ConflictLog]) {
         for (key, value) in disk.all(family) {
-            let replica = replicas.get_mut(&partition_for_key(family, &key, count)?);
-            let replica = replica.ok_or("key belongs to an unknown partition")?;
+            let replica = replicas
+                .get_mut(&partition_for_key(family, &key, count)?)
+                .ok_or("key belongs to an unknown partition")?;
             if family != Family::ConflictLog {
                 replica.families.entry(family).or_default().insert(key, value);
                 continue;

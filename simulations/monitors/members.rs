@@ -64,9 +64,10 @@ impl DesiredMembership {
             return Some(reason);
         }
         let node_id = RaftNodeId::from(world.member(site)?);
-        match applied.members.nodes.contains_key(&node_id) {
-            true => (!is_held).then(|| "is not hosted yet".to_owned()),
-            false => Some("still exists although the node is not a member".to_owned()),
+        if applied.members.nodes.contains_key(&node_id) {
+            (!is_held).then(|| "is not hosted yet".to_owned())
+        } else {
+            Some("still exists although the node is not a member".to_owned())
         }
     }
 
@@ -90,16 +91,20 @@ impl DesiredMembership {
         // that retain their replicas.
         let may_be_in =
             |node: &RaftNodeId| voters.contains(node) || desired.get(node) == Some(&NodeRole::Drained);
-        let members_match = match REGION_GROUP.contains(partition) {
-            true => found.nodes == desired,
-            false => found.nodes.keys().all(may_be_in),
+        let members_match = if REGION_GROUP.contains(partition) {
+            found.nodes == desired
+        } else {
+            found.nodes.keys().all(may_be_in)
         };
         if !members_match {
             let nodes = &found.nodes;
             return Some(format!("has members {nodes:?}, expected {desired:?}"));
         }
-        let active = desired.iter().filter(|(_, role)| **role == NodeRole::Active);
-        let active: BTreeSet<RaftNodeId> = active.map(|(member, _)| *member).collect();
+        let active: BTreeSet<RaftNodeId> = desired
+            .iter()
+            .filter(|(_, role)| **role == NodeRole::Active)
+            .map(|(member, _)| *member)
+            .collect();
         let voters_match = voters.len() == self.replicas.min(desired.len())
             && (voters.is_subset(&active) || voters.is_superset(&active))
             && voters.iter().all(|voter| desired.contains_key(voter));
@@ -186,8 +191,9 @@ impl VoterWatch {
         }
         let regions = world.regions().into_iter();
         let machines = regions.flat_map(|region| world.machines_of(region));
-        let present = machines.filter_map(|site| Some((world.member(site)?, site)));
-        let present: BTreeMap<MemberId, Site> = present.collect();
+        let present: BTreeMap<MemberId, Site> = machines
+            .filter_map(|site| Some((world.member(site)?, site)))
+            .collect();
         for ((_, partition), (from, members)) in &self.latest {
             let voters = members.voters.iter().flatten().filter_map(RaftNodeId::member);
             // Skip voters whose disks were lost.

@@ -275,10 +275,8 @@ pub fn check_determinism(first: u64, campaign: Campaign, count: u64) -> bool {
     let mut passed = true;
     for seed in first..first + count {
         let params = campaign.params(seed);
-        let (first_run, rerun) = (
-            run(&params, None, Events::Traced),
-            run(&params, None, Events::Traced),
-        );
+        let first_run = run(&params, None, Events::Traced);
+        let rerun = run(&params, None, Events::Traced);
         if first_run.hash != rerun.hash {
             println!(
                 "seed {seed} produced different histories: {} and {}",
@@ -307,7 +305,8 @@ pub fn for_minutes(campaign: Campaign, minutes: u64) -> bool {
 
 /// Applies `work` to every item in parallel and returns the number of successes.
 pub fn on_all_cores<T>(items: impl Iterator<Item = T> + Send, work: impl Fn(T) -> bool + Sync) -> usize {
-    let (items, successes) = (Mutex::new(items), AtomicUsize::new(0));
+    let items = Mutex::new(items);
+    let successes = AtomicUsize::new(0);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         for _ in 0..threads {
@@ -333,7 +332,8 @@ pub fn seeds(seeds: Range<u64>, campaign: Campaign, time: Duration) -> bool {
         let mut tally = tally.lock();
         tally.add(&report);
         if tally.runs.is_multiple_of(50) {
-            let (runs, failed) = (tally.runs, tally.failed.len());
+            let runs = tally.runs;
+            let failed = tally.failed.len();
             println!("{runs} seeds, {} s, {failed} failed", started.elapsed().as_secs());
         }
         report.violations.is_empty()
@@ -405,7 +405,8 @@ pub fn show_failure(report: &Report) {
     for violation in report.violations.iter().take(10) {
         println!("--- {violation}");
     }
-    let (options, seed) = (&report.options, report.seed);
+    let options = &report.options;
+    let seed = report.seed;
     // A failed debug assertion does not reproduce in the optimized build.
     let build = if cfg!(debug_assertions) {
         " --unoptimized"

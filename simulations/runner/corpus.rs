@@ -421,7 +421,8 @@ pub fn check(only: Option<Mutation>, nodes: u64) -> bool {
             all.map(|bug| (bug, 1)).chain(multi_node).collect()
         }
     };
-    let (started, all) = (Instant::now(), bugs.len());
+    let started = Instant::now();
+    let all = bugs.len();
     let found = on_all_cores(bugs.into_iter(), |(bug, nodes)| detect(bug, nodes));
     let seconds = started.elapsed().as_secs();
     println!("{found} of {all} known bugs were found ({seconds} s)");

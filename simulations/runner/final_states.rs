@@ -24,12 +24,13 @@ pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalR
         let reads = run_client_task(world, timeout, move |gateway| {
             read_all(gateway, region, wanted, delay)
         });
-        let reads = reads.unwrap_or_else(|| Err(format!("final reads in {region} timed out")));
-        let reads = reads.unwrap_or_else(|detail| {
-            trace_progress(world, region);
-            world.recorder().report_violation("final_states", detail);
-            BTreeMap::new()
-        });
+        let reads = reads
+            .unwrap_or_else(|| Err(format!("final reads in {region} timed out")))
+            .unwrap_or_else(|detail| {
+                trace_progress(world, region);
+                world.recorder().report_violation("final_states", detail);
+                BTreeMap::new()
+            });
         check_home(world, region);
         check_removed(world, region);
         final_reads.push((region, reads));

@@ -347,9 +347,10 @@ impl RunParams {
             text.push_str(crate::campaigns::packs::STORAGE_OPTIONS);
         }
         for (number, nodes) in nodes.iter().enumerate() {
-            let name = match self.hubs == 0 && self.regions <= REGION_NAMES.len() as u64 {
-                true => REGION_NAMES[number].to_owned(),
-                false => hubs::region_name(number as u64),
+            let name = if self.hubs == 0 && self.regions <= REGION_NAMES.len() as u64 {
+                REGION_NAMES[number].to_owned()
+            } else {
+                hubs::region_name(number as u64)
             };
             let _ = write!(text, "\n[[region]]\nid = \"{name}\"\n");
             if self.has_secondary && number as u64 + 1 == self.regions {

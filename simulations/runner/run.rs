@@ -127,7 +127,8 @@ pub fn run(params: &RunParams, bug: Option<Mutation>, events: Events) -> Report 
         settled,
         ..record.evidence
     };
-    let (mut violations, mut situations) = (record.violations, record.situations);
+    let mut violations = record.violations;
+    let mut situations = record.situations;
     if let Some(outcome) = &outcome {
         outcome.check(&evidence, &mut violations, &mut situations);
     } else {
@@ -193,7 +194,8 @@ fn run_own_workload(params: &RunParams, world: &mut World, chaos: &mut Chaos) ->
 
 /// Stops all nodes, and returns the simulated time and the run's record.
 fn shut_down(world: World) -> (Duration, Record) {
-    let (simulated, recorder) = (world.now().elapsed(), world.recorder().clone());
+    let simulated = world.now().elapsed();
+    let recorder = world.recorder().clone();
     drop(world);
     for panic in PANICS.take() {
         recorder.report_violation("panics", panic);
@@ -372,16 +374,20 @@ fn safety_phase(
         world.spawn_client(client.run(until));
     }
     if params.expiring {
-        let (gateway, rng) = (world.gateway(), Rng::new(params.seed, "expiring records"));
+        let gateway = world.gateway();
+        let rng = Rng::new(params.seed, "expiring records");
         world.spawn_client(expiry::write(gateway, world.regions(), rng, params.tick, until));
     }
-    let (gateway, rng) = (world.gateway(), Rng::new(params.seed, "flags"));
+    let gateway = world.gateway();
+    let rng = Rng::new(params.seed, "flags");
     world.spawn_client(flags::write(gateway, world.regions(), rng, params.tick, until));
-    let (gateway, rng) = (world.gateway(), Rng::new(params.seed, "objects"));
+    let gateway = world.gateway();
+    let rng = Rng::new(params.seed, "objects");
     world.spawn_client(objects::write(gateway, world.regions(), rng, params.tick, until));
     let mut operator = Operator::new(params);
     let mut hub_outage = HubOutage::new(params, world);
-    let (mut voters, mut sampled_at) = (VoterWatch::default(), Moment::default());
+    let mut voters = VoterWatch::default();
+    let mut sampled_at = Moment::default();
     while world.now() < until {
         chaos.act(world);
         operator.act(world);
@@ -496,7 +502,8 @@ pub fn check_converged(world: &World) -> Result<(), String> {
 
 /// Samples the resources that must stay bounded.
 fn sample(params: &RunParams, world: &World) {
-    let (recorder, sites) = (world.recorder(), world.sites());
+    let recorder = world.recorder();
+    let sites = world.sites();
     // Compare the bytes in flight with the combined unacknowledged window of all node pairs. Count
     // at least one pair, because the last node may still have bytes in flight to a retired node.
     let pairs = (sites.len() * (sites.len() - 1)).max(1);
@@ -511,7 +518,9 @@ fn sample(params: &RunParams, world: &World) {
         };
         check_repairs(world, site, &handles);
         groups::sample_leaders(world, site, &handles);
-        let (mut held, mut held_max, mut logged) = (0, 0, 0);
+        let mut held = 0;
+        let mut held_max = 0;
+        let mut logged = 0;
         for partition in handles.partitions.ids() {
             held_max += limits::HELD_COMMITS_MAX;
             handles.partitions.read(partition, |view| {

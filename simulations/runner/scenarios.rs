@@ -550,9 +550,10 @@ pub fn run_one(name: &str, seed: Option<u64>, logs: Option<tracing::Level>, trac
     };
     let mut params = (scenario.params)();
     params.seed = seed.unwrap_or(params.seed);
-    match logs.is_some() || trace.is_some() {
-        true => replay_seed(&params, None, logs, trace),
-        false => run_scenario(scenario, &params),
+    if logs.is_some() || trace.is_some() {
+        replay_seed(&params, None, logs, trace)
+    } else {
+        run_scenario(scenario, &params)
     }
 }
 
@@ -567,11 +568,9 @@ fn run_scenario(scenario: &Scenario, params: &RunParams) -> bool {
         }
     }
     let outcome = if problems.is_empty() { "ok" } else { "FAILED" };
-    let (name, description, seconds) = (
-        scenario.name,
-        scenario.description,
-        started.elapsed().as_secs_f64(),
-    );
+    let name = scenario.name;
+    let description = scenario.description;
+    let seconds = started.elapsed().as_secs_f64();
     println!("{outcome:<6} {name}: {description} ({seconds:.1} s)");
     for problem in &problems {
         println!("       {problem}");

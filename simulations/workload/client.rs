@@ -154,9 +154,10 @@ impl Client {
         if record.namespace.as_str() == HOME_NAMESPACE {
             // If all writes go to the home region, their consistency level does not matter.
             let allows_any_level = self.workload.home_writes && first.is_write();
-            let level = match allows_any_level {
-                true => *self.rng.pick(&[Some("strong"), None, Some("eventual")]),
-                false => Some("strong"),
+            let level = if allows_any_level {
+                *self.rng.pick(&[Some("strong"), None, Some("eventual")])
+            } else {
+                Some("strong")
             };
             (level, Guarantee::Home)
         } else if !has_condition && self.rng.percent(self.workload.majority_percent) {

@@ -151,26 +151,29 @@ impl Client {
                 let context = state.contexts.remove(record);
                 let is_repeated =
                     self.workload.equal_values && context.is_some() && state.values.is_multiple_of(4);
-                let value = match is_repeated {
-                    true => Bytes::from_static(b"same"),
-                    false => value,
+                let value = if is_repeated {
+                    Bytes::from_static(b"same")
+                } else {
+                    value
                 };
                 put(value, Condition::None, context)
             }
             Kind::Condition | Kind::Strong => {
                 let condition = self.condition(state.tags.get(&name));
-                match is_delete {
-                    true => Action::Delete { condition },
-                    false => put(value, condition, None),
+                if is_delete {
+                    Action::Delete { condition }
+                } else {
+                    put(value, condition, None)
                 }
             }
             Kind::Counter if is_read => Action::Count,
             Kind::Counter if is_delete => Action::Reset,
             Kind::Counter => Action::Add {
                 delta: self.rng.error(10),
-                condition: match self.is_conditional() {
-                    true => self.condition(state.tags.get(&name)),
-                    false => Condition::None,
+                condition: if self.is_conditional() {
+                    self.condition(state.tags.get(&name))
+                } else {
+                    Condition::None
                 },
             },
             Kind::Set if is_read => self.set_read(),
@@ -221,7 +224,8 @@ impl Client {
     fn set_update(&self, is_delete: bool, record: &RecordId, state: &ClientState) -> Action {
         let is_conditional = self.is_conditional();
         let mut add = self.parts("e", 1, if is_conditional { 1 } else { 3 });
-        let (mut remove, mut condition) = (Vec::new(), Condition::None);
+        let mut remove = Vec::new();
+        let mut condition = Condition::None;
         if is_conditional {
             let name = (record.clone(), add.first().cloned());
             condition = self.condition(state.tags.get(&name));

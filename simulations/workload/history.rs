@@ -48,7 +48,8 @@ impl History {
         let mut state = self.state.lock();
         let id = u32::try_from(state.operations.len()).expect("the operation count fits in a u32");
         operation.id = OperationId(id);
-        let (record, action) = (&operation.record, &operation.action);
+        let record = &operation.record;
+        let action = &operation.action;
         self.recorder.event(format_args!(
             "client {} #{id} {}/{}/{} in {}: {action:?}",
             operation.client.0,

@@ -68,8 +68,10 @@ pub fn request(record: &RecordId, action: &Action, options: HeaderOptions<'_>) -
 
 /// Builds a batch request.
 pub fn batch(parts: &[(RecordId, Action)], options: HeaderOptions<'_>) -> Request<Body> {
-    let operations = parts.iter().map(|(record, action)| operation(record, action));
-    let operations: Vec<Value> = operations.collect();
+    let operations: Vec<Value> = parts
+        .iter()
+        .map(|(record, action)| operation(record, action))
+        .collect();
     let path = format!("/v1/data/{}/batch", parts[0].0.namespace);
     let body = json_body(&json!({ "operations": operations }));
     let request = with_headers(Request::post(path), options);
@@ -165,7 +167,8 @@ fn with_headers(mut request: Builder, options: HeaderOptions<'_>) -> Builder {
 }
 
 fn record_path(record: &RecordId) -> String {
-    let (namespace, family) = (&record.namespace, record.record_type.name());
+    let namespace = &record.namespace;
+    let family = record.record_type.name();
     format!("/v1/data/{namespace}/{family}s/{}", encoded(record.key.as_str()))
 }
 

@@ -166,9 +166,10 @@ fn total(counter: &Value) -> Result<Observed, String> {
 
 fn single_page(body: &[u8]) -> Result<Value, String> {
     let page = json(body)?;
-    match page["next"].is_null() {
-        true => Ok(page),
-        false => Err("expected a single page".to_owned()),
+    if page["next"].is_null() {
+        Ok(page)
+    } else {
+        Err("expected a single page".to_owned())
     }
 }
 
@@ -185,7 +186,8 @@ fn siblings(body: &Value) -> Result<Observed, String> {
 
 fn sibling(listed: &Value) -> Result<(Version, Bytes), String> {
     let version = text(&listed["version"])?.parse::<Version>();
-    let value = STANDARD.decode(text(&listed["value_base64"])?);
-    let value = value.map_err(|error| error.to_string())?;
+    let value = STANDARD
+        .decode(text(&listed["value_base64"])?)
+        .map_err(|error| error.to_string())?;
     Ok((version.map_err(|error| error.to_string())?, value.into()))
 }

@@ -186,10 +186,14 @@ impl Boot {
 
     /// Validates a new configuration in the same way as a real reload.
     fn can_reload(&self, cluster: &ClusterConfig) -> bool {
-        let members = stored_members(self.machine.disk.contents(), REGION_GROUP.first);
-        let members = members.map(|stored| stored.nodes).unwrap_or_default();
-        let members = members.keys().filter_map(|member| member.node());
-        let members: Vec<String> = members.map(|node| node.to_string()).collect();
+        let members = stored_members(self.machine.disk.contents(), REGION_GROUP.first)
+            .map(|stored| stored.nodes)
+            .unwrap_or_default();
+        let members: Vec<String> = members
+            .keys()
+            .filter_map(|member| member.node())
+            .map(|node| node.to_string())
+            .collect();
         let site = self.machine.site;
         let result = self
             .cluster()
@@ -241,7 +245,8 @@ impl Boot {
         };
         if self.machine.has_torn_tail {
             self.identity()?;
-            let (disk, now) = (self.machine.disk.as_ref(), self.clock().now());
+            let disk = self.machine.disk.as_ref();
+            let now = self.clock().now();
             bump_incarnation(disk, Path::new("simulated"), now, None).map_err(|error| error.to_string())?;
         }
         tokio::spawn(Arc::clone(committer).run());
@@ -256,7 +261,8 @@ impl Boot {
     }
 
     fn identity(&self) -> Result<Identity, String> {
-        let (site, cluster) = (self.machine.site, self.cluster());
+        let site = self.machine.site;
+        let cluster = self.cluster();
         let expected = ExpectedIdentity {
             cluster: cluster.cluster,
             region: site.region,
@@ -264,8 +270,8 @@ impl Boot {
             partitions: cluster.partitions,
             now: self.clock().now(),
         };
-        let identity = check_or_create(self.machine.disk.as_ref(), Path::new("simulated"), &expected);
-        let identity = identity.map_err(|error| error.to_string())?;
+        let identity = check_or_create(self.machine.disk.as_ref(), Path::new("simulated"), &expected)
+            .map_err(|error| error.to_string())?;
         // Emulates the format check of an earlier release.
         if identity.level().required > self.machine.supported_level {
             self.machine.fabric.recorder.reached(upgrades::LATE_DOWNGRADE);
@@ -280,7 +286,8 @@ impl Boot {
         supervisor: &Arc<Supervisor>,
         continuity: Arc<Continuity>,
     ) -> Result<Components, String> {
-        let (identity, cluster) = (self.identity()?, self.cluster());
+        let identity = self.identity()?;
+        let cluster = self.cluster();
         let committer: Arc<dyn Committer> = Arc::<SimCommitter>::clone(committer);
         let fence = CommitGate::new(committer);
         let placement = self.machine.placement.as_ref();
@@ -357,7 +364,8 @@ async fn serve(
             disconnected,
         } = arriving;
         pending_replies.lock().insert(number, reply);
-        let (server, pending_replies) = (Arc::clone(&server), Arc::clone(&pending_replies));
+        let server = Arc::clone(&server);
+        let pending_replies = Arc::clone(&pending_replies);
         tokio::spawn(async move {
             time::sleep_until(due).await;
             let handler = async {

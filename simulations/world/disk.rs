@@ -168,7 +168,8 @@ impl SimDisk {
             Some((key, row))
         });
         let Some((template, row)) = found else { return };
-        let (partition, mut id) = (template.partition, template.row);
+        let partition = template.partition;
+        let mut id = template.row;
         // Reuse the hash tag to stay in the same partition. Make the key unique to this node, so
         // that a majority never has the same stray row.
         let tag = hashed_part(id.record.key.as_str());
@@ -186,8 +187,12 @@ impl SimDisk {
             let hasher = RowHasher::default();
             let leaf = hasher.leaf(&key);
             let digest = DigestKey { partition, leaf }.encode();
-            let before = self.memory.get(Family::Meta, &digest).ok().flatten();
-            let before = before.map(|sum| decode_sum(&sum).expect("the stored digest is valid"));
+            let before = self
+                .memory
+                .get(Family::Meta, &digest)
+                .ok()
+                .flatten()
+                .map(|sum| decode_sum(&sum).expect("the stored digest is valid"));
             let sum = before.unwrap_or_default().0.wrapping_add(hasher.row(&key, row).0);
             set.put(Family::Meta, &digest, &encode_sum(DigestSum(sum)));
         }
@@ -213,7 +218,8 @@ impl SimDisk {
         };
         let all = || sets.iter().flat_map(WriteSet::iter);
         all().find(|(family, op)| matches!(op, Update::Delete { key } if is_stray(*family, key)))?;
-        let (mut state, mut set) = (self.state.lock(), WriteSet::new());
+        let mut state = self.state.lock();
+        let mut set = WriteSet::new();
         for (family, update) in all() {
             match update {
                 Update::Put { key, value } => set.put(family, key, value),
@@ -399,7 +405,8 @@ impl SimDisk {
             self.stall_until(time::now() + duration);
         }
         self.wait_while_stalled().await;
-        let (write, sync) = (self.rng.up_to(self.speed.write), self.rng.up_to(self.speed.sync));
+        let write = self.rng.up_to(self.speed.write);
+        let sync = self.rng.up_to(self.speed.sync);
         tokio::time::sleep(write).await;
         if durability == Durability::Synced {
             self.state.lock().unsynced = Some(sets.to_vec());

@@ -100,7 +100,8 @@ impl World {
     #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
     pub fn new(params: &RunParams, paths: &Paths, events: Events) -> Self {
         time::set_outside(Moment::default());
-        let (recorder, seed) = (Recorder::new(events), params.seed);
+        let recorder = Recorder::new(events);
+        let seed = params.seed;
         let cluster = Arc::new(params.cluster(&params.initial_nodes()));
         let rng = Rng::new(seed, "network");
         let fabric = Fabric::new(cluster.cluster, paths, rng, recorder.clone());
@@ -219,8 +220,10 @@ impl World {
     /// Returns the handles of every member. The error identifies the first member that is not
     /// serving.
     pub fn members_serving(&self) -> Result<Vec<(Site, Arc<Handles>)>, String> {
-        let members = self.sites().into_iter();
-        let members = members.filter(|site| self.membership(*site) == Membership::Member);
+        let members = self
+            .sites()
+            .into_iter()
+            .filter(|site| self.membership(*site) == Membership::Member);
         let serving = members.map(|site| {
             let handles = self.handles(site).map(|handles| (site, handles));
             handles.ok_or_else(|| format!("{site} is not serving"))
@@ -302,7 +305,8 @@ impl World {
         if node.frozen_until.is_none() {
             // Run for up to one tick until a write is in flight, since crashes between writes
             // rarely expose bugs.
-            let (end, mut until) = (self.now + self.tick, self.now);
+            let end = self.now + self.tick;
+            let mut until = self.now;
             while until < end && !node.machine.disk.is_writing() {
                 until = until + Duration::from_millis(1);
                 process.run_until(until);

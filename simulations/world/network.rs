@@ -108,8 +108,9 @@ pub struct Fabric {
 
 impl Fabric {
     pub fn new(cluster: ClusterName, paths: &Paths, rng: Rng, recorder: Recorder) -> Self {
-        let directions = paths.iter();
-        let directions = directions.map(|(ends, path)| (*ends, Arc::new(Mutex::new(*path))));
+        let directions = paths
+            .iter()
+            .map(|(ends, path)| (*ends, Arc::new(Mutex::new(*path))));
         Self {
             state: Arc::default(),
             directions: Arc::new(directions.collect()),
@@ -257,7 +258,8 @@ pub struct SimNetwork {
 #[async_trait]
 impl Network for SimNetwork {
     async fn dial(&self, target: &DialTarget) -> Result<Arc<dyn Connection>, LinkError> {
-        let (fabric, local) = (&self.fabric, self.site);
+        let fabric = &self.fabric;
+        let local = self.site;
         let mut peers = fabric.directions.keys().filter(|(from, _)| *from == local);
         let (_, peer) = *peers
             .find(|(_, to)| (to.region, to.node) == (target.region, target.node))

@@ -114,10 +114,8 @@ impl Process {
             entropy: Arc::new(rng.into_entropy()),
             status: Arc::clone(&status),
         };
-        let (pending_replies, had_torn_tail) = (
-            PendingReplies::default(),
-            std::mem::take(&mut machine.has_torn_tail),
-        );
+        let pending_replies = PendingReplies::default();
+        let had_torn_tail = std::mem::take(&mut machine.has_torn_tail);
         runtime.spawn(boot.run(incoming, Arc::clone(&pending_replies), stopping, reloads));
         Self {
             runtime,

@@ -37,7 +37,8 @@ pub fn partition_of_key(key: &[u8]) -> Option<PartitionId> {
 /// Returns the group that owns a key of the `raft` family, or `None` for a partition's key.
 pub fn group_of_key(key: &[u8]) -> Option<GroupId> {
     let id = key.strip_prefix(raft::all_groups().from.as_slice())?;
-    let (first, last) = (partition_of_key(id)?, partition_of_key(id.get(2..)?)?);
+    let first = partition_of_key(id)?;
+    let last = partition_of_key(id.get(2..)?)?;
     Some(GroupId { first, last })
 }
 
@@ -60,7 +61,8 @@ impl RaftAudit<'_> {
     /// Checks that each child group has its parent's vote, checkpoint and last log ID. Must be
     /// called before `commit`, the last step of a split, is written.
     pub fn check_split(&self, commit: &WriteSet) {
-        let (site, store) = (self.site, self.store);
+        let site = self.site;
+        let store = self.store;
         let level = commit.iter().find_map(|update| match update {
             (Family::Meta, Update::Put { key, value }) if key == meta::split_level() => {
                 decode_split_level(value).ok()
@@ -79,7 +81,8 @@ impl RaftAudit<'_> {
         };
         for child in Layout::new(from.partitions(), level).groups() {
             let parent = from.group_of(child.first);
-            let (found, expected) = (state(child), state(parent));
+            let found = state(child);
+            let expected = state(parent);
             if found != expected {
                 let detail = format!(
                     "on {site}, the vote, checkpoint and last log ID of group {child} are \
@@ -106,7 +109,8 @@ impl RaftAudit<'_> {
     /// Checks that each partition of `group` contains every entry through the checkpoint that any
     /// replica of the partition has applied.
     pub fn check_checkpoint(&self, group: GroupId) {
-        let (site, store) = (self.site, self.store);
+        let site = self.site;
+        let store = self.store;
         let Some(checkpoint) = read_checkpoint(store, group).expect(READABLE).last else {
             return;
         };

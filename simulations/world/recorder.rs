@@ -415,7 +415,8 @@ impl Recorder {
 
     /// Decodes a log entry and restores the dependencies that were pruned from it.
     fn decode_cached(&self, key: &[u8], bytes: &[u8]) -> Result<Arc<Commit>, DecodeError> {
-        let (hash, partition) = (blake3::hash(bytes), LogKey::decode(key)?.partition);
+        let hash = blake3::hash(bytes);
+        let partition = LogKey::decode(key)?.partition;
         let mut state = self.state.lock();
         if let Some(known) = state.commits.get(&hash) {
             return Ok(Arc::clone(known));
@@ -456,7 +457,8 @@ impl Recorder {
             Entry::Occupied(known) => known.get().clone(),
         };
         if known != *commit {
-            let (partition, index) = (key.partition, key.index.0);
+            let partition = key.partition;
+            let index = key.index.0;
             let detail = format!(
                 "{site} logged {partition}/{index}: {commit:?}, but {first} has {known:?} at \
                  that position"
@@ -496,8 +498,11 @@ impl Recorder {
             let mut state = self.state.lock();
             let vector = state.causal_closure(partition, &vector);
             let commit_id = |commit: &Commit| (commit.origin, commit.first_seq);
-            let all = state.evidence.logged.iter();
-            let all = all.filter(|logged| logged.partition == partition);
+            let all = state
+                .evidence
+                .logged
+                .iter()
+                .filter(|logged| logged.partition == partition);
             let local = all.clone().filter(|logged| logged.region == site.region);
             let mut known: BTreeSet<_> = local.map(|logged| commit_id(&logged.commit)).collect();
             let rewritten = state.rewritten.iter().filter(|(id, _)| *id == partition);
@@ -594,7 +599,8 @@ impl Recorder {
         except: Vec<PartitionId>,
         leads: Option<LeadershipClaim>,
     ) {
-        let (site, mut state) = (connection.0, self.state.lock());
+        let site = connection.0;
+        let mut state = self.state.lock();
         if let Some(leads) = leads {
             state.announced_leads.insert(connection, leads);
         }

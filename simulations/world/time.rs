@@ -87,7 +87,8 @@ pub struct SimClock(Mutex<Skew>);
 
 impl SimClock {
     fn read(&self) -> WallTime {
-        let (now, skew) = (now().elapsed(), *self.0.lock());
+        let now = now().elapsed();
+        let skew = *self.0.lock();
         let micros = |time: Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
         let drift = micros(now.saturating_sub(skew.since)).saturating_mul(skew.drift_ppm) / 1_000_000;
         let true_micros = EPOCH_SECONDS * 1_000_000 + micros(now).cast_unsigned();

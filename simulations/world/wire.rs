@@ -227,7 +227,8 @@ impl Wire {
             );
         }
         state.sent_bytes[side] += frame.len() as u64;
-        let (from, to) = (self.sites[side], self.sites[1 - side]);
+        let from = self.sites[side];
+        let to = self.sites[1 - side];
         !state.is_opaque
             && !state.proxied.contains(&stream)
             && self.fabric.recorder.record_frame(from, to, frame)
@@ -252,7 +253,8 @@ impl Wire {
         if self.lock().ends[side].has_crashed {
             return;
         }
-        let (now, other) = (time::now(), 1 - side);
+        let now = time::now();
+        let other = 1 - side;
         let (transit_time, _) = self.fabric.sample_transit(&self.towards[other], 100);
         let is_blocked = self.is_blocked_towards(other);
         {
@@ -365,7 +367,8 @@ impl Connection for Handle {
     }
 
     async fn accept_stream(&self) -> Result<Stream, LinkError> {
-        let (wire, side) = (&self.0.wire, self.0.side);
+        let wire = &self.0.wire;
+        let side = self.0.side;
         loop {
             self.0.check()?;
             let mut due = None;
@@ -425,7 +428,8 @@ impl Sender {
 
     /// Waits until the stream's flow control window has capacity for `bytes`.
     async fn wait_for_capacity(&self, bytes: usize) -> Result<(), LinkError> {
-        let (wire, side) = (&self.handle.wire, self.handle.side);
+        let wire = &self.handle.wire;
+        let side = self.handle.side;
         loop {
             self.handle.check()?;
             let changed = {
@@ -469,7 +473,8 @@ impl FrameSender for Sender {
         }
         self.wait_for_capacity(frame.len()).await?;
         let is_first = !std::mem::replace(&mut self.is_announced, true);
-        let (wire, side) = (&self.handle.wire, self.handle.side);
+        let wire = &self.handle.wire;
+        let side = self.handle.side;
         let other = 1 - side;
         let is_remote = wire.sites[side].region != wire.sites[other].region;
         if is_first && is_remote && matches!(Message::decode(&frame), Ok(Message::Proxy(_))) {
@@ -532,7 +537,8 @@ impl FrameReceiver for Receiver {
     }
 
     async fn receive(&mut self) -> Result<Option<Bytes>, LinkError> {
-        let (wire, side) = (&self.handle.wire, self.handle.side);
+        let wire = &self.handle.wire;
+        let side = self.handle.side;
         loop {
             self.handle.check()?;
             let is_blocked = wire.is_blocked_towards(side);

@@ -112,7 +112,8 @@ fn denial(
         let detail = "changing or dropping a tenant requires a cluster admin: ask one to make this change";
         return Problem::new(Code::Forbidden, detail);
     }
-    let (required, actual) = (required.name(), caller.grant.role.name());
+    let required = required.name();
+    let actual = caller.grant.role.name();
     let Some(id) = caller.principal.username() else {
         let hint = match headers.get(header::AUTHORIZATION) {
             Some(_) => {
@@ -220,7 +221,8 @@ pub fn check_policies(
         resource: Resource::Cluster,
         key: None,
     };
-    let (authorizer, identity) = (&security.authorizer, (caller.principal, Some(&caller.grant)));
+    let authorizer = &security.authorizer;
+    let identity = (caller.principal, Some(&caller.grant));
     let allowed = authorizer.evaluate(&PolicyBudget::default(), identity, &context, |requester| {
         authorizer.is_allowed(requester, &access_request)
     });
@@ -251,7 +253,8 @@ pub(super) fn reauthenticate(
     caller: &Caller,
     authorization: Option<&HeaderValue>,
 ) -> Result<Grant, Problem> {
-    let (access, now) = (&security.access, security.clock.now());
+    let access = &security.access;
+    let now = security.clock.now();
     let (_, secret) = authorization.and_then(bearer).unwrap_or_default();
     let grant = match (caller.principal, &caller.session) {
         (Principal::Key(_) | Principal::User(_), _) if !security.authorizer.can_validate_keys() => {
@@ -313,9 +316,10 @@ pub(super) fn verify_anonymous(security: &Security, headers: &HeaderMap) -> Resu
     let access = &security.access;
     let rules = &access.rules;
     let role = access.anonymous_role().ok_or_else(|| {
-        Problem::unauthenticated(match access.is_missing_auth_key() {
-            true => AUTH_KEY_MISSING.to_owned(),
-            false => format!("this request requires an access key: {CREDENTIALS_HINT}"),
+        Problem::unauthenticated(if access.is_missing_auth_key() {
+            AUTH_KEY_MISSING.to_owned()
+        } else {
+            format!("this request requires an access key: {CREDENTIALS_HINT}")
         })
     })?;
     check_proxy(rules.allowed_hosts.is_some(), headers)?;

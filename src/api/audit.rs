@@ -123,10 +123,8 @@ impl AuditedRequest {
             return None;
         }
         let address = head.extensions.get::<IpAddr>().copied();
-        let (principal, user) = (
-            identity.principal,
-            identity.session.as_deref().and_then(Session::user),
-        );
+        let principal = identity.principal;
+        let user = identity.session.as_deref().and_then(Session::user);
         let (caller, key_info) = match principal {
             Principal::Key(id) => (id.to_string(), security.access.name_of(id)),
             Principal::User(principal) => {
@@ -148,9 +146,13 @@ impl AuditedRequest {
             Principal::Operator => ThrottleClient::Authenticated(None, None),
             Principal::Anonymous | Principal::Store => ThrottleClient::Anonymous(address),
         };
-        let forwarded_for = head.headers.get_all("x-forwarded-for").iter();
-        let forwarded_for = forwarded_for.map(|line| String::from_utf8_lossy(line.as_bytes()));
-        let forwarded_for = forwarded_for.collect::<Vec<_>>().join(", ");
+        let forwarded_for = head
+            .headers
+            .get_all("x-forwarded-for")
+            .iter()
+            .map(|line| String::from_utf8_lossy(line.as_bytes()))
+            .collect::<Vec<_>>()
+            .join(", ");
         let call = AuditCall {
             who: caller,
             subject: user.map(|user| format!("{}:{}", user.provider, user.subject)),
@@ -205,17 +207,19 @@ impl AuditedRequest {
     /// 503 if the log cannot be written, or 429 if the tenant exceeds its rate limit for audited
     /// changes. In both cases the request must not be executed.
     pub async fn begin(&mut self, security: &Security, parameters: &[(&str, &str)]) -> Result<(), Problem> {
-        let parameters = parameters.iter();
-        let parameters = parameters.map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+        let parameters = parameters
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         self.call.parameters = parameters.collect();
         self.withheld.redact(&mut self.call);
         if let Some(tenant) = &self.tenant
             && let Err(rejection) = security.rate_limiter.count_audited(tenant, self.is_change)
         {
-            return match self.is_change {
-                true => Err(access::too_many_requests(rejection)),
+            return if self.is_change {
+                Err(access::too_many_requests(rejection))
+            } else {
                 // Reads still execute, but their log lines are throttled like rejections.
-                false => Ok(()),
+                Ok(())
             };
         }
         if self.is_change {
@@ -305,7 +309,8 @@ impl AuditedRequest {
         if let Some(id) = created {
             self.call.resource = id.to_string();
         }
-        let (now, status) = (security.clock.now(), status.as_u16());
+        let now = security.clock.now();
+        let status = status.as_u16();
         match (self.is_admitted, self.is_change) {
             (true, true) => self.log.record_outcome(now, self.call, status).await,
             (true, false) => self.log.record_optional(now, self.call, status),
@@ -379,7 +384,9 @@ impl<'a> AuditTrail<'a> {
     }
 
     fn describe(&self, is_security_event: bool) -> Option<Box<AuditedRequest>> {
-        let (security, route, parts) = (self.security, self.route.as_ref()?, self.parts);
+        let security = self.security;
+        let route = self.route.as_ref()?;
+        let parts = self.parts;
         let role = match route.endpoint.path {
             // Dashboards poll these endpoints, so they are logged like data requests.
             "/v1/cluster/status" | "/v1/cluster/digest" if !is_security_event => Role::Reader,
@@ -413,9 +420,10 @@ impl<'a> AuditTrail<'a> {
 
 impl Drop for AuditTrail<'_> {
     fn drop(&mut self) {
-        let audited = match self.is_authenticating {
-            true => self.describe(true),
-            false => self.audited.take(),
+        let audited = if self.is_authenticating {
+            self.describe(true)
+        } else {
+            self.audited.take()
         };
         if let Some(audited) = audited {
             audited.disconnected(self.security);
@@ -455,11 +463,15 @@ fn describe_call(
 /// with slashes. An invalid access key ID is redacted because it may be a secret pasted by mistake.
 fn resource(route: &RouteMatch<'_>) -> String {
     let is_key_path = route.endpoint.path.starts_with("/v1/cluster/keys/");
-    let names = route.params.iter().take(route.endpoint.param_count).copied();
-    let names = names.map(|name| match path::decode(name) {
-        Ok(id) if is_key_path && AccessKeyId::parse(&id).is_none() => "?".to_owned(),
-        Ok(name) => name.replace('%', "%25").replace('/', "%2F"),
-        Err(_) => "?".to_owned(),
-    });
+    let names = route
+        .params
+        .iter()
+        .take(route.endpoint.param_count)
+        .copied()
+        .map(|name| match path::decode(name) {
+            Ok(id) if is_key_path && AccessKeyId::parse(&id).is_none() => "?".to_owned(),
+            Ok(name) => name.replace('%', "%25").replace('/', "%2F"),
+            Err(_) => "?".to_owned(),
+        });
     names.collect::<Vec<_>>().join("/")
 }

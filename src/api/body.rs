@@ -60,9 +60,10 @@ impl RequestBody {
 
     /// Removes the unread part of the body, so that another engine can read it.
     pub fn take(&mut self) -> Body {
-        match std::mem::replace(&mut self.finished, true) {
-            true => Body::empty(),
-            false => std::mem::take(&mut self.stream),
+        if std::mem::replace(&mut self.finished, true) {
+            Body::empty()
+        } else {
+            std::mem::take(&mut self.stream)
         }
     }
 
@@ -214,7 +215,8 @@ fn too_slow(label: &str, bytes: u64, waited: Duration) -> Problem {
 /// 400 with the line and column of the error.
 pub fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
     serde_json::from_slice(body).map_err(|error| {
-        let (line, column) = (error.line(), error.column());
+        let line = error.line();
+        let column = error.column();
         let problem = Problem::invalid(format!("invalid JSON body: {}", parsing::excerpt(&error)));
         problem.with("line", line.into()).with("column", column.into())
     })

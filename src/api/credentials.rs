@@ -76,7 +76,8 @@ impl Verified {
     /// Returns a session's current permissions, or `None` if the session has expired or was revoked,
     /// or its parent is no longer valid.
     pub(super) fn session(security: &Security, session: &Arc<Session>) -> Option<Self> {
-        let (access, now) = (&security.access, security.clock.now());
+        let access = &security.access;
+        let now = security.clock.now();
         let (grant, limit) = match &session.parent {
             _ if session.until <= now => return None,
             Parent::Key { id, .. } => {

@@ -63,7 +63,8 @@ pub async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Response<
     let started = Instant::now();
     let (parts, stream) = request.into_parts();
     let mut body = RequestBody::new(stream, api.settings.body_timeout);
-    let (verb, level) = (Verb::from_method(&parts.method), OnceLock::new());
+    let verb = Verb::from_method(&parts.method);
+    let level = OnceLock::new();
     let route = routes::find(verb, parts.uri.path());
     let trace = api.tracer.start(traces::from_headers(&parts.headers));
     let routed = Routed {
@@ -106,9 +107,10 @@ pub async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Response<
         .headers_mut()
         .entry(&ATOLL_REGION)
         .or_insert_with(|| api.region_header.clone());
-    let kind = match is_proxied || parts.extensions.get::<RelayTarget>().is_some() {
-        true => RequestKind::for_relay(verb),
-        false => RequestKind::new(route.map(|route| route.index), verb, level.get().copied()),
+    let kind = if is_proxied || parts.extensions.get::<RelayTarget>().is_some() {
+        RequestKind::for_relay(verb)
+    } else {
+        RequestKind::new(route.map(|route| route.index), verb, level.get().copied())
     };
     if let Some(trace) = &trace {
         traces::end(&api.tracer, trace, kind, response.status());
@@ -341,9 +343,11 @@ async fn read_admin_body(
 
 fn method_not_allowed(method: &Method, path: &str) -> Problem {
     let matching: Vec<_> = routes::all().filter(|endpoint| endpoint.path == path).collect();
-    let verbs = Verb::ALL.into_iter();
-    let verbs = verbs.filter(|verb| matching.iter().any(|endpoint| endpoint.accepts(*verb)));
-    let verbs: Vec<_> = verbs.map(Verb::name).collect();
+    let verbs: Vec<_> = Verb::ALL
+        .into_iter()
+        .filter(|verb| matching.iter().any(|endpoint| endpoint.accepts(*verb)))
+        .map(Verb::name)
+        .collect();
     let allow = HeaderValue::try_from(verbs.join(", ")).expect("method names are valid header values");
     let detail = format!("{method} is not allowed for {path}: use a method from the Allow header");
     Problem::new(Code::MethodNotAllowed, detail).with_header(header::ALLOW, allow)

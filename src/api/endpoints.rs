@@ -195,7 +195,10 @@ impl Endpoint {
         handler: Handler,
         reveals: Reveals,
     ) -> Self {
-        let (mut param_count, mut literals, mut rest, mut index) = (0, [""; 4], path, 0);
+        let mut param_count = 0;
+        let mut literals = [""; 4];
+        let mut rest = path;
+        let mut index = 0;
         while index < rest.len() {
             if rest.as_bytes()[index] == b'{' && index > 0 {
                 (literals[param_count], rest) = rest.split_at(index);

@@ -115,8 +115,9 @@ pub(super) fn conflicting_values(name: &HeaderName) -> Problem {
 /// 400 if the token is not valid for this cluster, or has a timestamp far ahead of this region's
 /// clock.
 fn session(sessions: &Sessions, raw: &str) -> Result<SessionToken, Problem> {
-    let token = sessions.decode_session(raw);
-    let token = token.map_err(|error| Problem::invalid(format!("the header Atoll-Session {error}")))?;
+    let token = sessions
+        .decode_session(raw)
+        .map_err(|error| Problem::invalid(format!("the header Atoll-Session {error}")))?;
     if !sessions.is_plausible(&token) {
         return Err(Problem::invalid(
             "the header Atoll-Session contains a timestamp years ahead of this region's clock: \

@@ -112,7 +112,8 @@ impl std::fmt::Debug for ApiService {
 
 impl ApiService {
     pub fn new(native: NativeApi, s3: S3Api) -> Self {
-        let (native, s3) = (Arc::new(native), Arc::new(s3));
+        let native = Arc::new(native);
+        let s3 = Arc::new(s3);
         let service = Self(Arc::new(Apis {
             native,
             s3,
@@ -148,9 +149,10 @@ impl ApiService {
             request.extensions_mut().insert(target);
         }
         let request = s3::gateway::route(request);
-        let pending: ResponseFuture = match request.extensions().get::<s3::S3Port>().is_some() {
-            true => Box::pin(s3::handle(Arc::clone(&self.0.s3), request)),
-            false => Box::pin(dispatch::dispatch(Arc::clone(&self.0.native), request)),
+        let pending: ResponseFuture = if request.extensions().get::<s3::S3Port>().is_some() {
+            Box::pin(s3::handle(Arc::clone(&self.0.s3), request))
+        } else {
+            Box::pin(dispatch::dispatch(Arc::clone(&self.0.native), request))
         };
         let Some(browser) = browser else {
             return Ok(pending);

@@ -18,7 +18,8 @@ use crate::routes;
 pub static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(document().to_string()));
 
 fn document() -> Value {
-    let (mut paths, mut schemas) = (Map::new(), Schemas::new());
+    let mut paths = Map::new();
+    let mut schemas = Schemas::new();
     for endpoint in routes::all() {
         let operations = paths.entry(endpoint.path).or_insert_with(|| json!({}));
         operations[endpoint.verb.name().to_lowercase()] = operation(endpoint, &mut schemas);
@@ -235,12 +236,12 @@ const IDEMPOTENCY: &[Parameter] = &[
 ];
 
 fn parameters(endpoint: &Endpoint) -> Vec<Value> {
-    let names = endpoint.path.split(['{', '}']).skip(1).step_by(2);
-    let names = names.map(|name| {
+    let names = endpoint.path.split(['{', '}']).skip(1).step_by(2).map(|name| {
         let description = format!("The {name}, percent-encoded");
         json!({"name": name, "in": "path", "required": true, "description": description, "schema": {"type": "string"}})
     });
-    let (is_admitted, writes) = (is_admitted(endpoint), endpoint.verb.writes());
+    let is_admitted = is_admitted(endpoint);
+    let writes = endpoint.verb.writes();
     let conditions = if writes {
         WRITE_PRECONDITIONS
     } else {
@@ -393,11 +394,9 @@ const ACCESS_ERRORS: [(Code, &str); 3] = [
 /// Returns the errors that an endpoint can produce in addition to `ACCESS_ERRORS`.
 #[expect(clippy::too_many_lines, reason = "a table with an entry for each error")]
 fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
-    let (is_admitted, writes, has_tag) = (
-        is_admitted(endpoint),
-        endpoint.verb.writes(),
-        endpoint.has_entity_tag(),
-    );
+    let is_admitted = is_admitted(endpoint);
+    let writes = endpoint.verb.writes();
+    let has_tag = endpoint.has_entity_tag();
     let has_body = (is_admitted && writes) || endpoint.payload.is_some();
     let is_batch = matches!(endpoint.handler, Handler::Batch);
     // A counter that was never written reads as 0.

@@ -14,9 +14,10 @@ const PUNCTUATION: [char; 9] = ['(', ')', ',', ';', ':', '.', '"', '\'', '`'];
 pub fn internal_details(message: &str) -> String {
     let words = message.split(' ').map(|word| {
         let core = word.trim_matches(PUNCTUATION);
-        match is_path(core) || is_address(core) {
-            true => word.replacen(core, PLACEHOLDER, 1),
-            false => word.to_owned(),
+        if is_path(core) || is_address(core) {
+            word.replacen(core, PLACEHOLDER, 1)
+        } else {
+            word.to_owned()
         }
     });
     words.collect::<Vec<_>>().join(" ")

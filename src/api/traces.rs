@@ -31,7 +31,8 @@ pub fn log_span(trace: Option<&RequestTrace>) -> tracing::Span {
 /// Ends a request's span, and logs server errors.
 pub fn end(tracer: &Tracer, trace: &RequestTrace, kind: RequestKind, status: StatusCode) {
     if status.is_server_error() {
-        let (method, route) = (kind.method(), kind.route());
+        let method = kind.method();
+        let route = kind.route();
         log_span(Some(trace)).in_scope(|| {
             tracing::warn!(status = status.as_u16(), method, route, "traced request failed");
         });

@@ -49,7 +49,8 @@ pub async fn send(
         .header(header::ACCEPT, "application/json, application/jwk-set+json")
         .header(header::USER_AGENT, concat!("atoll/", env!("CARGO_PKG_VERSION")))
         .body(Full::new(Bytes::from(body)))?;
-    let (client, deadline) = (http_client(tls, TIMEOUT), tokio::time::Instant::now() + TIMEOUT);
+    let client = http_client(tls, TIMEOUT);
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     let response = tokio::time::timeout_at(deadline, client.request(request)).await??;
     let (head, body) = response.into_parts();
     let body = axum::body::to_bytes(axum::body::Body::new(body), RESPONSE_BYTES_MAX);

@@ -395,7 +395,8 @@ mod tests {
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(matches!(AuthKey::create(&path), Err(AuthKeyError::Exists { .. })));
         let before = AuthKey::load(&path).unwrap().unwrap();
-        let (id, secret) = (new_key_id(), new_secret());
+        let id = new_key_id();
+        let secret = new_secret();
         let sealed = before.seal(id, &secret);
         assert_eq!(AuthKey::add_version(&path).unwrap(), 2);
         let after = AuthKey::load(&path).unwrap().unwrap();
@@ -498,7 +499,8 @@ mod tests {
 
     #[test]
     fn malformed_file_reports_line_without_leaking_contents() {
-        let (one, two) = (generate_line(1), generate_line(2));
+        let one = generate_line(1);
+        let two = generate_line(2);
         let good = format!("{FILE_HEADER}\n{one}{two}");
         let with_bom = format!("\u{feff}{good}");
         for text in [good.replace("1 ", "1\t").replace('\n', "\r\n"), with_bom, good] {

@@ -44,9 +44,10 @@ pub fn sign(
         .collect();
     let names: Vec<&str> = sorted.keys().copied().collect();
     let names = names.join(";");
-    let lines = sorted.iter();
-    let lines = lines.map(|(name, value)| format!("{name}:{}\n", String::from_utf8_lossy(value)));
-    let lines: String = lines.collect();
+    let lines: String = sorted
+        .iter()
+        .map(|(name, value)| format!("{name}:{}\n", String::from_utf8_lossy(value)))
+        .collect();
 
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let mut parameters: Vec<(&str, &str)> = query
@@ -54,8 +55,11 @@ pub fn sign(
         .filter_map(|parameter| parameter.split_once('='))
         .collect();
     parameters.sort_unstable();
-    let parameters = parameters.iter().map(|(name, value)| format!("{name}={value}"));
-    let parameters = parameters.collect::<Vec<_>>().join("&");
+    let parameters = parameters
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect::<Vec<_>>()
+        .join("&");
 
     let canonical = format!("{method}\n{path}\n{parameters}\n{lines}\n{names}\n{payload}");
     let authorization = format!(
@@ -87,8 +91,9 @@ pub fn presign(
     sorted.extend(parameters.iter().copied());
     let query = sorted
         .iter()
-        .map(|(name, value)| format!("{name}={}", encode(value)));
-    let query = query.collect::<Vec<_>>().join("&");
+        .map(|(name, value)| format!("{name}={}", encode(value)))
+        .collect::<Vec<_>>()
+        .join("&");
     let escaped = format!("/{}/{}", encode(bucket), encode(key));
     let path = escaped.replace("%2F", "/");
     let canonical = format!("GET\n{path}\n{query}\nhost:{host}\n\nhost\n{UNSIGNED}");

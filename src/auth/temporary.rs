@@ -114,9 +114,10 @@ impl TemporaryKey {
             .decode(token)
             .map_err(|_| CredentialTokenError::Unknown)?;
         let signed = SignedKey::decode(&bytes).map_err(|_| CredentialTokenError::Unknown)?;
-        let version = auth_key.map_or(Some(&*ANONYMOUS_VERSION), |key| key.version(signed.version));
-        let version = version.filter(|_| id == derive_id(&signed));
-        let version = version.ok_or(CredentialTokenError::Unknown)?;
+        let version = auth_key
+            .map_or(Some(&*ANONYMOUS_VERSION), |key| key.version(signed.version))
+            .filter(|_| id == derive_id(&signed))
+            .ok_or(CredentialTokenError::Unknown)?;
         hmac::verify(&version.token_key, &signed.key, &signed.proof)
             .map_err(|_| CredentialTokenError::Unknown)?;
         let decoded = signed
@@ -202,7 +203,8 @@ mod tests {
 
     #[test]
     fn token_is_valid_until_expiry_if_key_version_is_known() {
-        let (one, two) = (generate_line(1), generate_line(2));
+        let one = generate_line(1);
+        let two = generate_line(2);
         let [old, both, new, other] =
             [&one, &format!("{one}{two}"), &two, &generate_line(1)].map(|text| auth_key(text));
         let credentials = temporary().issue(Some(&both));

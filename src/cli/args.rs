@@ -194,11 +194,12 @@ pub fn confirm(action: &str, word: &str) -> Result<(), CliError> {
     std::io::stdin()
         .read_line(&mut reply)
         .map_err(|source| CliError::io("read the confirmation", source))?;
-    match reply.trim() == word {
-        true => Ok(()),
-        false => Err(CliError::Input(format!(
+    if reply.trim() == word {
+        Ok(())
+    } else {
+        Err(CliError::Input(format!(
             "{action} was not confirmed, so nothing was changed"
-        ))),
+        )))
     }
 }
 

@@ -121,10 +121,16 @@ fn describe(line: &AuditLine) -> String {
     let principal = principal + &claim.unwrap_or_default() + &session.unwrap_or_default();
     let address = call.address.map_or("-".to_owned(), |address| address.to_string());
     let resource = Some(call.resource.clone()).filter(|resource| !resource.is_empty());
-    let parameters = call.parameters.iter();
-    let parameters = parameters.map(|(name, value)| format!("{name}={value}"));
-    let action = [call.action.clone()].into_iter().chain(resource);
-    let action = action.chain(parameters).collect::<Vec<_>>().join(" ");
+    let parameters = call
+        .parameters
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"));
+    let action = [call.action.clone()]
+        .into_iter()
+        .chain(resource)
+        .chain(parameters)
+        .collect::<Vec<_>>()
+        .join(" ");
     let parts = [&line.time, &principal, &address, &action, &line.outcome]
         .into_iter()
         .chain(&call.error);
@@ -149,8 +155,7 @@ async fn check(log: &LogArgs, context: &mut Context) -> Result<CommandOutcome, C
         ));
         Vec::new()
     });
-    let auth_key = credentials::auth_key_file(&context.connection.options);
-    let auth_key = auth_key
+    let auth_key = credentials::auth_key_file(&context.connection.options)
         .map(|path| credentials::load_auth_key(&path))
         .transpose()?;
     if auth_key.is_none() {

@@ -361,7 +361,8 @@ async fn verify_offline(
             .map(|backup| backup.name.as_str())
             .collect::<Vec<_>>(),
     )?];
-    let (progress, mut status) = (JobProgressTracker::default(), StatusLine::new());
+    let progress = JobProgressTracker::default();
+    let mut status = StatusLine::new();
     let mut verifying = Box::pin(async {
         backup::verify(
             &Target::open(&config.target).await?,

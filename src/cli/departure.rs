@@ -167,10 +167,12 @@ async fn follow(
     args: &DepartureArgs,
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
-    let (region, mut last_reported) = (args.region, String::new());
+    let region = args.region;
+    let mut last_reported = String::new();
     loop {
         let (raw, detail) = client.region(region).await?;
-        let (state, homes) = (detail.state.as_str(), text::plural(detail.home_count, "home"));
+        let state = detail.state.as_str();
+        let homes = text::plural(detail.home_count, "home");
         if state == "removed" && detail.home_count == 0 {
             let done =
                 format!("region {region} was removed: shut down its nodes and delete it from regions.toml");

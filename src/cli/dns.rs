@@ -114,7 +114,8 @@ impl DnsServeArgs {
 }
 
 async fn status(context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let (client, request) = (context.connection.client()?, Request::get(RequestPath::new(PATH)));
+    let client = context.connection.client()?;
+    let request = Request::get(RequestPath::new(PATH));
     let status: DnsStatus = client.send_json(request, "read the DNS status").await?;
     let rows = status.servers.iter().flat_map(|server| {
         server.regions.iter().map(|region| {

@@ -120,7 +120,8 @@ pub async fn run(command: EraseCommand, context: &mut Context) -> Result<Command
         }
         EraseCommand::List => return list(&client, context).await,
     };
-    let (key, prefix) = (key.as_ref().map(Key::as_str), prefix.as_ref().map(Key::as_str));
+    let key = key.as_ref().map(Key::as_str);
+    let prefix = prefix.as_ref().map(Key::as_str);
     if !options.yes {
         args::confirm(
             &format!("erasing {}", describe_scope(&namespace, key, prefix)),

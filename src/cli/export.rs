@@ -71,7 +71,8 @@ type LinePage = (Vec<RecordLine>, Option<String>);
 pub async fn run(args: ExportArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let shows_progress = std::io::stderr().is_terminal() && !context.output.is_terminal();
-    let (mut exported, mut skipped) = (0, 0);
+    let mut exported = 0;
+    let mut skipped = 0;
     for &kind in RecordKind::value_variants() {
         if !args.kinds.is_empty() && !args.kinds.contains(&kind) {
             continue;
@@ -140,7 +141,8 @@ impl Source<'_> {
             let reads = stream::iter(keys).map(|key| self.read(key, None));
             let first_pages: Vec<_> = reads.buffered(READS_IN_FLIGHT).collect().await;
             for (key, page) in keys.iter().zip(first_pages) {
-                let ((mut lines, mut next), mut pages) = (page?, Paginator::new(None, None));
+                let (mut lines, mut next) = page?;
+                let mut pages = Paginator::new(None, None);
                 exported += u64::from(!lines.is_empty());
                 loop {
                     lines.iter().try_for_each(|line| context.output.json(line))?;
@@ -154,7 +156,9 @@ impl Source<'_> {
     }
 
     async fn read(&self, key: &Key, after: Option<&str>) -> Result<LinePage, CliError> {
-        let (client, kind, name) = (self.client, self.kind, key.as_str());
+        let client = self.client;
+        let kind = self.kind;
+        let name = key.as_str();
         let record = RecordName {
             namespace: self.namespace.as_str(),
             key: name,
@@ -229,7 +233,8 @@ fn register_lines(key: &str, response: Option<RegisterResponse>) -> Result<Vec<R
 fn part_lines(key: &str, body: Body) -> Vec<RecordLine> {
     let members = body.members.into_iter().map(|member| (member, None));
     let fields = body.fields.into_iter().map(|(name, value)| (name, Some(value)));
-    let (mut lines, mut bytes) = (Vec::<RecordLine>::new(), 0);
+    let mut lines = Vec::<RecordLine>::new();
+    let mut bytes = 0;
     for (name, value) in members.chain(fields) {
         let expires_at = body.expirations.get(&name).cloned();
         if bytes >= LINE_PARTS_BYTES || lines.last().is_none_or(|line| line.expires_at != expires_at) {
@@ -256,7 +261,8 @@ fn part_lines(key: &str, body: Body) -> Vec<RecordLine> {
 
 /// Repeats a read after transient failures and rate limiting.
 async fn with_retries<T>(read: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
-    let (mut failures, mut rate_limited) = (0, 0);
+    let mut failures = 0;
+    let mut rate_limited = 0;
     loop {
         let error = match read().await {
             Ok(value) => return Ok(value),

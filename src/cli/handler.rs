@@ -74,7 +74,8 @@ pub async fn run(args: HandlerArgs, context: &mut Context) -> Result<CommandOutc
             )?;
         }
         HandlerCommand::List => {
-            let (client, request) = (context.connection.client()?, Request::get(path(tenant, &[])?));
+            let client = context.connection.client()?;
+            let request = Request::get(path(tenant, &[])?);
             let list: HandlerList = client.send_json(request, "list the handlers").await?;
             context.show(&list, &format_list(&list))?;
         }

@@ -165,7 +165,8 @@ pub async fn run(command: KeyCommand, context: &mut Context) -> Result<CommandOu
             policy,
             wait,
         } => {
-            let (client, limit) = (client?, KeyLimit { rate, burst });
+            let client = client?;
+            let limit = KeyLimit { rate, burst };
             let policy = policy.as_deref().map(read_policy).transpose()?;
             let policy = policy.as_deref();
             let request = client.create_access_key(&name, &role, tenant, &namespace, limit, policy);
@@ -180,14 +181,16 @@ pub async fn run(command: KeyCommand, context: &mut Context) -> Result<CommandOu
             none,
             wait,
         } => {
-            let (client, limit) = (client?, KeyLimit { rate, burst });
+            let client = client?;
+            let limit = KeyLimit { rate, burst };
             let limit = if none { KeyLimit::default() } else { limit };
             let (_, limited) = client.limit_access_key(&id, limit).await?;
             (client, limited, wait)
         }
         KeyCommand::Policy { id, file, none, wait } => {
             let file = file.as_deref().filter(|_| !none);
-            let (client, policy) = (client?, file.map(read_policy).transpose()?);
+            let client = client?;
+            let policy = file.map(read_policy).transpose()?;
             let (_, changed) = client.set_access_key_policy(&id, policy.as_deref()).await?;
             (client, changed, wait)
         }
@@ -255,7 +258,8 @@ fn read_policy(path: &Path) -> Result<Box<RawValue>, CliError> {
 }
 
 fn secret_text(changed: &ChangedKey) -> String {
-    let (id, secret) = (&changed.id, changed.secret.as_deref().unwrap_or_default());
+    let id = &changed.id;
+    let secret = changed.secret.as_deref().unwrap_or_default();
     format!("id      {id}\nsecret  {secret}\nkey     {id}.{secret}")
 }
 
@@ -323,9 +327,10 @@ fn table(keys: &[AccessKey]) -> String {
             (None, Some(tenant)) => format!("all of {tenant}"),
             (None, None) => "all".to_owned(),
         };
-        let role = match key.policies.is_empty() {
-            true => key.role.clone(),
-            false => format!("{}, with a policy", key.role),
+        let role = if key.policies.is_empty() {
+            key.role.clone()
+        } else {
+            format!("{}, with a policy", key.role)
         };
         table.add_row([&key.id, &key.name, &role, &namespaces, &limit, &state]);
     }

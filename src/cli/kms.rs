@@ -66,10 +66,8 @@ pub async fn run(args: KmsArgs, context: &mut Context) -> Result<CommandOutcome,
     };
     let (name, request, state) = match args.command {
         KmsCommand::Create { name } => {
-            let (client, request) = (
-                context.connection.client()?,
-                request(Method::PUT, &[name.as_str()])?,
-            );
+            let client = context.connection.client()?;
+            let request = request(Method::PUT, &[name.as_str()])?;
             let key: KmsKey = client
                 .send_json(request, &format!("create KMS key {name}"))
                 .await?;
@@ -105,8 +103,10 @@ pub async fn run(args: KmsArgs, context: &mut Context) -> Result<CommandOutcome,
 async fn list(request: Request, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let list: KmsKeyList = client.send_json(request, "list the KMS keys").await?;
-    let rows = list.keys.iter();
-    let rows = rows.map(|key| [&key.name, &key.state, &key.created_at, &key.id].map(String::clone));
+    let rows = list
+        .keys
+        .iter()
+        .map(|key| [&key.name, &key.state, &key.created_at, &key.id].map(String::clone));
     context.show(
         &list,
         &text::columns(["name", "state", "created", "id"], rows, "no KMS keys"),

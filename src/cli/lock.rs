@@ -49,7 +49,9 @@ pub struct BucketLockArgs {
 impl BucketLockArgs {
     pub async fn run(self, s3: &S3Client, context: &mut Context) -> Result<(), CliError> {
         if self.enable {
-            let (mut mode, mut days, mut years) = (self.mode, self.days, self.years);
+            let mut mode = self.mode;
+            let mut days = self.days;
+            let mut years = self.years;
             if mode.is_none()
                 && !self.no_default
                 && let (_, Some(current)) = s3.object_lock(&self.name).await?
@@ -68,10 +70,8 @@ impl BucketLockArgs {
         let label = match &default {
             Some(period) => {
                 let unit = if period.years.is_some() { "years" } else { "days" };
-                let (mode, count) = (
-                    period.mode.to_lowercase(),
-                    period.days.or(period.years).unwrap_or_default(),
-                );
+                let mode = period.mode.to_lowercase();
+                let count = period.days.or(period.years).unwrap_or_default();
                 format!("enabled; default retention: {mode}, {count} {unit}")
             }
             None if is_enabled => "enabled; no default retention".to_owned(),

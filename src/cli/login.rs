@@ -40,8 +40,12 @@ pub struct LoginArgs {
 
 /// Runs `login`.
 pub async fn run(args: LoginArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let nodes = args.nodes.endpoints(&context.connection.endpoints)?.into_iter();
-    let nodes: Vec<BaseUrl> = nodes.map(|node| node.url).collect();
+    let nodes: Vec<BaseUrl> = args
+        .nodes
+        .endpoints(&context.connection.endpoints)?
+        .into_iter()
+        .map(|node| node.url)
+        .collect();
     let options = &mut context.connection.options;
     // Warn before the prompt, while the user can still cancel.
     nodes.iter().for_each(credentials::warn_if_plaintext);

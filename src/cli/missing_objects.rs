@@ -29,7 +29,8 @@ pub(super) async fn run(depth: ScanDepth, context: &mut Context) -> Result<Comma
     let mut is_complete = check(&client, depth, context).await?;
     if context.connection.options.placement.is_none() {
         for placement in client.placements().await?.1.placements {
-            let (name, region) = (placement.name, client.nodes().await?.1.region);
+            let name = placement.name;
+            let region = client.nodes().await?.1.region;
             if placement.state(&region) == Some("active") {
                 note(&format!("placement {name}:"));
                 is_complete &= check(&client.in_placement(Some(name)), depth, context).await?;
@@ -49,7 +50,10 @@ async fn check(client: &Client, depth: ScanDepth, context: &mut Context) -> Resu
     if let Ok(style) = ProgressStyle::with_template("{spinner} {human_pos} versions checked, {elapsed}") {
         bar.set_style(style);
     }
-    let (mut pages, mut checked, mut lost, mut unknown) = (Paginator::new(None, None), 0, 0, 0);
+    let mut pages = Paginator::new(None, None);
+    let mut checked = 0;
+    let mut lost = 0;
+    let mut unknown = 0;
     while let Some(query) = pages.query() {
         let page = client.missing_objects(query.after, depth).await?;
         for object in &page.objects {

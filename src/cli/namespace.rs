@@ -212,10 +212,12 @@ pub async fn run(command: NamespaceCommand, context: &mut Context) -> Result<Com
 }
 
 async fn drop_namespace(args: NamespaceDropArgs, context: &mut Context) -> Result<(), CliError> {
-    let (client, name) = (context.connection.client()?, args.namespace.as_str());
-    let (kind, contents) = match name.ends_with('/') {
-        true => ("tenant", "namespaces, buckets and access keys"),
-        false => ("namespace", "records, objects and settings"),
+    let client = context.connection.client()?;
+    let name = args.namespace.as_str();
+    let (kind, contents) = if name.ends_with('/') {
+        ("tenant", "namespaces, buckets and access keys")
+    } else {
+        ("namespace", "records, objects and settings")
     };
     if !args.yes {
         return Err(CliError::Usage(format!(

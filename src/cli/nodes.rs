@@ -173,7 +173,8 @@ async fn wait(
     change: &MembershipChangeArgs,
     is_done: impl Fn(Option<&RegionNode>) -> bool,
 ) -> Result<(), CliError> {
-    let (name, mut last_reported) = (change.node.as_str(), None);
+    let name = change.node.as_str();
+    let mut last_reported = None;
     loop {
         let (_, nodes) = client.nodes().await?;
         let found = nodes.nodes.iter().find(|found| found.node == name);

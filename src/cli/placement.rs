@@ -118,7 +118,8 @@ pub async fn run(command: PlacementCommand, context: &mut Context) -> Result<Com
             context.show(&raw, &table(&list.placements))?;
         }
         PlacementCommand::Set { name, transit } => {
-            let (request, operation) = (Request::get(path(name)?), format!("get placement {name}"));
+            let request = Request::get(path(name)?);
+            let operation = format!("get placement {name}");
             let (_, current) = client.send_placement(request, &operation).await?;
             let regions: Vec<_> = current.regions.iter().map(|member| &member.name).collect();
             put(
@@ -193,10 +194,8 @@ async fn put(
     body: &serde_json::Value,
     context: &mut Context,
 ) -> Result<(), CliError> {
-    let (client, request) = (
-        context.connection.client()?,
-        Request::json(Method::PUT, path(name)?, body),
-    );
+    let client = context.connection.client()?;
+    let request = Request::json(Method::PUT, path(name)?, body);
     let (raw, placement) = client
         .send_placement(request, &format!("{verb} placement {name}"))
         .await?;
@@ -210,7 +209,9 @@ async fn change(
     is_forced: bool,
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
-    let (client, name, region) = (context.connection.client()?, args.name, args.region);
+    let client = context.connection.client()?;
+    let name = args.name;
+    let region = args.region;
     let goal = if method == Method::PUT {
         "active"
     } else {

@@ -51,7 +51,8 @@ struct Exported {
 }
 
 pub async fn run(args: ReadmitArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let (region, client) = (args.region, context.connection.client()?);
+    let region = args.region;
+    let client = context.connection.client()?;
     let (_, detail) = client.region(region).await?;
     let mut exported = None;
     if !args.no_export {
@@ -142,7 +143,8 @@ async fn export(client: &Client, region: RegionId, path: PathBuf) -> Result<Expo
     let mut page = client.unshipped(region, None).await?;
     let failed = |source| CliError::file("write", &path, source);
     let file = create_private(&path).map_err(|source| CliError::file("create", &path, source))?;
-    let (mut file, mut exported) = (BufWriter::new(file), Exported::default());
+    let mut file = BufWriter::new(file);
+    let mut exported = Exported::default();
     loop {
         for mut write in page.writes {
             exported.writes += 1;

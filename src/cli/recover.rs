@@ -51,9 +51,10 @@ pub async fn run(args: RecoverArgs, context: &mut Context) -> Result<CommandOutc
         return Ok(CommandOutcome::Success);
     }
     // With `--json`, stdout carries only the result.
-    match context.connection.json {
-        true => note(&describe(&plan)),
-        false => context.output.line(&describe(&plan))?,
+    if context.connection.json {
+        note(&describe(&plan))
+    } else {
+        context.output.line(&describe(&plan))?
     }
     context.output.flush()?;
     if !args.yes {
@@ -90,11 +91,12 @@ fn confirm(region: &str) -> Result<(), CliError> {
         let read = io::stdin().read_line(&mut line);
         read.map_err(|source| CliError::io("read the confirmation", source))?;
     }
-    match line.trim() == region {
-        true => Ok(()),
-        false => Err(CliError::Usage(
+    if line.trim() == region {
+        Ok(())
+    } else {
+        Err(CliError::Usage(
             "the plan was not confirmed, so nothing was changed: pass --yes to execute it".to_owned(),
-        )),
+        ))
     }
 }
 
@@ -104,11 +106,14 @@ async fn wait(client: &Client, plan: &Recovery) -> Result<(), CliError> {
     let mut last_reported = String::new();
     loop {
         let (_, nodes) = client.nodes().await?;
-        let leaving = nodes.nodes.iter().filter(|node| node.state == "leaving");
-        let leaving = leaving.filter(|node| plan.lost.contains(&node.node)).count();
+        let leaving = nodes
+            .nodes
+            .iter()
+            .filter(|node| node.state == "leaving")
+            .filter(|node| plan.lost.contains(&node.node))
+            .count();
         let (_, status) = client.status(None).await?;
-        let leaderless = status.leaderless.iter().map(|group| group.partitions.len());
-        let leaderless: usize = leaderless.sum();
+        let leaderless: usize = status.leaderless.iter().map(|group| group.partitions.len()).sum();
         if nodes.settled == nodes.partitions && leaving == 0 && leaderless == 0 {
             return Ok(());
         }
@@ -189,9 +194,10 @@ fn losses(plan: &Recovery) -> Vec<String> {
         ),
     }];
     if !empty.is_empty() {
-        let outcome = match regions.is_empty() {
-            true => "their data is PERMANENTLY LOST",
-            false => "they are unavailable until they have resynced",
+        let outcome = if regions.is_empty() {
+            "their data is PERMANENTLY LOST"
+        } else {
+            "they are unavailable until they have resynced"
         };
         lines.push(format!(
             "WARNING: partitions {} have no complete replica, so {outcome}.",

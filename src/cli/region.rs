@@ -130,8 +130,12 @@ impl JoinArgs {
             return Ok((!self.nodes.is_empty()).then(|| self.nodes.join(",")));
         };
         let config = ClusterConfig::load(path)?;
-        let nodes = config.region(&self.region)?.nodes().iter();
-        let nodes: Vec<String> = nodes.map(|node| format!("{}={}", node.id, node.quic)).collect();
+        let nodes: Vec<String> = config
+            .region(&self.region)?
+            .nodes()
+            .iter()
+            .map(|node| format!("{}={}", node.id, node.quic))
+            .collect();
         Ok(Some(nodes.join(",")))
     }
 }
@@ -252,10 +256,12 @@ fn table(list: &Regions) -> String {
         ]);
     }
     let voters = list.regions.iter().filter(|region| region.voter).count();
-    let (epoch, majority) = (list.epoch, voters / 2 + 1);
-    let takeover = match list.taken_over {
-        true => "\nthis secondary has taken over writes until a primary is ready",
-        false => "",
+    let epoch = list.epoch;
+    let majority = voters / 2 + 1;
+    let takeover = if list.taken_over {
+        "\nthis secondary has taken over writes until a primary is ready"
+    } else {
+        ""
     };
     format!(
         "{}\nepoch {epoch}; a global quorum is {majority} of {voters} regions{takeover}",

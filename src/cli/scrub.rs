@@ -65,9 +65,10 @@ pub async fn run(args: ScrubArgs, context: &mut Context) -> Result<CommandOutcom
             ));
         }
     }
-    let reports = match args.now {
-        true => scrub_now(&nodes, None).await,
-        false => fetch_reports(&nodes).await,
+    let reports = if args.now {
+        scrub_now(&nodes, None).await
+    } else {
+        fetch_reports(&nodes).await
     };
     show(&reports, args.now, context)
 }
@@ -149,13 +150,14 @@ fn format_report(report: &Report) -> String {
             text::ranges(&corrupt)
         ),
     };
-    let differs = match undecided.is_empty() {
-        true => String::new(),
-        false => format!(
+    let differs = if undecided.is_empty() {
+        String::new()
+    } else {
+        format!(
             "; rows of partition {} differ from other regions, and there is no majority to \
              resolve the difference: see `atoll repair --help`",
             text::ranges(&undecided)
-        ),
+        )
     };
     let leader_mismatch = match scrub.differing_from_leader.as_slice() {
         [] => String::new(),
@@ -175,7 +177,8 @@ fn format_report(report: &Report) -> String {
 fn not_compared(kind: &str, replicas: &BTreeMap<String, Vec<u16>>) -> String {
     let mut message = String::new();
     for (name, partitions) in replicas {
-        let (name, partitions) = (text::escape(name), text::ranges(partitions));
+        let name = text::escape(name);
+        let partitions = text::ranges(partitions);
         message += &format!(
             "; partition {partitions} not compared with {kind} {name}, which was unreachable or \
              not in sync"

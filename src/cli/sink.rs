@@ -90,9 +90,10 @@ pub async fn run(command: SinkCommand, context: &mut Context) -> Result<CommandO
             break;
         }
     }
-    match method != Method::GET && all.dead_letters.is_empty() {
-        true => context.show_if_json(&all)?,
-        false => context.show(&all, &table(&all))?,
+    if method != Method::GET && all.dead_letters.is_empty() {
+        context.show_if_json(&all)?
+    } else {
+        context.show(&all, &table(&all))?
     }
     Ok(CommandOutcome::from(
         method == Method::GET || all.dead_letters.is_empty(),

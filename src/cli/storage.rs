@@ -103,10 +103,8 @@ fn summary(storage: &RegionStorage) -> String {
     let unique = total(|tier| tier.unique_bytes);
     let deduplicated = HumanBytes(total(|tier| tier.logical_bytes).saturating_sub(unique));
     let compressed = HumanBytes(unique.saturating_sub(total(|tier| tier.compressed_bytes)));
-    let (queued, repaired) = (
-        text::plural(storage.queued_stripes, "stripe"),
-        HumanBytes(storage.repaired_bytes),
-    );
+    let queued = text::plural(storage.queued_stripes, "stripe");
+    let repaired = HumanBytes(storage.repaired_bytes);
     let lines = [
         ("Region", storage.region.clone()),
         ("Erasure coding", scheme),

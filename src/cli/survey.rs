@@ -205,16 +205,18 @@ pub async fn query_all<T: RegionInfo>(
     let queries = known
         .iter()
         .map(|(region, node)| query(&node.client, Some(*region)));
-    let forwarded = known.iter().zip(join_all(queries).await);
-    let forwarded = forwarded.map(|((region, node), result)| NodeQueryResult {
-        endpoint: NodeEndpoint {
-            region: Some((*region).to_owned()),
-            url: node.endpoint.url.clone(),
-        },
-        is_forwarded: true,
-        result,
-    });
-    let forwarded: Vec<_> = forwarded.collect();
+    let forwarded: Vec<_> = known
+        .iter()
+        .zip(join_all(queries).await)
+        .map(|((region, node), result)| NodeQueryResult {
+            endpoint: NodeEndpoint {
+                region: Some((*region).to_owned()),
+                url: node.endpoint.url.clone(),
+            },
+            is_forwarded: true,
+            result,
+        })
+        .collect();
     let direct = nodes.iter().zip(results).map(|(node, result)| NodeQueryResult {
         endpoint: node.endpoint.clone(),
         is_forwarded: false,

@@ -153,11 +153,12 @@ pub fn table(header: &[&str], numeric_columns: Range<usize>) -> Table {
 /// Formats sorted numbers as ranges: `3, 7, 12-15`.
 pub fn ranges<T: Copy + Into<usize>>(numbers: &[T]) -> String {
     let numbers: Vec<usize> = numbers.iter().copied().map(Into::into).collect();
-    let runs = numbers.chunk_by(|one, next| one + 1 == *next);
-    let runs = runs.map(|run| match run {
-        [first, .., last] => format!("{first}-{last}"),
-        _ => run[0].to_string(),
-    });
+    let runs = numbers
+        .chunk_by(|one, next| one + 1 == *next)
+        .map(|run| match run {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => run[0].to_string(),
+        });
     runs.collect::<Vec<_>>().join(", ")
 }
 

@@ -50,7 +50,8 @@ fn table(upgrade: &Upgrade) -> String {
 }
 
 fn summary(upgrade: &Upgrade) -> String {
-    let (level, target) = (upgrade.feature_level, upgrade.target_level);
+    let level = upgrade.feature_level;
+    let target = upgrade.target_level;
     let advice = match upgrade.state {
         UpgradeState::Finalized => "The upgrade is finalized.".to_owned(),
         UpgradeState::Finalizing => "Finalization has started, so nodes cannot be downgraded.".to_owned(),

@@ -60,12 +60,12 @@ struct Line {
 
 /// Runs `watch`.
 pub async fn run(mut args: WatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let (nodes, mut has_connected, mut failures) = (context.connection.nodes(), false, 0);
+    let nodes = context.connection.nodes();
+    let mut has_connected = false;
+    let mut failures = 0;
     for node in nodes.iter().cycle() {
-        let (client, cursor) = (
-            Client::new(node.clone(), &context.connection.options)?,
-            args.cursor.clone(),
-        );
+        let client = Client::new(node.clone(), &context.connection.options)?;
+        let cursor = args.cursor.clone();
         let result = follow(&client, &mut args, &mut has_connected, context).await;
         failures = if args.cursor == cursor { failures + 1 } else { 0 };
         match result {
@@ -113,7 +113,8 @@ async fn follow(
         },
     };
     *has_connected = true;
-    let (mut stored_at, mut interval) = (None, IDLE_STORE_INTERVAL);
+    let mut stored_at = None;
+    let mut interval = IDLE_STORE_INTERVAL;
     while let Some(lines) = response.next_lines().await? {
         for line in lines.lines() {
             let parsed = serde_json::from_str(line)
@@ -164,10 +165,8 @@ fn describe(line: &str) -> String {
         _ => field("value_base64").map(|_| "(binary)".to_owned()),
     };
     let source = field("time").or(Some("snapshot".to_owned()));
-    let (part, conflict) = (
-        part.map(|part| format!("[{part}]")),
-        field("conflict").map(|outcome| format!("(conflict: {outcome})")),
-    );
+    let part = part.map(|part| format!("[{part}]"));
+    let conflict = field("conflict").map(|outcome| format!("(conflict: {outcome})"));
     let words = [
         source,
         field("region"),

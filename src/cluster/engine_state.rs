@@ -139,8 +139,12 @@ impl EngineState {
         parent: Option<(PlacementId, &Self)>,
         pending_placements: PendingPlacements,
     ) -> Result<Self, ReadError> {
-        let (identity, clock, database) = (parts.identity, parts.clock, parts.database);
-        let (nodes, groups, started_at) = (parts.nodes, parts.groups, parts.started_at);
+        let identity = parts.identity;
+        let clock = parts.clock;
+        let database = parts.database;
+        let nodes = parts.nodes;
+        let groups = parts.groups;
+        let started_at = parts.started_at;
         let tracer = Tracer::new(
             parts.tracing,
             (identity.region, identity.node),

@@ -105,7 +105,9 @@ impl Cipher {
         }
         let counter = u32::try_from(current.counter).expect("the counter is below its limit");
         current.counter += 1 + plain.len() / COUNTER_UNIT_BYTES;
-        let (salt, key, counter) = (current.salt, Arc::clone(&current.key), counter.to_be_bytes());
+        let salt = current.salt;
+        let key = Arc::clone(&current.key);
+        let counter = counter.to_be_bytes();
         drop(current);
         output.reserve(plain.len() + SEALED_OVERHEAD_BYTES);
         output.extend_from_slice(&salt);
@@ -117,7 +119,8 @@ impl Cipher {
     #[must_use]
     pub fn open(&self, context: &[u8], sealed: Vec<u8>) -> Option<Vec<u8>> {
         let (salt, counter) = sealed.get(..HEADER_BYTES)?.split_first_chunk::<SALT_BYTES>()?;
-        let (salt, nonce) = (*salt, counter_nonce(counter));
+        let salt = *salt;
+        let nonce = counter_nonce(counter);
         let cached = self.subkeys.read().get(&salt).cloned();
         let is_new = cached.is_none();
         let key = cached.unwrap_or_else(|| subkey(&self.subkey_secret, &salt));
@@ -165,7 +168,8 @@ mod tests {
 
     #[test]
     fn value_opens_only_unmodified_with_its_key_and_context() {
-        let (cipher, sealed) = (Cipher::new(&[1; 32]), seal(&Cipher::new(&[1; 32])));
+        let cipher = Cipher::new(&[1; 32]);
+        let sealed = seal(&Cipher::new(&[1; 32]));
         assert_eq!(sealed.len(), 6 + SEALED_OVERHEAD_BYTES);
         assert_eq!(cipher.open(b"row", sealed.clone()).unwrap(), b"secret");
         assert_eq!(cipher.open(b"other", sealed.clone()), None);
@@ -181,7 +185,8 @@ mod tests {
     #[test]
     fn restarts_and_exhausted_counters_use_new_subkeys() {
         let cipher = Cipher::new(&[1; 32]);
-        let (first, second) = (seal(&cipher), seal(&cipher));
+        let first = seal(&cipher);
+        let second = seal(&cipher);
         assert_ne!(first[..HEADER_BYTES], second[..HEADER_BYTES]);
         cipher.current.lock().counter = COUNTER_MAX;
         for later in [seal(&cipher), seal(&Cipher::new(&[1; 32]))] {

@@ -23,7 +23,8 @@ async fn assert_rejected(
 ) {
     let error = dial_error(&test_node(dialer), &dial_target(acceptor)).await;
     assert!(matches!(error, LinkError::Handshake(_)), "{error:?}");
-    let (dialer_error, acceptor_error) = (error.to_string(), last_rejection_reason(acceptor).await);
+    let dialer_error = error.to_string();
+    let acceptor_error = last_rejection_reason(acceptor).await;
     for fragment in dialer_fragments {
         assert!(
             dialer_error.contains(fragment),
@@ -40,7 +41,8 @@ async fn assert_rejected(
 
 #[tokio::test]
 async fn foreign_ca_is_rejected_despite_same_cluster_name() {
-    let (trusted, foreign) = (TestNetwork::new("dev"), TestNetwork::new("dev"));
+    let trusted = TestNetwork::new("dev");
+    let foreign = TestNetwork::new("dev");
     let acceptor = trusted.bind("eu-west", "eu-west-1");
     let dialer = foreign.bind("us-east", "us-east-1");
     assert_rejected(
@@ -59,7 +61,8 @@ async fn foreign_ca_is_rejected_despite_same_cluster_name() {
 async fn acceptor_rejects_certificate_from_foreign_ca() {
     // The dialer trusts the acceptor's CA but presents a certificate from another CA, so only the
     // acceptor's verification fails.
-    let (trusted, foreign) = (TestNetwork::new("dev"), TestNetwork::new("dev"));
+    let trusted = TestNetwork::new("dev");
+    let foreign = TestNetwork::new("dev");
     let acceptor = trusted.bind("eu-west", "eu-west-1");
     foreign.issue("us-east", "us-east-1", 365);
     let mut config = foreign.config("us-east-1");

@@ -70,7 +70,8 @@ impl QuicNetwork {
         let endpoint =
             Endpoint::new(EndpointConfig::default(), Some(server), socket, runtime).map_err(listen_error)?;
 
-        let (cluster, trust) = (trust.identity().cluster, Arc::new(trust));
+        let cluster = trust.identity().cluster;
+        let trust = Arc::new(trust);
         let (accepted_sender, accepted) = mpsc::channel(limits::ACCEPTED_CONNECTIONS_QUEUED_MAX);
         let rejections = Arc::new(HandshakeRejections::default());
         let permits = Arc::new(HandshakePermits::default());

@@ -82,10 +82,8 @@ async fn shutdown_closes_network_and_notifies_peer() {
 #[tokio::test]
 async fn shutdown_releases_the_port_while_the_endpoint_is_alive() {
     let cluster = cluster();
-    let (dialer, acceptor) = (
-        cluster.bind("us-east", "us-east-1"),
-        cluster.bind("eu-west", "eu-west-1"),
-    );
+    let dialer = cluster.bind("us-east", "us-east-1");
+    let acceptor = cluster.bind("eu-west", "eu-west-1");
     let connection = within(dialer.dial(&dial_target(&acceptor))).await.unwrap();
     dialer.shutdown().await;
     // A handle to a drained connection retains its socket. A reload drops all such handles.
@@ -143,7 +141,8 @@ async fn garbage_on_the_port_is_ignored() {
     }
     let target = dial_target(&acceptor);
     let (dialed, accepted) = within(async { tokio::join!(dialer.dial(&target), acceptor.accept()) }).await;
-    let (dialed, accepted) = (dialed.unwrap(), accepted.unwrap());
+    let dialed = dialed.unwrap();
+    let accepted = accepted.unwrap();
     // Garbage does not affect an established connection either.
     socket.send_to(&[0x40; 1200], acceptor.local_address()).unwrap();
     let mut stream = within(dialed.open_stream()).await.unwrap();
@@ -207,10 +206,8 @@ async fn raw_pair(
     Arc<QuicConnection>,
     Arc<dyn Connection>,
 ) {
-    let (dialer, acceptor) = (
-        cluster.bind("us-east", "us-east-1"),
-        cluster.bind("eu-west", "eu-west-1"),
-    );
+    let dialer = cluster.bind("us-east", "us-east-1");
+    let acceptor = cluster.bind("eu-west", "eu-west-1");
     let target = dial_target(&acceptor);
     let (dialed, accepted) =
         within(async { tokio::join!(dialer.dial_quic(&target), acceptor.accept()) }).await;
@@ -308,10 +305,12 @@ async fn unresponsive_peer_is_detected_after_idle_timeout() {
 
 #[tokio::test]
 async fn acceptor_restart_keeps_queued_connections() {
-    let (cluster, root) = (cluster(), Supervisor::root("test"));
+    let cluster = cluster();
+    let root = Supervisor::root("test");
     cluster.issue("eu-west", "eu-west-1", 365);
     let acceptor = QuicNetwork::bind(&cluster.config("eu-west-1"), root.subtree("transport")).unwrap();
-    let (dialer, target) = (cluster.bind("us-east", "us-east-1"), dial_target(&acceptor));
+    let dialer = cluster.bind("us-east", "us-east-1");
+    let target = dial_target(&acceptor);
     let _before = within(dialer.dial(&target)).await.unwrap();
     assert!(root.registry().inject_panic("transport/acceptor"));
     let _after = within(dialer.dial(&target)).await.unwrap();

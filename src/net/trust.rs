@@ -129,8 +129,9 @@ impl Trust {
             state.revoked_connections += 1;
             return Err(REVOKED.to_owned());
         }
-        let ca = anchor(&state.certificates.cas, &chain, established_at);
-        let ca = ca.ok_or(NOT_TRUSTED)?.clone();
+        let ca = anchor(&state.certificates.cas, &chain, established_at)
+            .ok_or(NOT_TRUSTED)?
+            .clone();
         state.connections.retain(TrackedConnection::is_open);
         state.connections.push(TrackedConnection {
             link: Arc::downgrade(link),
@@ -187,8 +188,8 @@ impl Trust {
         let State {
             connections, revoked, ..
         } = &mut *state;
-        let closed = connections.extract_if(.., |connection| revoked.covers(&connection.chain));
-        let closed: Vec<Arc<QuicLink>> = closed
+        let closed: Vec<Arc<QuicLink>> = connections
+            .extract_if(.., |connection| revoked.covers(&connection.chain))
             .filter_map(|connection| connection.link.upgrade())
             .collect();
         state.revoked_connections += closed.len() as u64;
@@ -212,7 +213,8 @@ impl Trust {
         let authorities = certificates.cas.len();
         tracing::info!(node = %certificates.identity.node, %expires, authorities, "reloaded the node certificates");
         let authorities = [&certificates.cas[..], &certificates.expired_cas[..]].concat();
-        let (mut trusted, mut closed) = (Vec::new(), Vec::new());
+        let mut trusted = Vec::new();
+        let mut closed = Vec::new();
         for mut connection in std::mem::take(&mut state.connections) {
             // Verify as of the handshake time, so that later expiry does not close the connection.
             match anchor(&authorities, &connection.chain, connection.established_at) {
@@ -251,7 +253,8 @@ fn quic_configs(
     config: &QuicConfig,
     certificates: &NodeCertificates,
 ) -> Result<(ClientConfig, ServerConfig), BindError> {
-    let (tls, transports) = (tls_configs(certificates, &config.time)?, config.transports()?);
+    let tls = tls_configs(certificates, &config.time)?;
+    let transports = config.transports()?;
     let mut client = ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls.client)?));
     client.transport_config(transports.dialing);
     let mut server = ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls.server)?));

@@ -71,10 +71,8 @@ fn add_ca(cluster: &TestNetwork, days: u32) {
 #[tokio::test]
 async fn ca_rotation_closes_only_connections_using_old_ca() {
     let cluster = cluster();
-    let (us, eu) = (
-        bind(&cluster, "us-east", "us-east-1"),
-        bind(&cluster, "eu-west", "eu-west-1"),
-    );
+    let us = bind(&cluster, "us-east", "us-east-1");
+    let eu = bind(&cluster, "eu-west", "eu-west-1");
     let (old, old_remote) = connect(&us, &eu).await;
     let before = wait_for_credentials(&us, |credentials| credentials.authorities.len() == 1).await;
     assert!(
@@ -126,11 +124,10 @@ async fn ca_rotation_closes_only_connections_using_old_ca() {
 
 #[tokio::test]
 async fn expired_ca_keeps_connections_until_retired() {
-    let (cluster, time) = (cluster(), Arc::default());
-    let (us, eu) = (
-        bind_at(&time, &cluster, "us-east", "us-east-1"),
-        bind_at(&time, &cluster, "eu-west", "eu-west-1"),
-    );
+    let cluster = cluster();
+    let time = Arc::default();
+    let us = bind_at(&time, &cluster, "us-east", "us-east-1");
+    let eu = bind_at(&time, &cluster, "eu-west", "eu-west-1");
     let (old, old_remote) = connect(&us, &eu).await;
     add_ca(&cluster, 7300);
     cluster.issue("us-east", "us-east-1", 7300);
@@ -160,10 +157,8 @@ async fn expired_ca_keeps_connections_until_retired() {
 #[tokio::test]
 async fn invalid_files_are_reported_and_not_loaded() {
     let cluster = cluster();
-    let (us, eu) = (
-        bind(&cluster, "us-east", "us-east-1"),
-        bind(&cluster, "eu-west", "eu-west-1"),
-    );
+    let us = bind(&cluster, "us-east", "us-east-1");
+    let eu = bind(&cluster, "eu-west", "eu-west-1");
     let files = cluster.certificates.node("us-east-1".parse().unwrap());
     let good = std::fs::read(&files.key).unwrap();
     for (bad, expected) in [
@@ -201,10 +196,8 @@ async fn invalid_files_are_reported_and_not_loaded() {
 #[tokio::test]
 async fn revocation_closes_and_blocks_connections_until_reissue() {
     let cluster = cluster();
-    let (us, eu) = (
-        bind(&cluster, "us-east", "us-east-1"),
-        bind(&cluster, "eu-west", "eu-west-1"),
-    );
+    let us = bind(&cluster, "us-east", "us-east-1");
+    let eu = bind(&cluster, "eu-west", "eu-west-1");
     let (dialed, accepted) = connect(&eu, &us).await;
     // Certificate issue times have a resolution of one second.
     tokio::time::sleep(Duration::from_millis(1100)).await;

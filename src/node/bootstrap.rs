@@ -72,8 +72,8 @@ pub async fn join_region(
     let first_nodes = ports
         .parent
         .as_ref()
-        .and_then(|parent| parent.first_nodes.clone());
-    let first_nodes = first_nodes.unwrap_or_else(|| nodes.ids().chain([identity.node]).collect());
+        .and_then(|parent| parent.first_nodes.clone())
+        .unwrap_or_else(|| nodes.ids().chain([identity.node]).collect());
     let stored = prepare_store(cluster, identity, ports, first_nodes.len()).await?;
     let is_single_node = targets.is_empty() && matches!(stored, BootstrapState::NoRecord(_));
 
@@ -87,8 +87,10 @@ pub async fn join_region(
     }
     let regions = load_regions(cluster, identity, ports, &cluster_clock).await?;
     let local = introduction(identity, ports);
-    let (boot_id, member) = (local.boot_id, local.member());
-    let (clock, entropy) = (Arc::clone(&ports.clock), Arc::clone(&ports.entropy));
+    let boot_id = local.boot_id;
+    let member = local.member();
+    let clock = Arc::clone(&ports.clock);
+    let entropy = Arc::clone(&ports.entropy);
     let (service, requests) = RegionPeers::open(Arc::clone(&clock), Arc::clone(&nodes), identity.partitions);
     let fenced = Arc::new(FencedNodes::load(identity.region, member, ports.database())?);
     let handshaker = Handshaker {
@@ -97,9 +99,11 @@ pub async fn join_region(
         regions: Some(Arc::clone(&regions)),
     };
     let intra_region = Fencing::wrap(Arc::clone(&service), &fenced);
-    let (network, supervisor) = (Arc::clone(&ports.network), ports.supervisor.subtree("peers"));
+    let network = Arc::clone(&ports.network);
+    let supervisor = ports.supervisor.subtree("peers");
     let peers = Peers::start(handshaker, clock, entropy, network, intra_region, supervisor);
-    let (mut incarnation, mut membership) = (identity.incarnation, None);
+    let mut incarnation = identity.incarnation;
+    let mut membership = None;
     if !is_single_node {
         peers.accept();
         let parts = BootstrapParts {
@@ -207,8 +211,10 @@ fn region_peers(cluster: &ClusterConfig, local: &Identity) -> Result<Vec<DialTar
 /// Reads the bootstrap state from the store.
 pub(super) fn stored_bootstrap(store: &dyn Store) -> Result<BootstrapState, StartError> {
     let stored = store.get(Family::Meta, &meta::bootstrap())?;
-    let stored = stored.map(|bytes| decode_bootstrap(&bytes)).transpose();
-    let stored = stored.map_err(ReadError::from)?;
+    let stored = stored
+        .map(|bytes| decode_bootstrap(&bytes))
+        .transpose()
+        .map_err(ReadError::from)?;
     Ok(stored.unwrap_or(BootstrapState::NoRecord(None)))
 }
 
@@ -277,7 +283,9 @@ async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result
 /// Returns whether the store contains anything besides the node identity, bootstrap state, region
 /// list, fenced nodes, steady time, resync markers and the index of its object disks.
 fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
-    let (bootstrap, regions, fenced) = (meta::bootstrap(), meta::region_list(), meta::fenced());
+    let bootstrap = meta::bootstrap();
+    let regions = meta::region_list();
+    let fenced = meta::fenced();
     let time = meta::steady_time();
     let node_keys = [IDENTITY_KEY, &time[..], &bootstrap[..], &regions[..], &fenced[..]];
     let node_keys = BTreeSet::from(node_keys.map(|key| (Family::Meta, key)));

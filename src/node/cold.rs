@@ -52,7 +52,8 @@ pub(super) async fn validate(
     settings
         .update(format!("{:?}", config.target).as_bytes())
         .update(&key.unwrap_or_default());
-    let (hash, file) = (settings.finalize().to_string(), options.data.join(CHECKED_FILE));
+    let hash = settings.finalize().to_string();
+    let file = options.data.join(CHECKED_FILE);
     if tokio::fs::read_to_string(&file).await.ok().as_ref() != Some(&hash) {
         let mut samples = Vec::new();
         for (copy, store) in stores {
@@ -96,7 +97,8 @@ fn unless_corrupt<T>(read: Result<Option<T>, ReadError>) -> Result<Option<T>, Re
 type Sample = (String, std::ops::Range<u32>);
 
 fn sample(tier: &ColdTier, store: &dyn Store) -> Result<Option<Sample>, ReadError> {
-    let (catalog, mut after) = (PackCatalog(store), None);
+    let catalog = PackCatalog(store);
+    let mut after = None;
     let Some(totals) = catalog.totals()?.filter(|totals| totals.cold_packs > 0) else {
         return Ok(None);
     };
@@ -119,7 +121,8 @@ async fn check(tier: &ColdTier, node: NodeId, existing: Vec<Sample>) -> Result<(
     for (path, range) in existing {
         tier.store.read(&path, range).await?;
     }
-    let (path, bytes) = (format!("check/{node}"), Bytes::from_static(b"check"));
+    let path = format!("check/{node}");
+    let bytes = Bytes::from_static(b"check");
     let chunks = vec![(ChunkId::new(ChunkScope::default(), &bytes), bytes)];
     let written = tier.store.put(&path, chunks).await.map_err(|error| match error {
         ColdError::Missing(url) => ColdError::Unavailable(format!("cannot write {url}: create the bucket")),

@@ -80,7 +80,8 @@ pub(super) async fn open_store(
         partitions: cluster.partitions,
         now,
     };
-    let (dir, new_incarnation) = (options.data.clone(), options.new_incarnation);
+    let dir = options.data.clone();
+    let new_incarnation = options.new_incarnation;
     let level = cluster.storage.compression_level;
     let cipher = encryption.map(|encryption| Arc::clone(&encryption.cipher));
     // A torn log tail is nearly always an unacknowledged write, but a disk that ignored an fsync

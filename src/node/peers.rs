@@ -41,8 +41,10 @@ pub(super) async fn load_regions(
     let nodes = |region: &RegionConfig| (region.id, region.nodes().iter().map(address).collect::<Vec<_>>());
     let configured = || cluster.regions().iter().map(nodes);
     let stored = ports.store.get(Family::Meta, &meta::region_list())?;
-    let stored = stored.map(|bytes| decode_region_list(&bytes)).transpose();
-    let stored = stored.map_err(ReadError::from)?;
+    let stored = stored
+        .map(|bytes| decode_region_list(&bytes))
+        .transpose()
+        .map_err(ReadError::from)?;
     let can_serve = is_synced(ports.store.as_ref(), SYSTEM_PARTITION)?;
     let initial = || {
         if let Some(parent) = &ports.parent {
@@ -141,7 +143,8 @@ mod tests {
     async fn links_to_every_remote_node_and_pauses_by_region() {
         let cluster = ClusterConfig::parse("regions.toml", THREE_REGIONS).unwrap();
         let mut paused = LinkPauses::default();
-        let (east, local) = ("east".parse().unwrap(), "west-1".parse().unwrap());
+        let east = "east".parse().unwrap();
+        let local = "west-1".parse().unwrap();
         let pause = paused.decide(east, true, WallTime::from_millis(1), local);
         let ports = test_kit::ports_on(&Arc::new(MemoryStore::new()));
         let mut set = WriteSet::new();

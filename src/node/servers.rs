@@ -67,7 +67,8 @@ impl Servers {
                 }
                 ReloadableServer::forward(Arc::clone(&inner), request)
             };
-            let (api, protocol) = (root.subtree("api"), if is_s3 { "s3" } else { "http" });
+            let api = root.subtree("api");
+            let protocol = if is_s3 { "s3" } else { "http" };
             Server::start(listener, limits.clone(), tls.clone(), api, protocol, handler)
         };
         let http = start(listeners.http, false);

@@ -112,7 +112,8 @@ impl Node {
             });
         }
         let supervisor = Arc::new(Supervisor::root(node.id));
-        let (storage, api) = (supervisor.subtree("storage"), supervisor.subtree("api"));
+        let storage = supervisor.subtree("storage");
+        let api = supervisor.subtree("api");
         // Bind first, to fail before opening the store if a port is unavailable.
         let listeners = Listeners::bind(node).await?;
         let http_address = listeners.http_address()?;
@@ -123,11 +124,9 @@ impl Node {
         let limits = listeners.limits(cluster, options.nodes_in_process);
         permissions::restrict(&options.data);
         let encryption = ActiveDataKey::start(cluster, &options, &node.disks, &storage).await?;
-        let (data, reserve, configured) = (
-            options.data.clone(),
-            cluster.storage.disk_reserve_bytes,
-            node.disks.clone(),
-        );
+        let data = options.data.clone();
+        let reserve = cluster.storage.disk_reserve_bytes;
+        let configured = node.disks.clone();
         let owner = DiskOwner {
             node: format!("{}/{}/{}", cluster.cluster, region.id, node.id),
             data_key: encryption
@@ -250,10 +249,8 @@ impl Node {
             .flat_map(|running| running.assembly.handles().engines.running());
         stores.extend(engines.map(|engine| (Some(engine.copy), Arc::clone(&engine.handles.database.store))));
         cold::validate(cluster, &resources.options, &stores).await?;
-        let (disks, configured) = (
-            resources.disks.clone(),
-            cluster.node(&resources.options.node)?.1.disks.clone(),
-        );
+        let disks = resources.disks.clone();
+        let configured = cluster.node(&resources.options.node)?.1.disks.clone();
         with_component(
             "the disks",
             tokio::task::spawn_blocking(move || disks.configure(&configured)).await,
@@ -327,10 +324,8 @@ impl Node {
         let _ = self.resources.audit.head().await;
         self.resources.supervisor.stop().await;
         self.resources.placements.close_all().await;
-        let (committer, store) = (
-            Arc::clone(&self.resources.committer),
-            Arc::clone(&self.resources.store),
-        );
+        let committer = Arc::clone(&self.resources.committer);
+        let store = Arc::clone(&self.resources.store);
         let chunks = Arc::clone(&self.resources.chunks);
         // Closing blocks on disk I/O. The store closes when its last reference is dropped.
         let close = move || {
@@ -391,9 +386,11 @@ impl NodeResources {
             placements: Some(Arc::<DiskStorage>::clone(&self.placements)),
             parent: None,
         };
-        let (metrics, store) = (Arc::clone(&self.metrics), Arc::clone(&self.store));
+        let metrics = Arc::clone(&self.metrics);
+        let store = Arc::clone(&self.store);
         let credentials = network.credentials();
-        let (read_credentials, https) = (Arc::clone(&credentials), self.https.clone());
+        let read_credentials = Arc::clone(&credentials);
+        let https = self.https.clone();
         let encryption = self.encryption.clone();
         let hooks = NodeHooks {
             credentials,

@@ -24,9 +24,10 @@ pub struct LogGuard {
 /// because at `debug` it logs both the received and the expected request signatures.
 fn directives(rust_log: &str) -> String {
     // Treat an empty value as unset. It usually comes from expanding an undefined variable.
-    match rust_log.trim().is_empty() {
-        true => FILTER_DEFAULT.to_owned(),
-        false => format!("s3s=off,{rust_log}"),
+    if rust_log.trim().is_empty() {
+        FILTER_DEFAULT.to_owned()
+    } else {
+        format!("s3s=off,{rust_log}")
     }
 }
 
@@ -51,10 +52,11 @@ pub fn init_telemetry(as_json: bool) -> LogGuard {
         .with_target(false);
     // Initialization fails only if a subscriber is already installed, as in tests. Keep that
     // subscriber.
-    let _ = match as_json {
-        false => builder.try_init(),
+    let _ = if as_json {
         // The innermost span suffices, because the only span is that of the traced request.
-        true => builder.json().with_span_list(false).try_init(),
+        builder.json().with_span_list(false).try_init()
+    } else {
+        builder.try_init()
     };
     if let Some(error) = parse_error {
         tracing::warn!(

@@ -125,7 +125,8 @@ pub fn surface() -> NodeHooks {
 
 pub async fn start(cluster: &ClusterConfig, node: &str, ports: NodePorts, surface: NodeHooks) -> Engine {
     let node: NodeId = node.parse().expect("the node ID is valid");
-    let (store, dir) = (Arc::clone(&ports.store), Path::new("memory"));
+    let store = Arc::clone(&ports.store);
+    let dir = Path::new("memory");
     let is_new = read(store.as_ref(), dir)
         .expect("the store is readable")
         .is_none();

@@ -169,7 +169,8 @@ fn disks_of(dir: &Path) -> Result<Disks, DiskError> {
 
 /// Returns the copies of placements in a data directory. Each can be passed to [`verify`].
 pub fn placement_copies(dir: &Path) -> Result<BTreeMap<CopyId, PathBuf>, VerifyError> {
-    let (parent, mut copies) = (dir.join(PLACEMENTS_DIRECTORY), BTreeMap::new());
+    let parent = dir.join(PLACEMENTS_DIRECTORY);
+    let mut copies = BTreeMap::new();
     let failed = |error| VerifyError::Placements(parent.clone(), error);
     if parent.try_exists().map_err(failed)? {
         for entry in parent.read_dir().map_err(failed)? {
@@ -206,8 +207,8 @@ fn verify_partition(
     report: &mut VerifyReport,
 ) -> Result<(), VerifyError> {
     let hasher = RowHasher::default();
-    let loaded = load(store, partition, &hasher, WallTime::default());
-    let loaded = loaded.map_err(|error| VerifyError::Load(partition, error))?;
+    let loaded = load(store, partition, &hasher, WallTime::default())
+        .map_err(|error| VerifyError::Load(partition, error))?;
     let mut scan = RowScan {
         store,
         hasher: &hasher,
@@ -237,7 +238,8 @@ fn verify_partition(
     }
     scan.close_record()?;
     scan.check_purge_totals(&loaded.state)?;
-    let (computed, usage) = (scan.digest, scan.usage.applied_to(&NamespaceUsage::new()));
+    let computed = scan.digest;
+    let usage = scan.usage.applied_to(&NamespaceUsage::new());
     if computed != loaded.digest {
         let leaves = computed.differing_leaves(&loaded.digest).count();
         report.add_finding(format!(
@@ -389,7 +391,8 @@ fn verify_outcomes(
     partition: PartitionId,
     report: &mut VerifyReport,
 ) -> Result<(), VerifyError> {
-    let (mut missing, mut unreadable) = (0_u64, 0_u64);
+    let mut missing = 0_u64;
+    let mut unreadable = 0_u64;
     // Record counts in total (`None`) and per owner.
     let mut records = BTreeMap::from([(None, 0_u64)]);
     let range = OutcomeKey::range(partition);
@@ -447,7 +450,8 @@ fn verify_log(
     report: &mut VerifyReport,
 ) -> Result<(), VerifyError> {
     let range = LogKey::range(partition, LogIndex(0), LogIndex(u64::MAX));
-    let (mut expected, applied_index) = (state.first_index, state.applied_index);
+    let mut expected = state.first_index;
+    let applied_index = state.applied_index;
     store.scan(Family::Log, &range.from, &range.to, &mut |key, value| {
         report.log_entries += 1;
         match LogKey::decode(key) {
@@ -496,7 +500,9 @@ pub fn verify_search_indexes(
     count: PartitionCount,
     mut add_finding: impl FnMut(String),
 ) -> Result<(), StoreError> {
-    let (mut expected, mut found, range) = (0, 0, search::posting_range());
+    let mut expected = 0;
+    let mut found = 0;
+    let range = search::posting_range();
     for partition in count.ids() {
         let verified = SearchIndex(&StoredRows { store, partition }).verify(|object| {
             add_finding(format!(
@@ -525,7 +531,8 @@ pub fn verify_search_indexes(
 /// Checks that the reference index has as many row-to-chunk references as the scanned rows contain.
 /// References from manifests are checked separately, during chunk verification.
 fn verify_references_count(store: &dyn Store, report: &mut VerifyReport) -> Result<(), VerifyError> {
-    let (mut references, all) = (0, ReferenceKey::full_range());
+    let mut references = 0;
+    let all = ReferenceKey::full_range();
     store.scan(Family::References, &all.from, &all.to, &mut |key, _| {
         let is_row_reference = !matches!(
             ReferenceKey::decode(key).map(|key| key.referrer),

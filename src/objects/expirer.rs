@@ -226,7 +226,9 @@ impl Expirer {
         expiry: ExpiryContext<'_>,
     ) -> Result<Option<ExpiredKind>, RequestError> {
         let Ok(key) = Key::new(key) else { return Ok(None) };
-        let (level, mut after, mut expired) = (Consistency::LocalQuorum, 0, None);
+        let level = Consistency::LocalQuorum;
+        let mut after = 0;
+        let mut expired = None;
         loop {
             let query = ObjectQuery::Upload {
                 bucket: bucket.clone(),

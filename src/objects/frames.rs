@@ -27,7 +27,8 @@ struct Input<S> {
 
 impl<S: Stream<Item = Result<Bytes, E>> + Unpin, E> Input<S> {
     fn new(stream: S) -> Self {
-        let (stream, pending) = (stream.fuse(), Bytes::new());
+        let stream = stream.fuse();
+        let pending = Bytes::new();
         Self { stream, pending }
     }
 
@@ -46,7 +47,8 @@ impl<S: Stream<Item = Result<Bytes, E>> + Unpin, E> Input<S> {
 
     /// Reads `len` bytes, or fewer at the end of the stream.
     async fn read(&mut self, len: u64) -> Result<Vec<u8>, E> {
-        let (len, mut buffer) = (len as usize, Vec::new());
+        let len = len as usize;
+        let mut buffer = Vec::new();
         while buffer.len() < len && self.fill().await? {
             let piece = self.pending.split_to(self.pending.len().min(len - buffer.len()));
             buffer.reserve(piece.len() + TAG_BYTES as usize);
@@ -129,10 +131,8 @@ impl Span {
         let frame = opened
             .filter(|frame| frame.len() as u64 == len)
             .ok_or_else(corrupt)?;
-        let (from, to) = (
-            self.range.start.saturating_sub(start),
-            len.min(self.range.end - start),
-        );
+        let from = self.range.start.saturating_sub(start);
+        let to = len.min(self.range.end - start);
         Ok(Bytes::from(frame).slice(from as usize..to as usize))
     }
 }
@@ -166,8 +166,10 @@ impl Opener {
         {
             return Err(corrupt());
         }
-        let (mut spans, mut stored_range) = (Vec::new(), 0..0);
-        let (mut start, mut stored_start) = (0_u64, 0_u64);
+        let mut spans = Vec::new();
+        let mut stored_range = 0..0;
+        let mut start = 0_u64;
+        let mut stored_start = 0_u64;
         for (segment, size) in version.segments() {
             let range = range.start.saturating_sub(start)..size.min(range.end.saturating_sub(start));
             if !range.is_empty() {
@@ -237,7 +239,8 @@ mod tests {
 
     /// Seals `parts`, and returns the object's version and its stored bytes.
     async fn seal(key: &Secret, parts: &[&[u8]]) -> (ObjectVersion, Vec<u8>) {
-        let (mut envelope, mut stored) = (Envelope::default(), Vec::new());
+        let mut envelope = Envelope::default();
+        let mut stored = Vec::new();
         for (number, part) in (1..).zip(parts) {
             let sealer = Sealer::new(key, number);
             envelope.segments.push(sealer.segment);
@@ -292,9 +295,11 @@ mod tests {
 
     #[tokio::test]
     async fn modified_reordered_and_truncated_frames_are_rejected() {
-        let (key, data) = (Arc::new(Secret::generate()), vec![7; 3 * FRAME]);
+        let key = Arc::new(Secret::generate());
+        let data = vec![7; 3 * FRAME];
         let (version, stored) = seal(&key, &[&data]).await;
-        let (mut flipped, mut swapped) = (stored.clone(), stored.clone());
+        let mut flipped = stored.clone();
+        let mut swapped = stored.clone();
         flipped[FRAME + 100] ^= 1;
         swapped[..2 * SEALED_FRAME].rotate_left(SEALED_FRAME);
         let (_, uploaded_again) = seal(&key, &[&data]).await;

@@ -62,8 +62,11 @@ impl GarbageCollector {
     /// references is not unknown: its partition has moved there.
     async fn exclude_quarantined(&self, garbage: &mut Vec<Garbage>) -> Result<Amount, ChunkError> {
         let mut amount = Amount::default();
-        let held = garbage.iter().filter(|chunk| self.chunks.is_quarantined(chunk));
-        let held: Vec<ChunkId> = held.map(|chunk| chunk.id).collect();
+        let held: Vec<ChunkId> = garbage
+            .iter()
+            .filter(|chunk| self.chunks.is_quarantined(chunk))
+            .map(|chunk| chunk.id)
+            .collect();
         if held.is_empty() {
             return Ok(amount);
         }
@@ -97,7 +100,9 @@ impl GarbageCollector {
         let pass_started = Instant::now();
         let uncertainty = self.clock.uncertainty();
         let total = self.chunks.stored().usage().chunks;
-        let (mut scanned, mut removed, mut after) = (0, 0, None);
+        let mut scanned = 0;
+        let mut removed = 0;
+        let mut after = None;
         let mut quarantined = Amount::default();
         loop {
             on_progress(scanned, total);

@@ -279,9 +279,10 @@ impl Lifecycle {
         let prefix = common_rule_prefix(&rules);
         let listing = walk.listing(settings.versioning, prefix);
         let query = Action::Read(Query::Objects(ObjectQuery::Listing(listing)));
-        let level = match walk.is_at_objects {
-            true => Consistency::Strong,
-            false => Consistency::LocalQuorum,
+        let level = if walk.is_at_objects {
+            Consistency::Strong
+        } else {
+            Consistency::LocalQuorum
         };
         let is_up_to_date = walk.is_at_objects && self.expirer.catch_up(&walk.bucket).await;
         let QueryResult::Objects(page) = self

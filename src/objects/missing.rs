@@ -88,7 +88,8 @@ impl MissingObjects {
             return Ok(ScannedPage::default());
         };
         let listing = self.list(&bucket, after, limit, admission).await?;
-        let (mut page, mut entry) = (ScannedPage::default(), listing.next);
+        let mut page = ScannedPage::default();
+        let mut entry = listing.next;
         for entries in listing.entries.chunks(CONCURRENT_VERSIONS_MAX) {
             let checks: Vec<_> = entries
                 .iter()
@@ -118,7 +119,8 @@ impl MissingObjects {
             Some(ScanPosition { bucket, entry }) => return Ok(Some((bucket, entry))),
             None => {
                 // A node with outdated settings would skip buckets and report success.
-                let (namespace, key) = (Namespace::system(), None);
+                let namespace = Namespace::system();
+                let key = None;
                 self.read(&Namespace::system(), Query::Barrier { namespace, key }, admission)
                     .await?;
                 None
@@ -228,7 +230,8 @@ impl MissingObjects {
     async fn find_missing(&self, chunks: &[ChunkId]) -> Result<Option<BTreeSet<NodeId>>, RequestError> {
         let local = self.0.identity.node;
         for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
-            let (mut missing, mut unreachable) = (BTreeSet::from_iter(page.iter().copied()), BTreeSet::new());
+            let mut missing = BTreeSet::from_iter(page.iter().copied());
+            let mut unreachable = BTreeSet::new();
             unreachable.extend(
                 self.probe(&[(local, Some(ChunkSource::Node(local)))], &mut missing)
                     .await,
@@ -263,9 +266,11 @@ impl MissingObjects {
         missing: &mut BTreeSet<ChunkId>,
     ) -> Vec<NodeId> {
         let ids: Vec<ChunkId> = missing.iter().copied().collect();
-        let (mut responses, mut unreachable) = (FuturesUnordered::new(), Vec::new());
+        let mut responses = FuturesUnordered::new();
+        let mut unreachable = Vec::new();
         for (node, source) in nodes {
-            let (replicator, ids) = (&self.0.records.replicator, &ids);
+            let replicator = &self.0.records.replicator;
+            let ids = &ids;
             match source {
                 Some(source) => {
                     responses.push(async move { (*node, replicator.probe_chunks(source, ids).await) });

@@ -57,11 +57,13 @@ impl Stream for ObjectReader {
 /// Maps a byte range onto items of the given lengths that are laid out end to end. Returns each
 /// item that overlaps `range`, with the overlapping bytes as offsets within that item.
 fn split_range<T>(items: impl IntoIterator<Item = (T, u64)>, range: &Range<u64>) -> Vec<(T, Range<u64>)> {
-    let (mut start, mut found) = (0_u64, Vec::new());
+    let mut start = 0_u64;
+    let mut found = Vec::new();
     for (item, len) in items {
         // Saturate, because another region may have written impossible lengths.
         let end = start.saturating_add(len);
-        let (from, to) = (range.start.max(start), range.end.min(end));
+        let from = range.start.max(start);
+        let to = range.end.min(end);
         if from < to {
             found.push((item, from - start..to - start));
         }
@@ -77,7 +79,8 @@ fn pieces(chunks: &[ChunkRef], range: &Range<u64>) -> Vec<Piece> {
 /// Returns `range` of `bytes`, clamped to the buffer's length.
 fn slice_clamped(bytes: &Bytes, range: &Range<u64>) -> Bytes {
     let clamp = |at: u64| usize::try_from(at).map_or(bytes.len(), |at| at.min(bytes.len()));
-    let (from, to) = (clamp(range.start), clamp(range.end));
+    let from = clamp(range.start);
+    let to = clamp(range.end);
     bytes.slice(from.min(to)..to)
 }
 
@@ -159,8 +162,11 @@ impl ObjectReader {
         range: Range<u64>,
         admission: &Admission,
     ) -> Result<Self, RequestError> {
-        let pins = version.chunks().into_iter().map(|chunk| stored.pin(chunk));
-        let pins = pins.collect();
+        let pins = version
+            .chunks()
+            .into_iter()
+            .map(|chunk| stored.pin(chunk))
+            .collect();
         let [checked, pieces] = match &version.bytes {
             ObjectBytes::Inline(bytes) => {
                 return Ok(Self {
@@ -188,7 +194,9 @@ impl ObjectReader {
         } else {
             pieces.map(|piece| (piece, None)).boxed()
         };
-        let (replicas, admission, mut previous) = (Arc::clone(replicas), admission.clone(), None);
+        let replicas = Arc::clone(replicas);
+        let admission = admission.clone();
+        let mut previous = None;
         let is_tiered_by_access = version.storage().class.tier().is_none();
         let read = pieces.map(move |(piece, prefetch)| {
             if let (true, Ok((chunk, _))) = (is_tiered_by_access, &piece) {
@@ -231,8 +239,9 @@ fn manifest_pieces(
         let replicas = Arc::clone(&replicas);
         async move {
             let listed = replicas.read_manifest(partition, manifest).await;
-            let found = listed.map(|listed| pieces(&listed, &range));
-            let found = found.map(|pieces| pieces.into_iter().map(Ok).collect());
+            let found = listed
+                .map(|listed| pieces(&listed, &range))
+                .map(|pieces| pieces.into_iter().map(Ok).collect());
             found.unwrap_or_else(|error| vec![Err(error)])
         }
     });

@@ -166,11 +166,11 @@ impl RecordExecutor {
 
     async fn wait_for_regions(&self, partition: PartitionId, chunks: &[ChunkId]) {
         let epoch = self.peers.current();
-        let waits = epoch
+        let mut waits: FuturesUnordered<_> = epoch
             .voters()
             .iter()
-            .map(|peer| self.wait_for_region(peer, partition, chunks));
-        let mut waits: FuturesUnordered<_> = waits.collect();
+            .map(|peer| self.wait_for_region(peer, partition, chunks))
+            .collect();
         for _ in 0..epoch.remote_quorum() {
             waits.next().await;
         }

@@ -157,7 +157,8 @@ impl ChunkReplicas {
         }
         fetches.retain(|_, fetch| fetch.upgrade().is_some());
         let local_chunks = Arc::clone(&self.local_chunks);
-        let (replicator, groups) = (Arc::clone(&self.replicator), Arc::clone(&self.groups));
+        let replicator = Arc::clone(&self.replicator);
+        let groups = Arc::clone(&self.groups);
         // Spawn a task, because read-ahead for a slow client is not polled promptly and the fetch
         // would time out.
         let fetching = tokio::spawn(fetch_from_peers(local_chunks, replicator, groups, partition, id));
@@ -299,10 +300,11 @@ impl ChunkReplicas {
         let sources: Vec<ChunkSource> = holders.iter().copied().map(ChunkSource::Node).collect();
         let majority = holders.len() / 2 + 1;
         for ids in needed.chunks(limits::CHUNK_PAGE_MAX) {
-            let queries = sources
+            let mut queries = sources
                 .iter()
-                .map(|source| self.replicator.probe_chunks(source, ids));
-            let (mut queries, mut replicas) = (queries.collect::<FuturesUnordered<_>>(), vec![0; ids.len()]);
+                .map(|source| self.replicator.probe_chunks(source, ids))
+                .collect::<FuturesUnordered<_>>();
+            let mut replicas = vec![0; ids.len()];
             // Stops at a majority, so that one slow node does not delay the upload.
             while replicas.iter().any(|count| *count < majority)
                 && let Some(response) = queries.next().await
@@ -312,8 +314,12 @@ impl ChunkReplicas {
                 }
             }
             drop(queries);
-            let missing = ids.iter().zip(replicas).filter(|(_, count)| *count < majority);
-            let mut missing: Vec<ChunkId> = missing.map(|(id, _)| *id).collect();
+            let mut missing: Vec<ChunkId> = ids
+                .iter()
+                .zip(replicas)
+                .filter(|(_, count)| *count < majority)
+                .map(|(id, _)| *id)
+                .collect();
             Box::pin(self.local_chunks.packs.retain_unpacked(&mut missing)).await?;
             let copying: Vec<_> = missing
                 .iter()

@@ -244,10 +244,12 @@ impl Reservations {
         size: u64,
         growth: u64,
     ) -> Result<bool, RequestError> {
-        let (additional, mut table) = (size - reservation.size, self.table.lock());
+        let additional = size - reservation.size;
+        let mut table = self.table.lock();
         let mut has_room = true;
         for (holder, quota_bytes) in reservation.quotas.iter().filter(|_| growth > 0) {
-            let (used, quota) = (self.quotas.in_region(holder).bytes, u128::from(*quota_bytes));
+            let used = self.quotas.in_region(holder).bytes;
+            let quota = u128::from(*quota_bytes);
             let limit = quota + u128::from(limits::UPLOAD_OVERSHOOT_BYTES_MAX);
             if used.saturating_add(growth.into()) > limit {
                 let holder_kind = if holder.is_whole_tenant() {
@@ -271,8 +273,10 @@ impl Reservations {
         }
         if let Some((holder, _)) = reservation.quotas.last().filter(|_| has_room) {
             let owner = ChunkOwner::for_namespace(holder);
-            let stored = self.chunks.charged_bytes(owner);
-            let stored = stored.map_err(|error| RequestError::unavailable(error.to_string()))?;
+            let stored = self
+                .chunks
+                .charged_bytes(owner)
+                .map_err(|error| RequestError::unavailable(error.to_string()))?;
             let wanted = stored + table.get(holder).map_or(0, |all| all.unwritten) + additional;
             if self
                 .quotas

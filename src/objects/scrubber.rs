@@ -53,7 +53,8 @@ impl ChunkScrubber {
 
 impl Worker for ChunkScrubber {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        let (started_at, stored) = (Instant::now(), self.chunks.stored());
+        let started_at = Instant::now();
+        let stored = self.chunks.stored();
         let cursor = *self.cursor.lock();
         let page = stored.verify_some(cursor.after, BATCH_BYTES).await;
         let page = page.map_err(chunk_failure)?;

@@ -123,12 +123,14 @@ impl Objects {
         let Some(sealer) = sealer else {
             return self.store(to, declared_size, body, on_data, admission).await;
         };
-        let (segment, mut size) = (sealer.segment, 0);
+        let segment = sealer.segment;
+        let mut size = 0;
         let frames = sealer.seal(body, |bytes: &[u8]| {
             size += bytes.len() as u64;
             on_data(bytes);
         });
-        let (frames, declared_size) = (frames.boxed(), declared_size.map(sse::sealed_size));
+        let frames = frames.boxed();
+        let declared_size = declared_size.map(sse::sealed_size);
         let storing = self
             .uploader
             .store(to, declared_size, true, frames, |_: &[u8]| {}, admission);
@@ -161,7 +163,8 @@ impl Objects {
         range: Range<u64>,
         admission: &Admission,
     ) -> Result<ObjectReader, RequestError> {
-        let (stored, partition) = (self.chunks.stored(), self.partition(bucket, key));
+        let stored = self.chunks.stored();
+        let partition = self.partition(bucket, key);
         let opener = match (version.encryption.envelope(), data_key) {
             (None, _) => None,
             (Some(_), Some(data_key)) => Some(Opener::new(data_key, version, &range)?),
@@ -354,7 +357,8 @@ impl Objects {
         if level != Some(Consistency::GlobalQuorum) {
             return Ok(());
         }
-        let (partition, deadline) = (self.partition(bucket, key), Instant::now() + timeout);
+        let partition = self.partition(bucket, key);
+        let deadline = Instant::now() + timeout;
         let waiting = self.records.wait_for_replication(partition, version, deadline);
         waiting.await.map_err(|reason| RequestError::Unavailable {
             reason,

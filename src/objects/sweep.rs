@@ -94,7 +94,8 @@ impl Sweeper {
         // Starts the time after which a manifest counts as lost. Later scans report a failure.
         let _ = self.chunks.missing_manifests().await;
         let dead_bytes = Mutex::new(0);
-        let (mut active, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut active = BTreeSet::new();
+        let mut running = FuturesUnordered::new();
         loop {
             tokio::select! {
                 biased;
@@ -153,7 +154,8 @@ impl Sweeper {
 
     /// Returns the owners that have chunks on this node or in the region's packs.
     pub async fn owners(&self) -> Result<BTreeSet<ChunkOwner>, ChunkError> {
-        let (mut owners, mut after) = (BTreeSet::new(), None);
+        let mut owners = BTreeSet::new();
+        let mut after = None;
         while let Some(first) = self.chunks.list_with_packs(after).await?.ids.first() {
             owners.insert(first.owner());
             after = Some(ChunkId::upper_bound(first.owner()));
@@ -337,7 +339,8 @@ impl Sweeper {
     /// space can grow even if no chunk is removed, because storing a duplicate chunk still appends
     /// a record.
     async fn compact_if_due(&self, baseline: &Mutex<u64>) -> Result<(), ChunkError> {
-        let (store, mut baseline) = (self.chunks.stored(), baseline.lock().await);
+        let store = self.chunks.stored();
+        let mut baseline = baseline.lock().await;
         let usage = store.usage();
         let dead_bytes = usage.disk_bytes.saturating_sub(usage.bytes);
         *baseline = dead_bytes.min(*baseline);

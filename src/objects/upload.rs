@@ -109,7 +109,8 @@ impl Uploader {
         S: Stream<Item = Result<Bytes, E>> + Send + Unpin,
         E: Send,
     {
-        let (started_at, mut upload) = (Instant::now(), Upload::new(self, to, admission));
+        let started_at = Instant::now();
+        let mut upload = Upload::new(self, to, admission);
         let size_max = match to.kind {
             UploadKind::Restore { .. } => u64::MAX,
             _ if is_sealed => sse::sealed_size(limits::OBJECT_UPLOAD_BYTES_MAX),
@@ -120,7 +121,9 @@ impl Uploader {
             Some(size) => upload.reserve(to, size).await?,
             None => {}
         }
-        let (mut buffer, mut size, mut held_permit) = (BytesMut::new(), 0, None);
+        let mut buffer = BytesMut::new();
+        let mut size = 0;
+        let mut held_permit = None;
         while let Some(piece) = body.next().await {
             let mut piece = piece.map_err(StoreFailure::Body)?;
             size += piece.len() as u64;
@@ -169,15 +172,18 @@ impl Uploader {
         admission: &Admission,
     ) -> Result<Stored, RequestError> {
         let size: u64 = parts.iter().map(|part| part.stored_size()).sum();
-        let inline = parts.iter().map(|part| match &part.bytes {
-            ObjectBytes::Inline(bytes) => Some(&bytes[..]),
-            _ => None,
-        });
-        let inline: Option<Vec<&[u8]>> = inline.collect();
+        let inline: Option<Vec<&[u8]>> = parts
+            .iter()
+            .map(|part| match &part.bytes {
+                ObjectBytes::Inline(bytes) => Some(&bytes[..]),
+                _ => None,
+            })
+            .collect();
         if let Some(inline) = inline.filter(|_| size <= limits::OBJECT_INLINE_BYTES_MAX as u64) {
             return Ok(Stored::inline(inline.concat().into()));
         }
-        let (mut upload, mut needed) = (Upload::new(self, to, admission), Vec::new());
+        let mut upload = Upload::new(self, to, admission);
+        let mut needed = Vec::new();
         for part in parts {
             match &part.bytes {
                 ObjectBytes::Inline(bytes) if bytes.is_empty() => {}
@@ -352,11 +358,14 @@ impl<'a> Upload<'a> {
     /// Returns the data references for the object's row, using manifests if the row cannot list all
     /// chunks directly.
     async fn finish(mut self, size: u64) -> Result<Stored, RequestError> {
-        let chunks = self.extents.iter().map(|extent| match extent {
-            Extent::Chunk(chunk) => Some(*chunk),
-            Extent::Manifest(_) => None,
-        });
-        let chunks: Option<Vec<ChunkRef>> = chunks.collect();
+        let chunks: Option<Vec<ChunkRef>> = self
+            .extents
+            .iter()
+            .map(|extent| match extent {
+                Extent::Chunk(chunk) => Some(*chunk),
+                Extent::Manifest(_) => None,
+            })
+            .collect();
         let bytes = match chunks.filter(|chunks| chunks.len() <= limits::OBJECT_CHUNKS_MAX) {
             Some(chunks) => ObjectBytes::Chunks(chunks),
             None => ObjectBytes::Manifests(self.manifests().await?),
@@ -373,7 +382,8 @@ impl<'a> Upload<'a> {
     }
 
     async fn manifests(&mut self) -> Result<Vec<ManifestRef>, RequestError> {
-        let (mut manifests, mut chunks) = (Vec::new(), Vec::new());
+        let mut manifests = Vec::new();
+        let mut chunks = Vec::new();
         for extent in std::mem::take(&mut self.extents) {
             match extent {
                 Extent::Chunk(chunk) => chunks.push(chunk),

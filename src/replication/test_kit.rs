@@ -204,8 +204,9 @@ impl TestNode {
         let store = Arc::new(MemoryStore::new());
         let clock = Arc::new(ManualClock::default());
         let chunks = MemoryChunks::open(Arc::default(), Arc::<ManualClock>::clone(&clock));
-        let peers = peer_regions.iter();
-        let peers = peers.map(|(region, nodes)| peer_region(region.parse().unwrap(), *nodes, partitions));
+        let peers = peer_regions
+            .iter()
+            .map(|(region, nodes)| peer_region(region.parse().unwrap(), *nodes, partitions));
         let cluster_clock = Arc::new(ClusterClock::new(
             Arc::<ManualClock>::clone(&clock),
             Duration::ZERO,
@@ -255,12 +256,13 @@ impl TestNode {
             groups: Arc::new(groups),
         };
         let handles = Arc::new(EngineState::new(parts, None, Box::new(Default::default)).unwrap());
-        let queues = partitions
+        let queues: Arc<[PartitionHandle]> = partitions
             .ids()
-            .map(|id| PartitionHandle::new(id, &handles.partitions));
-        let queues: Arc<[PartitionHandle]> = queues.collect();
+            .map(|id| PartitionHandle::new(id, &handles.partitions))
+            .collect();
         let supervisor = Supervisor::root(identity.node);
-        let (shippers, mut shipping) = (Shippers::default(), BTreeMap::new());
+        let shippers = Shippers::default();
+        let mut shipping = BTreeMap::new();
         for link in handles.peers.links() {
             let (recorder, recorded) = mpsc::unbounded_channel();
             let spec = Spec::new("probe").key(link.peer().node);
@@ -355,7 +357,8 @@ impl TestNode {
     }
 
     fn change(&self, partition: PartitionId, change: impl FnOnce(&mut EntryBuilder<'_>)) {
-        let (store, hasher) = (self.handles.database.store.as_ref(), RowHasher::default());
+        let store = self.handles.database.store.as_ref();
+        let hasher = RowHasher::default();
         let mut loaded = load(store, partition, &hasher, self.handles.clock.now()).unwrap();
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(loaded.state, &rows);

@@ -154,7 +154,8 @@ pub(super) type Unexpanded = BTreeSet<(ChunkId, PartitionId)>;
 /// Returns the referenced manifests that have not arrived yet, so that the references to their
 /// chunks are unknown. Also returns the keys of the markers that have become obsolete.
 pub(super) fn unexpanded_manifests(store: &dyn Store) -> Result<(Unexpanded, Vec<Vec<u8>>), ReadError> {
-    let (mut manifests, mut obsolete) = (Unexpanded::new(), Vec::new());
+    let mut manifests = Unexpanded::new();
+    let mut obsolete = Vec::new();
     scan(store, Family::Chunks, &keys::unexpanded_manifests(), |key, _| {
         let (manifest, partition): (ChunkId, PartitionId) = keys::decode_unexpanded(key)?;
         if !is_expanded(store, manifest)? {
@@ -174,7 +175,9 @@ pub fn expired_accesses(
     range: &KeyRange,
     limit: WallTime,
 ) -> Result<(WriteSet, Option<KeyRange>), ReadError> {
-    let (mut set, mut count, mut rest) = (WriteSet::new(), 0, None);
+    let mut set = WriteSet::new();
+    let mut count = 0;
+    let mut rest = None;
     scan(store, Family::Chunks, range, |key, value| {
         count += 1;
         if count > limits::CHUNK_PAGE_MAX {

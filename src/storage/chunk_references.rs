@@ -99,7 +99,8 @@ impl ReferenceStatus {
     }
 
     pub(super) fn read(store: &dyn Store, chunk: &ChunkId) -> Result<Self, StoreError> {
-        let (mut status, mut has_owner) = (Self::default(), Ok(false));
+        let mut status = Self::default();
+        let mut has_owner = Ok(false);
         let mut manifests = Vec::new();
         visit_referrers(store, chunk, |referrer, value| {
             match referrer {
@@ -166,7 +167,8 @@ pub(super) fn referenced_after(
 ) -> Result<(BTreeMap<ChunkId, Referrers>, bool), StoreError> {
     let all = ReferenceKey::full_range();
     let from = after.map_or(all.from, |after| ReferenceKey::range(&after).to);
-    let (mut found, mut has_more) = (BTreeMap::<ChunkId, Referrers>::new(), false);
+    let mut found = BTreeMap::<ChunkId, Referrers>::new();
+    let mut has_more = false;
     store.scan(Family::References, &from, &all.to, &mut |key, _| {
         let Ok(key) = ReferenceKey::decode(key) else {
             return ControlFlow::Continue(());
@@ -253,7 +255,8 @@ pub(super) fn all_needed_by(
     chunk: &ChunkId,
     limit: usize,
 ) -> Result<Vec<RowKey>, StoreError> {
-    let (mut rows, mut pending) = (Vec::new(), vec![*chunk]);
+    let mut rows = Vec::new();
+    let mut pending = vec![*chunk];
     while let Some(next) = pending.pop() {
         visit_referrers(store, &next, |referrer, _| {
             match referrer {

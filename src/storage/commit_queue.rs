@@ -119,7 +119,8 @@ impl CommitQueue {
         if let Some(error) = &waiting.closed {
             return Err((submitted.done, error.clone()));
         }
-        let (waiting_sets, waiting_bytes) = (waiting.submitted.len(), waiting.bytes);
+        let waiting_sets = waiting.submitted.len();
+        let waiting_bytes = waiting.bytes;
         let bytes = waiting_bytes + submitted.set.size_bytes();
         // A set larger than the byte limit is still accepted if the queue is empty.
         let too_many_bytes = bytes > limits::COMMIT_QUEUE_BYTES_MAX && waiting_sets > 0;

@@ -42,8 +42,9 @@ fn batch_ends_at_byte_limit() {
         submit(&queue, &sender, number, bytes);
     }
     assert_eq!(queue.waiting(), (4, 7 * half));
-    let batches = std::iter::from_fn(|| queue.take());
-    let batches: Vec<usize> = batches.map(|batch| batch.sets().len()).collect();
+    let batches: Vec<usize> = std::iter::from_fn(|| queue.take())
+        .map(|batch| batch.sets().len())
+        .collect();
     assert_eq!((batches, queue.waiting()), (vec![2, 1, 1], (0, 0)));
 }
 
@@ -91,7 +92,8 @@ fn write_batch(queue: &CommitQueue, store: &MemoryStore) -> Durability {
 
 #[test]
 fn deferred_batch_is_readable_immediately_and_durable_after_next_sync() {
-    let (store, queue) = (MemoryStore::new(), CommitQueue::default());
+    let store = MemoryStore::new();
+    let queue = CommitQueue::default();
     let (sender, outcomes) = mpsc::channel();
     for number in 0..2 {
         queue.submit(
@@ -119,7 +121,8 @@ fn deferred_batch_is_readable_immediately_and_durable_after_next_sync() {
 #[test]
 fn one_synced_set_syncs_whole_batch() {
     for synced in 0..3 {
-        let (store, queue) = (MemoryStore::new(), CommitQueue::default());
+        let store = MemoryStore::new();
+        let queue = CommitQueue::default();
         let (sender, outcomes) = mpsc::channel();
         for number in 0..3 {
             let durability = if number == synced {
@@ -143,7 +146,8 @@ fn one_synced_set_syncs_whole_batch() {
 fn sets_apply_in_submission_order_regardless_of_durability() {
     use Durability::{Deferred, Synced};
     for durabilities in [[Deferred, Synced], [Synced, Deferred], [Deferred, Deferred]] {
-        let (store, queue) = (MemoryStore::new(), CommitQueue::default());
+        let store = MemoryStore::new();
+        let queue = CommitQueue::default();
         let (sender, outcomes) = mpsc::channel();
         queue.submit(put("k"), durabilities[0], completion(&sender, 0));
         queue.submit(delete("k"), durabilities[1], completion(&sender, 1));
@@ -159,7 +163,8 @@ fn sets_apply_in_submission_order_regardless_of_durability() {
 #[test]
 fn trim_retried_alone_keeps_its_durability() {
     for (durability, deferred) in [(Durability::Deferred, 1), (Durability::Synced, 0)] {
-        let (store, queue) = (MemoryStore::new(), CommitQueue::default());
+        let store = MemoryStore::new();
+        let queue = CommitQueue::default();
         let (sender, outcomes) = mpsc::channel();
         let mut trim = WriteSet::new();
         trim.delete_range(Family::Rows, b"a", b"b");

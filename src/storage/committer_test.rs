@@ -92,7 +92,8 @@ impl Drop for FatalPanic {
 
 #[tokio::test]
 async fn crash_fails_only_the_writes_in_flight() {
-    let (committer, supervisor) = (Arc::new(start_committer()), Supervisor::root("test"));
+    let committer = Arc::new(start_committer());
+    let supervisor = Supervisor::root("test");
     supervisor.watch_thread(Spec::new("committer"), committer.thread_exit());
     let (sender, outcomes) = mpsc::channel();
     let [in_flight, queued, later] = ["in flight", "queued", "later"].map(|name| {

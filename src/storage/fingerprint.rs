@@ -22,8 +22,10 @@ impl DirectoryFingerprint {
     /// Reads the fingerprint of a data directory.
     pub fn read(path: &Path) -> std::io::Result<Self> {
         let metadata = fs::metadata(path)?;
-        let created = metadata.created().ok();
-        let created = created.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+        let created = metadata
+            .created()
+            .ok()
+            .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
         let boot = fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         Ok(Self {
             directory: Self::hash(&[

@@ -27,7 +27,8 @@ pub fn rebuild_group(
     group: GroupId,
     rebuild: &Rebuild,
 ) -> Result<Option<WriteSet>, SnapshotError> {
-    let (term, leader) = (Term(rebuild.epoch.term), RaftNodeId::from(rebuild.epoch.leader));
+    let term = Term(rebuild.epoch.term);
+    let leader = RaftNodeId::from(rebuild.epoch.leader);
     let last = last_log_id(store, group)?;
     if last.is_some_and(|last| last.term >= term) {
         return Ok(None);
@@ -145,9 +146,12 @@ mod tests {
 
     /// Returns a store with `entries` log entries, in which one partition has applied `applied`.
     fn store_with(entries: u64, applied: Option<u64>) -> MemoryStore {
-        let (store, mut set) = (MemoryStore::new(), WriteSet::new());
+        let store = MemoryStore::new();
+        let mut set = WriteSet::new();
         for id in (0..entries).map(|index| id(7, index)) {
-            let (group, index, payload) = (GROUP, id.index, StoredPayload::Blank);
+            let group = GROUP;
+            let index = id.index;
+            let payload = StoredPayload::Blank;
             let key = RaftEntryKey { group, index }.encode();
             set.put(Family::Raft, &key, &encode_entry(&StoredEntry { id, payload }));
         }

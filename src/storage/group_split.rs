@@ -181,16 +181,18 @@ impl ParentCopy {
             }
         }
         let after = |id: Option<StoredLogId>| RaftIndex(id.map_or(0, |id| id.index.0 + 1));
-        let end = match mutation::is_on(Mutation::SplitDropsLogTail) {
-            true => after(checkpoint.last),
-            false => RaftIndex::END,
+        let end = if mutation::is_on(Mutation::SplitDropsLogTail) {
+            after(checkpoint.last)
+        } else {
+            RaftIndex::END
         };
         Ok((after(purged), end))
     }
 
     /// Returns the ID of the last entry that is not copied, which is the children's purge marker.
     fn last_omitted(&self, store: &dyn Store, checkpoint: u64) -> Result<Option<StoredLogId>, ReadError> {
-        let (group, mut bytes) = (self.parent, 0);
+        let group = self.parent;
+        let mut bytes = 0;
         for (kept, index) in (0..checkpoint).rev().map(RaftIndex).enumerate() {
             let Some(entry) = store.get(Family::Raft, &RaftEntryKey { group, index }.encode())? else {
                 break;

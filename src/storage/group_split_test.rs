@@ -70,7 +70,8 @@ impl Log {
 
     /// Builds the store of a node whose groups have always been at `level`.
     fn store(self, level: u8) -> MemoryStore {
-        let (store, mut set) = (MemoryStore::new(), WriteSet::new());
+        let store = MemoryStore::new();
+        let mut set = WriteSet::new();
         set.put(Family::Raft, &raft::applied(PartitionId(1)), b"unaffected");
         set.put(Family::Raft, &raft::vote(REGION_GROUP), b"unaffected");
         let checkpoint = StoredApplied {
@@ -121,15 +122,18 @@ fn split(store: &MemoryStore, level: u8, steps: usize) -> bool {
 
 #[test]
 fn split_is_atomic_across_crashes() {
-    let (parents, children) = (dump(&LARGE.store(0)), dump(&LARGE.store(1)));
-    let (mut steps, mut is_committed) = (0, false);
+    let parents = dump(&LARGE.store(0));
+    let children = dump(&LARGE.store(1));
+    let mut steps = 0;
+    let mut is_committed = false;
     while !is_committed {
         steps += 1;
         let store = LARGE.store(0);
         is_committed = split(&store, 1, steps);
         store.crash(0);
         assert_eq!(read_split_level(&store).unwrap().0, u8::from(is_committed));
-        let (found, live) = (dump(&store), if is_committed { &children } else { &parents });
+        let found = dump(&store);
+        let live = if is_committed { &children } else { &parents };
         assert!(
             live.iter().all(|pair| found.contains(pair)),
             "after {steps} steps"

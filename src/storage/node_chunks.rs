@@ -144,8 +144,12 @@ impl NodeChunks {
         chunks: Vec<ChunkId>,
     ) -> Result<BTreeMap<PartitionId, Vec<ChunkId>>, ChunkError> {
         let present = self.chunks.has(&chunks).await?;
-        let absent = chunks.into_iter().zip(present).filter(|(_, present)| !present);
-        let absent: BTreeSet<ChunkId> = absent.map(|(chunk, _)| chunk).collect();
+        let absent: BTreeSet<ChunkId> = chunks
+            .into_iter()
+            .zip(present)
+            .filter(|(_, present)| !present)
+            .map(|(chunk, _)| chunk)
+            .collect();
         let mut missing: BTreeMap<PartitionId, Vec<ChunkId>> = BTreeMap::new();
         if absent.is_empty() {
             return Ok(missing);
@@ -310,7 +314,8 @@ impl NodeChunks {
     /// # Errors
     /// [`ChunkError::Store`]. Some replicas may already have been removed.
     pub async fn release(&self, ids: &[ChunkId], idle: Duration) -> Result<u64, ChunkError> {
-        let (store, now) = (Arc::clone(&self.database.store), self.clock.now());
+        let store = Arc::clone(&self.database.store);
+        let now = self.clock.now();
         let is_used = move |chunk: &ChunkId| {
             let store = store.as_ref();
             Ok(!DemandReader { store, now }
@@ -352,11 +357,19 @@ impl NodeChunks {
         let listed: BTreeSet<ChunkId> = referenced.keys().chain(manifests).copied().collect();
         let listed: Vec<ChunkId> = listed.into_iter().collect();
         let present = self.chunks.has(&listed).await?;
-        let absent = listed.into_iter().zip(present).filter(|(_, present)| !present);
-        let absent: BTreeSet<ChunkId> = absent.map(|(chunk, _)| chunk).collect();
+        let absent: BTreeSet<ChunkId> = listed
+            .into_iter()
+            .zip(present)
+            .filter(|(_, present)| !present)
+            .map(|(chunk, _)| chunk)
+            .collect();
         let is_lost = |manifest: &&ChunkId| absent.contains(*manifest);
-        let lost = referenced.values().flat_map(|referrers| &referrers.manifests);
-        let lost: BTreeSet<ChunkId> = lost.filter(is_lost).copied().collect();
+        let lost: BTreeSet<ChunkId> = referenced
+            .values()
+            .flat_map(|referrers| &referrers.manifests)
+            .filter(is_lost)
+            .copied()
+            .collect();
         let gone = self.purge_manifest_references(&referenced, lost).await?;
         let absent = self.without_covered(absent).await?;
         let is_needed = |referrers: &Referrers| {
@@ -398,12 +411,19 @@ impl NodeChunks {
         };
         let unused = self.read_index(read).await?;
         let present = self.chunks.has(&unused).await?;
-        let gone = unused.into_iter().zip(present).filter(|(_, present)| !present);
-        let gone: BTreeSet<ChunkId> = gone.map(|(manifest, _)| manifest).collect();
+        let gone: BTreeSet<ChunkId> = unused
+            .into_iter()
+            .zip(present)
+            .filter(|(_, present)| !present)
+            .map(|(manifest, _)| manifest)
+            .collect();
         let mut changes = Vec::new();
         for (chunk, referrers) in referenced {
-            let manifests = referrers.manifests.iter().copied();
-            let manifests = manifests.filter(|manifest| gone.contains(manifest));
+            let manifests = referrers
+                .manifests
+                .iter()
+                .copied()
+                .filter(|manifest| gone.contains(manifest));
             changes.extend(
                 manifests.map(|manifest| (reference_key(*chunk, Referrer::Manifest(manifest)), None)),
             );
@@ -503,8 +523,11 @@ impl NodeChunks {
                 .read_index(move |store| referenced_after(store, after))
                 .await?;
             after = page.last_key_value().map(|(chunk, _)| *chunk);
-            let marked = page.into_iter().filter(|(_, referrers)| referrers.has_marker);
-            let marked = marked.map(|(chunk, _)| chunk).collect();
+            let marked = page
+                .into_iter()
+                .filter(|(_, referrers)| referrers.has_marker)
+                .map(|(chunk, _)| chunk)
+                .collect();
             self.purge_markers_of(marked).await?;
             if !has_more {
                 return Ok(());
@@ -600,12 +623,14 @@ impl NodeChunks {
     /// # Errors
     /// [`ChunkError::Store`]. Some chunks may already have been removed.
     pub async fn remove(&self, garbage: Vec<Garbage>, grace: Duration) -> Result<u64, ChunkError> {
-        let (mut removed, mut chunks) = (0, Vec::new());
+        let mut removed = 0;
+        let mut chunks = Vec::new();
         // Remove manifests first, so that the chunks they list can be removed in the same pass.
         for Garbage { id, is_manifest, .. } in garbage {
-            match is_manifest {
-                true => removed += self.remove_manifest(id, grace).await?,
-                false => chunks.push(id),
+            if is_manifest {
+                removed += self.remove_manifest(id, grace).await?;
+            } else {
+                chunks.push(id)
             }
         }
         if !chunks.is_empty() {

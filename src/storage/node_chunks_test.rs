@@ -62,7 +62,8 @@ impl Fixture {
     }
 
     fn with_quarantine(quarantine: Duration) -> Self {
-        let (store, clock) = (Arc::<MemoryStore>::default(), Arc::<ManualClock>::default());
+        let store = Arc::<MemoryStore>::default();
+        let clock = Arc::<ManualClock>::default();
         let memory = Arc::<ChunkMemory>::default();
         let chunks = MemoryChunks::open(Arc::clone(&memory), Arc::<ManualClock>::clone(&clock));
         let committer = Arc::new(InlineCommitter(Arc::clone(&store)));
@@ -100,17 +101,16 @@ impl Fixture {
         let mut set = WriteSet::new();
         for chunk in chunks {
             let key = ReferenceKey::for_row(chunk, &row);
-            match is_referenced {
-                true => set.put(Family::References, &key, &[]),
+            if is_referenced {
+                set.put(Family::References, &key, &[])
+            } else {
                 // Mirrors the row writer, which also records the release.
-                false => {
-                    set.delete(Family::References, &key);
-                    set.put(
-                        Family::References,
-                        &reference_key(*chunk, Referrer::Unreferenced),
-                        &[],
-                    );
-                }
+                set.delete(Family::References, &key);
+                set.put(
+                    Family::References,
+                    &reference_key(*chunk, Referrer::Unreferenced),
+                    &[],
+                );
             }
         }
         self.store.write(&[set], Durability::Deferred).unwrap();
@@ -118,7 +118,8 @@ impl Fixture {
 
     /// Runs one full garbage collection pass and returns the number of chunks removed.
     async fn collect(&self) -> u64 {
-        let (mut removed, mut after) = (0, None);
+        let mut removed = 0;
+        let mut after = None;
         loop {
             let page = self.chunks.garbage_after(after, GRACE, self.clock.now()).await;
             let (garbage, next) = page.unwrap();
@@ -135,7 +136,8 @@ impl Fixture {
     }
 
     fn references(&self) -> usize {
-        let (mut count, all) = (0, ReferenceKey::full_range());
+        let mut count = 0;
+        let all = ReferenceKey::full_range();
         let mut visit = |_: &[u8], _: &[u8]| {
             count += 1;
             ControlFlow::Continue(())
@@ -270,7 +272,8 @@ async fn quarantine_continues_after_a_restart_and_excludes_the_downtime() {
 #[tokio::test]
 async fn manifest_retains_its_chunks_until_collected() {
     let fixture = Fixture::new();
-    let (a, b) = (fixture.put(b"a").await, fixture.put(b"b").await);
+    let a = fixture.put(b"a").await;
+    let b = fixture.put(b"b").await;
     let manifest = fixture.put_manifest(&[a, b]).await;
     let all = [a, b, manifest];
     fixture.set_referenced(1, &[manifest], true);
@@ -355,11 +358,10 @@ async fn rejected_manifest_leaves_no_references() {
 
 #[tokio::test]
 async fn manifest_stored_by_failed_write_keeps_its_references() {
-    let (fixture, data) = (Fixture::new(), tempfile::tempdir().unwrap());
-    let (rows, clock) = (
-        Arc::<MemoryStore>::clone(&fixture.store),
-        Arc::<ManualClock>::clone(&fixture.clock),
-    );
+    let fixture = Fixture::new();
+    let data = tempfile::tempdir().unwrap();
+    let rows = Arc::<MemoryStore>::clone(&fixture.store);
+    let clock = Arc::<ManualClock>::clone(&fixture.clock);
     let files = FileChunks::open(Disks::new(data.path(), 0), rows, None, clock).unwrap();
     let committer = Arc::new(FailAfterReferences(Arc::clone(&fixture.store)));
     let rows = Arc::<MemoryStore>::clone(&fixture.store);
@@ -453,7 +455,8 @@ async fn orphaned_manifest_references_are_removed() {
 
 #[tokio::test]
 async fn verify_reports_missing_corrupt_and_unused_chunks() {
-    let (fixture, data) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let fixture = Fixture::new();
+    let data = tempfile::tempdir().unwrap();
     let rows: Arc<dyn Store> = Arc::<MemoryStore>::clone(&fixture.store);
     let clock = Arc::<ManualClock>::clone(&fixture.clock);
     let files = FileChunks::open(Disks::new(data.path(), 0), Arc::clone(&rows), None, clock).unwrap();
@@ -474,10 +477,12 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
         "the first pass only marks the chunk as unused"
     );
     fixture.clock.advance(GRACE);
-    let (present, absent) = (fixture.put(b"here").await, ChunkId::in_default_scope(b"absent"));
+    let present = fixture.put(b"here").await;
+    let absent = ChunkId::in_default_scope(b"absent");
     let manifest = fixture.put_manifest(&[present, absent]).await;
     let verify = || {
-        let (mut findings, now) = (Vec::new(), fixture.clock.now());
+        let mut findings = Vec::new();
+        let now = fixture.clock.now();
         let find = |finding| findings.push(finding);
         let chunks = verify_chunks(&Disks::new(data.path(), 0), &rows, None, GRACE, now, find).unwrap();
         (chunks, findings)
@@ -538,7 +543,8 @@ const ROUNDS_MAX: usize = 50_000;
 impl GcRace {
     async fn write_and_read(self: Arc<Self>, client: usize) {
         for round in 0..ROUNDS_MAX {
-            let (fixture, first) = (&self.fixture, client * 11 + round * 3);
+            let fixture = &self.fixture;
+            let first = client * 11 + round * 3;
             let contents = [first, first + 1].map(|number| format!("content {}", number % CONTENTS));
             let now = self.time.read().await;
             let mut stored = Vec::new();

@@ -248,9 +248,10 @@ impl PackCatalog<'_> {
 }
 
 pub(super) fn continue_if(has_room: bool) -> ControlFlow<()> {
-    match has_room {
-        true => ControlFlow::Continue(()),
-        false => ControlFlow::Break(()),
+    if has_room {
+        ControlFlow::Continue(())
+    } else {
+        ControlFlow::Break(())
     }
 }
 

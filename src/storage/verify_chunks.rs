@@ -115,8 +115,9 @@ pub fn verify_chunks(
             None
         });
         // Skip unused manifests, which may be left over from a failed write.
-        let listed = bytes.filter(|_| status.is_used);
-        let listed = listed.and_then(|bytes| manifest::decode(&bytes));
+        let listed = bytes
+            .filter(|_| status.is_used)
+            .and_then(|bytes| manifest::decode(&bytes));
         for chunk in listed.unwrap_or_default() {
             let reference = reference_key(chunk.id, Referrer::Manifest(id));
             if store.get(Family::References, &reference)?.is_none() {

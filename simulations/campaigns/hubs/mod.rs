@@ -90,9 +90,10 @@ pub enum HubOutage {
 
 impl HubOutage {
     pub fn new(params: &RunParams, world: &World) -> Self {
-        match params.hubs > 0 && !params.faults.any_enabled() {
-            true => Self::CrashAt(world.now() + CRASH_AFTER),
-            false => Self::Done,
+        if params.hubs > 0 && !params.faults.any_enabled() {
+            Self::CrashAt(world.now() + CRASH_AFTER)
+        } else {
+            Self::Done
         }
     }
 

@@ -77,7 +77,8 @@ fn print_row(regions: u64, hubs: u64) -> u64 {
     let cluster = (busy.iter().sum::<u64>() - idle.iter().sum::<u64>()) / WRITES;
     let [idle_writer, idle_first] = [writer, 0].map(|index| idle[index] / WINDOW.as_secs());
     let lags = lags_ms(&world.recorder().finish().evidence.logged);
-    let (median, max) = (lags[lags.len() / 2], lags[lags.len() - 1]);
+    let median = lags[lags.len() / 2];
+    let max = lags[lags.len() - 1];
     println!(
         "| {regions} | {hubs} | {alone} | {dependent} | {cluster} | {idle_writer} | {idle_first} | {median} | {max} |"
     );
@@ -86,7 +87,8 @@ fn print_row(regions: u64, hubs: u64) -> u64 {
 
 /// Writes in the last region, and returns the bytes that each node sent during one window.
 fn measure(world: &mut World, rng: &Rng, writes: u64) -> Vec<u64> {
-    let (sites, end) = (world.sites(), world.now() + WINDOW);
+    let sites = world.sites();
+    let end = world.now() + WINDOW;
     let before = world.fabric().sent_bytes();
     for _ in 0..writes {
         let next = world.now() + WRITE_INTERVAL;
@@ -113,7 +115,8 @@ fn write(world: &mut World, rng: &Rng, region: RegionId) {
 
 /// Returns the sorted delays between each commit and its arrival on the disk of each other region.
 fn lags_ms(logged: &[Logged]) -> Vec<u128> {
-    let (mut written, mut lags) = (BTreeMap::new(), Vec::new());
+    let mut written = BTreeMap::new();
+    let mut lags = Vec::new();
     for Logged {
         at, region, commit, ..
     } in logged

@@ -102,10 +102,8 @@ const SHORT_LOG_ENTRIES: u64 = 1;
 
 /// Returns the run for a seed.
 pub fn params(seed: u64) -> RunParams {
-    let (rng, drawn) = (
-        Rng::new(seed, "group splits"),
-        RunParams::draw_with_nodes(seed, 3),
-    );
+    let rng = Rng::new(seed, "group splits");
+    let drawn = RunParams::draw_with_nodes(seed, 3);
     let mut params = RunParams {
         is_split_campaign: true,
         regions: rng.between(1, 2),

@@ -178,8 +178,9 @@ pub(crate) fn visible<'a>(journal: &Journal<'a>, live: &[ChangeNumber]) -> Vec<(
 /// Returns a register's unquoted entity tag, or `None` if no version is visible.
 pub(crate) fn entity_tag(journal: &Journal<'_>, live: &[ChangeNumber]) -> Option<String> {
     let visible = visible(journal, live).into_iter();
-    let versions = visible.map(|(number, _)| journal.change(number).version.to_string());
-    let versions: Vec<String> = versions.collect();
+    let versions: Vec<String> = visible
+        .map(|(number, _)| journal.change(number).version.to_string())
+        .collect();
     (!versions.is_empty()).then(|| versions.join("+"))
 }
 

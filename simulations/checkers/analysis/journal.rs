@@ -129,7 +129,8 @@ impl<'a> Journal<'a> {
     pub(crate) fn new(evidence: &'a Evidence) -> Self {
         let mut journal = Self::default();
         for logged in &evidence.logged {
-            let (commit, at) = (journal.intern_commit(logged.partition, &logged.commit), logged.at);
+            let commit = journal.intern_commit(logged.partition, &logged.commit);
+            let at = logged.at;
             let logs = journal.logs.entry(logged.region).or_default();
             logs.append(logged.partition, LogEntry { commit, at });
         }
@@ -255,7 +256,8 @@ impl<'a> Journal<'a> {
     fn add_change(&mut self, commit: CommitNumber, position: usize, change: &'a Change) {
         let number = ChangeNumber(self.changes.len());
         let facts = self.commit(commit);
-        let (partition, timestamped) = (facts.partition, facts.commit.change_meta(position));
+        let partition = facts.partition;
+        let timestamped = facts.commit.change_meta(position);
         let record = self.intern_record(partition, &change.record);
         let row = self.intern_row(record, change.delta.part().map(SubKey::as_str));
         self.rows[row.0].changes.push(number);

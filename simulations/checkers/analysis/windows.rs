@@ -54,8 +54,9 @@ pub(crate) fn windows(
 ) -> Vec<Option<Window>> {
     let mut windows = vec![None; evidence.operations.len()];
     let operations = evidence.operations.iter().enumerate();
-    let ended = operations.filter_map(|(position, operation)| Some((operation.ended?, position)));
-    let mut ended: Vec<(Moment, usize)> = ended.collect();
+    let mut ended: Vec<(Moment, usize)> = operations
+        .filter_map(|(position, operation)| Some((operation.ended?, position)))
+        .collect();
     ended.sort_unstable();
     let mut visible = Visible::default();
     // A batch's operations start together, so they share one lower bound.

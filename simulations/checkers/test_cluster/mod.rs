@@ -113,9 +113,10 @@ impl Cluster {
     pub(crate) fn execute(&mut self, ids: &[usize]) {
         let at = self.tick();
         for partition in partitions() {
-            let in_partition = ids.iter().copied();
-            let in_partition =
-                in_partition.filter(|id| record_partition(&self.operation(*id).record) == partition);
+            let in_partition = ids
+                .iter()
+                .copied()
+                .filter(|id| record_partition(&self.operation(*id).record) == partition);
             let (writes, reads): (Vec<usize>, Vec<usize>) =
                 in_partition.partition(|id| self.operation(*id).action.is_write());
             if !writes.is_empty() {
@@ -334,7 +335,8 @@ impl Cluster {
         let mut digests = vec![DigestTree::default(); PARTITIONS as usize];
         for (id, row) in &region.tables.rows {
             let partition = record_partition(&id.record);
-            let (key, value) = (RowKey::encode(partition, id), encode_row(row));
+            let key = RowKey::encode(partition, id);
+            let value = encode_row(row);
             let exchange = DigestUpdate {
                 key: &key,
                 before: None,

@@ -402,9 +402,10 @@ impl NodeOperator {
 
     /// Picks a serving node in `region`. Usually only members are considered.
     fn pick_serving_node(&self, world: &World, region: RegionId) -> Option<Site> {
-        let sites = match self.rng.percent(ANY_NODE_PERCENT) {
-            true => world.sites_of(region),
-            false => world.members_of(region),
+        let sites = if self.rng.percent(ANY_NODE_PERCENT) {
+            world.sites_of(region)
+        } else {
+            world.members_of(region)
         };
         let serves = |site: &Site| world.is_serving(*site);
         let mut serving: Vec<Site> = sites.into_iter().filter(serves).collect();
@@ -457,7 +458,8 @@ impl NodeOperator {
         let request = Request::post(format!("/v1/cluster/nodes/{}/{verb}{option}", site.node))
             .body(Body::empty())
             .expect("node IDs are valid in a URI path");
-        let (gateway, recorder) = (world.gateway(), world.recorder().clone());
+        let gateway = world.gateway();
+        let recorder = world.recorder().clone();
         recorder.event(format_args!("command to {endpoint}: {verb} {site}{option}"));
         world.spawn_client(async move {
             let delay = Duration::from_millis(5);
@@ -469,9 +471,10 @@ impl NodeOperator {
                 CallResult::Responded(response) => {
                     let text = String::from_utf8_lossy(response.body());
                     let summary = format!("{} {text}", response.status());
-                    let situation = match text.contains("may or may not") {
-                        true => "membership change with unknown outcome",
-                        false => "membership change rejected",
+                    let situation = if text.contains("may or may not") {
+                        "membership change with unknown outcome"
+                    } else {
+                        "membership change rejected"
                     };
                     (summary, situation)
                 }

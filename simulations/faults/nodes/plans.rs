@@ -36,7 +36,8 @@ const ALL: [ChurnKind; 8] = [
 /// Returns a plan that grows a single-node region to three nodes.
 pub(super) fn growth(world: &World, region: RegionId, rng: &Rng) -> VecDeque<Step> {
     let machines = world.machines_of(region);
-    let (second, third) = (machines[1], machines[2]);
+    let second = machines[1];
+    let third = machines[2];
     let mut steps = vec![
         Step::Sleep(rng.up_to(Duration::from_secs(4))),
         Step::WriteConfig((1..=3).collect()),
@@ -130,7 +131,8 @@ impl Planner<'_> {
     }
 
     fn add_steps(&self, site: Site) -> Vec<Step> {
-        let (rng, mut steps) = (self.rng, Vec::new());
+        let rng = self.rng;
+        let mut steps = Vec::new();
         let mut numbers = self.operator.numbers.clone();
         if numbers.insert(self.number(site)) {
             steps.push(Step::WriteConfig(numbers));
@@ -139,12 +141,14 @@ impl Planner<'_> {
             }
         }
         steps.push(Step::Prepare(site));
-        let (activate, crash) = (Step::SetRole(site, Some(NodeRole::Active)), Step::Crash(site));
+        let activate = Step::SetRole(site, Some(NodeRole::Active));
+        let crash = Step::Crash(site);
         if rng.percent(NEW_CRASH_PERCENT) {
             let sleep = Step::Sleep(rng.around(Duration::from_millis(500)));
-            steps.extend(match rng.percent(50) {
-                true => [sleep, crash, activate],
-                false => [activate, sleep, crash],
+            steps.extend(if rng.percent(50) {
+                [sleep, crash, activate]
+            } else {
+                [activate, sleep, crash]
             });
         } else {
             steps.push(activate);
@@ -193,7 +197,8 @@ impl Planner<'_> {
     }
 
     fn remove(&self) -> Option<Vec<Step>> {
-        let (members, rng) = (self.members(), self.rng);
+        let members = self.members();
+        let rng = self.rng;
         if members.len() < 2 {
             return None;
         }
@@ -213,11 +218,13 @@ impl Planner<'_> {
     }
 
     fn replace(&self) -> Option<Vec<Step>> {
-        let (members, candidates) = (self.members(), self.non_members());
+        let members = self.members();
+        let candidates = self.non_members();
         if candidates.is_empty() {
             return None;
         }
-        let (old, new) = (*self.rng.pick(&members), *self.rng.pick(&candidates));
+        let old = *self.rng.pick(&members);
+        let new = *self.rng.pick(&candidates);
         let mut steps = self.add_steps(new);
         if self.rng.percent(40) && members.len() > 1 {
             // Overlap the removal with the addition. This needs more than one member, because a
@@ -230,7 +237,9 @@ impl Planner<'_> {
     }
 
     fn wipe_disk(&self) -> Option<Vec<Step>> {
-        let (world, region, rng) = (self.world, self.operator.region, self.rng);
+        let world = self.world;
+        let region = self.operator.region;
+        let rng = self.rng;
         let is_settled = self.operator.desired.mismatch(world, region).is_none();
         if !is_settled || fewest_voters(world, region) < DISK_LOSS_VOTERS_MIN {
             return None;
@@ -240,10 +249,8 @@ impl Planner<'_> {
         if rng.percent(70) {
             steps.insert(0, Step::SetListed(site, false));
         }
-        let (remove, rejoin) = (
-            Step::SetRole(site, None),
-            Step::SetRole(site, Some(NodeRole::Active)),
-        );
+        let remove = Step::SetRole(site, None);
+        let rejoin = Step::SetRole(site, Some(NodeRole::Active));
         if rng.percent(50) {
             steps.push(remove);
             if rng.percent(50) {

@@ -30,7 +30,8 @@ pub(super) async fn get(api: &HealthApi, headers: &HeaderMap) -> HttpResult {
 /// Returns whether `Accept` ranks OpenMetrics at least as high as the classic format (RFC 9110,
 /// 12.5.1).
 fn prefers_open_metrics(headers: &HeaderMap) -> bool {
-    let (mut open_metrics, mut text) = (0.0_f64, 0.0_f64);
+    let mut open_metrics = 0.0_f64;
+    let mut text = 0.0_f64;
     let accepted = headers.get_all(header::ACCEPT).iter();
     for range in accepted
         .filter_map(|value| value.to_str().ok())
@@ -38,8 +39,9 @@ fn prefers_open_metrics(headers: &HeaderMap) -> bool {
     {
         let mut parts = range.split(';').map(str::trim);
         let name = parts.next().unwrap_or_default();
-        let quality = parts.find_map(|part| part.strip_prefix("q=")?.parse().ok());
-        let quality = quality.unwrap_or(1.0);
+        let quality = parts
+            .find_map(|part| part.strip_prefix("q=")?.parse().ok())
+            .unwrap_or(1.0);
         if name.eq_ignore_ascii_case("application/openmetrics-text") {
             open_metrics = open_metrics.max(quality);
         } else if name.eq_ignore_ascii_case("text/plain") {

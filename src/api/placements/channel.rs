@@ -131,7 +131,9 @@ impl Shared {
         mut receiver: Box<dyn FrameReceiver>,
         received: mpsc::UnboundedSender<ProxyFrame>,
     ) -> Option<()> {
-        let (mut needs_head, mut has_ended, mut sequence) = (self.side == Side::Proxy, false, 0);
+        let mut needs_head = self.side == Side::Proxy;
+        let mut has_ended = false;
+        let mut sequence = 0;
         loop {
             let sealed = receiver.receive().await.ok()??;
             let opened = self

@@ -24,8 +24,10 @@ fn end(stream: Stream, side: Side) -> (Outgoing, Incoming) {
 #[tokio::test(start_paused = true)]
 async fn slow_reader_limits_the_sender_to_one_window() {
     let (near, far) = memory_stream();
-    let ((_, incoming), (member, _)) = (end(near, Side::Proxy), end(far, Side::Member));
-    let (piece, mut sent) = (Bytes::from(vec![1; 1024]), 0);
+    let (_, incoming) = end(near, Side::Proxy);
+    let (member, _) = end(far, Side::Member);
+    let piece = Bytes::from(vec![1; 1024]);
+    let mut sent = 0;
     while timeout(Duration::from_secs(1), member.send_data(piece.clone()))
         .await
         .is_ok()

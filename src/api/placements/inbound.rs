@@ -114,8 +114,8 @@ fn accept(
     let engine = api
         .engines
         .running(proxied.engine)
-        .filter(|engine| is_serving && !engine.0.s3.replicas.is_resyncing());
-    let engine = engine.ok_or(RelayOutcome::NotServing)?;
+        .filter(|engine| is_serving && !engine.0.s3.replicas.is_resyncing())
+        .ok_or(RelayOutcome::NotServing)?;
     // No load balancer keeps proxied requests away from an unhealthy node.
     let data = &engine.0.native.data;
     if data.feeds.health.has_healthier_peer(data.clock.tick()) {

@@ -277,9 +277,10 @@ impl ApiService {
         request.extensions_mut().insert(routed);
         let is_s3 = request.extensions().get::<s3::S3Port>().is_some();
         Box::pin(async move {
-            let Ok(mut response) = match is_s3 {
-                true => Box::pin(s3::handle(Arc::clone(&self.0.s3), request)).await,
-                false => Box::pin(dispatch::dispatch(Arc::clone(&self.0.native), request)).await,
+            let Ok(mut response) = if is_s3 {
+                Box::pin(s3::handle(Arc::clone(&self.0.s3), request)).await
+            } else {
+                Box::pin(dispatch::dispatch(Arc::clone(&self.0.native), request)).await
             };
             if let Some(name) = self.0.native.engines.residency.scope.name() {
                 let name = name.as_str().parse().expect("labels are valid header values");

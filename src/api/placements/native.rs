@@ -60,10 +60,12 @@ pub async fn route(
     route: &RouteMatch<'_>,
     parts: &Parts,
 ) -> Result<Option<EngineRoute>, Problem> {
-    let (routed, section) = (parts.extensions.get::<Routed>(), section(route));
-    let is_global = match route.endpoint.is_in_namespace() {
-        true => api.engines.is_global_for_all_tenants(route.params[0]),
-        false => section.is_none(),
+    let routed = parts.extensions.get::<Routed>();
+    let section = section(route);
+    let is_global = if route.endpoint.is_in_namespace() {
+        api.engines.is_global_for_all_tenants(route.params[0])
+    } else {
+        section.is_none()
     };
     if is_global || routed == Some(&Routed::Locally) {
         return Ok(None);
@@ -111,8 +113,9 @@ fn requested_placement(route: &RouteMatch<'_>, parts: &Parts) -> Result<Location
     else {
         return Ok(None);
     };
-    let name = headers::text(&ATOLL_PLACEMENT, value)?.parse::<PlacementName>();
-    let name = name.map_err(|error| Problem::invalid(format!("invalid Atoll-Placement header: {error}")))?;
+    let name = headers::text(&ATOLL_PLACEMENT, value)?
+        .parse::<PlacementName>()
+        .map_err(|error| Problem::invalid(format!("invalid Atoll-Placement header: {error}")))?;
     match GLOBAL_SECTIONS.contains(&section) {
         _ if name.is_global() => Ok(None),
         true if route.endpoint.verb.writes() => Err(Problem::invalid(format!(

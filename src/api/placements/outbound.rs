@@ -104,7 +104,8 @@ impl<'a> Exchange<'a> {
             acquire(Queue::ProxiedRequests)?,
             acquire(Queue::ForwardedRequests)?,
         ];
-        let (mut headers, is_s3_port) = (parts.headers.clone(), parts.extensions.get::<S3Port>().is_some());
+        let mut headers = parts.headers.clone();
+        let is_s3_port = parts.extensions.get::<S3Port>().is_some();
         if api.security.access.rules.auth_key.is_none() && !is_s3_port {
             headers.remove(header::AUTHORIZATION);
             headers.remove(header::COOKIE);
@@ -113,12 +114,11 @@ impl<'a> Exchange<'a> {
         let length = body.declared_bytes();
         let is_small = length.is_some_and(|length| length <= limits::SMALL_BODY_BYTES_MAX as u64);
         let is_streamed = body.is_unread() && (!is_small || headers.contains_key(header::EXPECT));
-        let body = match is_streamed {
-            true => Bytes::new(),
-            false => {
-                body.read(&admission, "the body", limits::SMALL_BODY_BYTES_MAX)
-                    .await?
-            }
+        let body = if is_streamed {
+            Bytes::new()
+        } else {
+            body.read(&admission, "the body", limits::SMALL_BODY_BYTES_MAX)
+                .await?
         };
         let request = RelayedRequest {
             method: parts.method.to_string(),
@@ -202,8 +202,9 @@ impl<'a> Exchange<'a> {
 
     /// Records the dependencies of a response for all nodes of this region.
     async fn record(&self, member: RegionId, head: &mut ProxiedResponse) -> Result<(), Failure> {
-        let update = take_dependencies::<DependencyUpdate>(&mut head.headers);
-        let update = update.map_err(|_| Failure::Interrupted)?.unwrap_or_default();
+        let update = take_dependencies::<DependencyUpdate>(&mut head.headers)
+            .map_err(|_| Failure::Interrupted)?
+            .unwrap_or_default();
         let Some((id, earlier)) = &self.tracked else {
             return Ok(());
         };
@@ -230,7 +231,8 @@ impl<'a> Exchange<'a> {
 
     /// Tries the nodes in order, until one responds or a repetition would be unsafe.
     async fn run(&mut self, remote: &Remote, pin: Option<PinKey>, body: &mut RequestBody) -> HttpResult {
-        let (api, placement) = (self.api, remote.placement);
+        let api = self.api;
+        let placement = remote.placement;
         let mut connections = Vec::new();
         for region in Box::pin(self.select_members(remote)).await? {
             connections.extend(api.engines.connections(region));
@@ -295,10 +297,8 @@ impl<'a> Exchange<'a> {
         self.set_switch_header(member);
         let stream = timeout(ACCEPT_TIMEOUT, self.send_head(connection)).await;
         let stream = stream.map_err(|_| Failure::Interrupted)??;
-        let (cipher, permits) = (
-            StreamCipher::new(self.proxied.stream_key),
-            Arc::clone(&self.permits),
-        );
+        let cipher = StreamCipher::new(self.proxied.stream_key);
+        let permits = Arc::clone(&self.permits);
         let (outgoing, mut incoming) = channel::open(stream, cipher, Side::Proxy, permits);
         let head = tokio::select! {
             biased;

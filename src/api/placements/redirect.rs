@@ -22,7 +22,8 @@ pub struct Redirect {
 impl EngineRouter {
     /// Builds a redirect to `target`, a path and query, on one of `urls`.
     pub fn redirect(&self, remote: &Remote, urls: &[(RegionId, String)], target: &str) -> Redirect {
-        let (placement, regions) = (remote.placement, self.rank(remote));
+        let placement = remote.placement;
+        let regions = self.rank(remote);
         self.counters.placements.get(placement).redirected.increment();
         let mut endpoints = Vec::new();
         for region in &regions {

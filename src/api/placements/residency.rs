@@ -46,7 +46,8 @@ impl Residency {
         if !self.groups.holds(SYSTEM_PARTITION) {
             return false;
         }
-        let (list, catalog) = (self.scope.global_peers.list(), &self.scope.global_namespaces);
+        let list = self.scope.global_peers.list();
+        let catalog = &self.scope.global_namespaces;
         let serves = |location: Location| {
             location.is_none_or(|name| {
                 list.placement(&name)

@@ -37,9 +37,10 @@ pub(super) struct Rejections(Mutex<BTreeMap<(PlacementName, RegionId), Instant>>
 
 impl Rejections {
     pub(super) fn record(&self, member: (PlacementName, RegionId), is_rejected: bool) {
-        match is_rejected {
-            true => self.0.lock().insert(member, Instant::now()),
-            false => self.0.lock().remove(&member),
+        if is_rejected {
+            self.0.lock().insert(member, Instant::now())
+        } else {
+            self.0.lock().remove(&member)
         };
     }
 }
@@ -84,14 +85,16 @@ impl EngineRouter {
 
     /// Returns whether the peer's region rejects requests, and rechecks that in the background.
     fn is_rejecting(&self, name: PlacementName, connection: &Arc<dyn Connection>) -> bool {
-        let (member, mut rejections) = ((name, connection.peer().region), self.rejections.0.lock());
+        let member = (name, connection.peer().region);
+        let mut rejections = self.rejections.0.lock();
         let Some((checked_at, placement)) = rejections.get_mut(&member).zip(self.definition(name)) else {
             return false;
         };
         if checked_at.elapsed() >= RECHECK_INTERVAL {
             *checked_at = Instant::now();
-            let (id, connection, rejections) =
-                (placement.id, Arc::clone(connection), Arc::clone(&self.rejections));
+            let id = placement.id;
+            let connection = Arc::clone(connection);
+            let rejections = Arc::clone(&self.rejections);
             tokio::spawn(async move {
                 if let Ok(true) = query_readiness(connection.as_ref(), id).await {
                     rejections.record(member, false);

@@ -120,7 +120,8 @@ pub fn check_trust(
     request: &Request,
     is_over_link: bool,
 ) -> Result<(), Problem> {
-    let (path, local) = (request.uri().path(), api.data.relay.local());
+    let path = request.uri().path();
+    let local = api.data.relay.local();
     let is_cross_region = is_over_link && from.region != local.region;
     if is_cross_region && path == format!("/v1/cluster/links/{}/pause", from.region) {
         let detail = format!(

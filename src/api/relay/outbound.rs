@@ -62,7 +62,8 @@ pub fn forward<'a>(
             address: extensions.get::<IpAddr>().copied(),
             is_encrypted: extensions.get::<Encrypted>().is_some(),
         };
-        let (routes, queue) = (&api.data.relay, Queue::ForwardedRequests);
+        let routes = &api.data.relay;
+        let queue = Queue::ForwardedRequests;
         let _permit = admission.try_acquire(queue).ok_or_else(|| queue.exhausted())?;
         let response = match routes.dev_node(target) {
             Some(node) => Some(inbound::execute(node, routes.local(), request, false).await),
@@ -74,10 +75,11 @@ pub fn forward<'a>(
                 reason: format!("{target} returned an invalid response: send the request there directly"),
                 outcome_unknown: http.verb.writes(),
             })?;
-        match http.verb.writes() {
+        if http.verb.writes() {
             // The write has been applied, so its response must not be rejected.
-            true => Ok(response),
-            false => responses::counted(response, &admission).await,
+            Ok(response)
+        } else {
+            responses::counted(response, &admission).await
         }
     })
 }
@@ -96,10 +98,12 @@ async fn exchange(
     http: &HttpRequest<'_>,
     request: &RelayedRequest,
 ) -> Result<Option<RelayedResponse>, Problem> {
-    let (routes, is_write) = (&api.data.relay, http.verb.writes());
-    let default_timeout = match is_administrative(http) && is_write {
-        true => Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX),
-        false => api.settings.write_timeout,
+    let routes = &api.data.relay;
+    let is_write = http.verb.writes();
+    let default_timeout = if is_administrative(http) && is_write {
+        Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX)
+    } else {
+        api.settings.write_timeout
     };
     let timeout = DataHeaders::parse(&api.data.sessions, http)?.timeout;
     let timeout = timeout.unwrap_or(default_timeout) + ROUND_TRIP_MARGIN;

@@ -174,9 +174,10 @@ impl Call {
         {
             context.values.extend(object_condition_values(&found));
         }
-        match is_allowed(&context)? {
-            true => Ok(context),
-            false => Err(self.denial_error(attempt, caller, admission).await),
+        if is_allowed(&context)? {
+            Ok(context)
+        } else {
+            Err(self.denial_error(attempt, caller, admission).await)
         }
     }
 
@@ -230,9 +231,10 @@ impl Call {
     ) -> Result<(), S3Error> {
         let caller = &self.authorized().caller;
         let access_request = policy::AccessRequest::for_namespace(permission, bucket, key.map(Key::as_str));
-        match self.allows(caller, &access_request, context)? {
-            true => Ok(()),
-            false => Err(self.denied(caller, &permission.to_string())),
+        if self.allows(caller, &access_request, context)? {
+            Ok(())
+        } else {
+            Err(self.denied(caller, &permission.to_string()))
         }
     }
 
@@ -499,8 +501,10 @@ impl Call {
     /// Returns the query parameters for the audit log, without the `x-amz-*` signature parameters.
     fn parameters(&self) -> Vec<(String, String)> {
         let query = self.head.uri.query().unwrap_or_default();
-        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        let pairs = pairs.map(|(name, value)| (guard::form_decode(name).into_owned(), value.to_owned()));
+        let pairs = query
+            .split('&')
+            .filter_map(|pair| pair.split_once('='))
+            .map(|(name, value)| (guard::form_decode(name).into_owned(), value.to_owned()));
         pairs
             .filter(|(name, _)| !name.to_ascii_lowercase().contains("x-amz-"))
             .collect()
@@ -509,8 +513,11 @@ impl Call {
 
 /// Returns an object's tags and ACL as condition values for authorization.
 fn object_condition_values(object: &ObjectView) -> impl Iterator<Item = (ConditionKey, String)> {
-    let tags = object.tags.iter().cloned();
-    let tags = tags.map(|(name, value)| (ConditionKey::ExistingObjectTag(name), value));
+    let tags = object
+        .tags
+        .iter()
+        .cloned()
+        .map(|(name, value)| (ConditionKey::ExistingObjectTag(name), value));
     tags.chain(object.acl.clone().map(|acl| (ConditionKey::ObjectAcl, acl)))
 }
 
@@ -538,10 +545,10 @@ impl S3Access for Access {
         let mut audit_result = Ok(());
         if let Some(audited) = audited.as_mut().filter(|_| decision.is_ok()) {
             let parameters = call.parameters();
-            let parameters = parameters
+            let parameters: Vec<_> = parameters
                 .iter()
-                .map(|(name, value)| (name.as_str(), value.as_str()));
-            let parameters: Vec<_> = parameters.collect();
+                .map(|(name, value)| (name.as_str(), value.as_str()))
+                .collect();
             audit_result = audited.begin(&call.api.security, &parameters).await;
         }
         call.trail.lock().audited = audited;

@@ -164,9 +164,10 @@ fn check(settings: &Bucket, acl: &Acl) -> Result<(), S3Error> {
 }
 
 fn check_block(settings: &Bucket, acl: &Acl) -> Result<(), S3Error> {
-    match acl.is_public() && settings.has_public_access_block(bucket::BLOCK_PUBLIC_ACLS) {
-        true => Err(blocked("ACLs")),
-        false => Ok(()),
+    if acl.is_public() && settings.has_public_access_block(bucket::BLOCK_PUBLIC_ACLS) {
+        Err(blocked("ACLs"))
+    } else {
+        Ok(())
     }
 }
 
@@ -239,7 +240,8 @@ pub(super) fn for_new_object(
     key: &Key,
     headers: &HeaderMap,
 ) -> Result<Option<(String, String)>, S3Error> {
-    let (caller, settings) = (&call.authorized().caller, &*bucket.settings);
+    let caller = &call.authorized().caller;
+    let settings = &*bucket.settings;
     // A caller whose write access comes only from the bucket's policy or ACL owns the object,
     // unless it transfers ownership to the bucket owner.
     let resource = Resource::Namespace(&bucket.name);
@@ -272,7 +274,8 @@ pub(super) fn init_bucket(
     (name, settings): (&Namespace, &mut Bucket),
     ownership: Option<&ObjectOwnership>,
 ) -> Result<(), S3Error> {
-    let (target, context) = ((name, None), &call.authorized().context);
+    let target = (name, None);
+    let context = &call.authorized().context;
     if ownership.is_some() {
         call.require(Permission::PutBucketOwnershipControls, target, context)?;
     }
@@ -396,11 +399,12 @@ fn parse_ownership(requested: &ObjectOwnership) -> Result<String, S3Error> {
         ObjectOwnership::BUCKET_OWNER_PREFERRED,
         ObjectOwnership::OBJECT_WRITER,
     ];
-    match known.contains(&requested.as_str()) {
-        true => Ok(requested.as_str().to_owned()),
-        false => Err(invalid_argument(
+    if known.contains(&requested.as_str()) {
+        Ok(requested.as_str().to_owned())
+    } else {
+        Err(invalid_argument(
             "object ownership must be BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter",
-        )),
+        ))
     }
 }
 
@@ -456,8 +460,11 @@ pub(super) async fn set_public_access_block<T: Default>(
         (bucket::IGNORE_PUBLIC_ACLS, block.ignore_public_acls),
         (bucket::RESTRICT_PUBLIC_BUCKETS, block.restrict_public_buckets),
     ];
-    let enabled = enabled.iter().filter(|(_, is_on)| *is_on == Some(true));
-    let enabled: Vec<&str> = enabled.map(|(name, _)| *name).collect();
+    let enabled: Vec<&str> = enabled
+        .iter()
+        .filter(|(_, is_on)| *is_on == Some(true))
+        .map(|(name, _)| *name)
+        .collect();
     call.set_document(Document::PublicAccessBlock, Some(enabled.join(" ")))
         .await?;
     Ok(S3Response::new(T::default()))

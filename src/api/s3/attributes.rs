@@ -21,7 +21,8 @@ pub(super) async fn get(
     call: &Call,
     input: GetObjectAttributesInput,
 ) -> S3Result<S3Response<GetObjectAttributesOutput>> {
-    let (bucket, key) = (call.bucket().await?, key(&input.key)?);
+    let bucket = call.bucket().await?;
+    let key = key(&input.key)?;
     // As in S3, this also requires `GetObject`, because a checksum reveals the content of a short
     // object.
     let reading = AccessAttempt {
@@ -35,11 +36,12 @@ pub(super) async fn get(
     call.authorize_version(&reading, (&bucket.name, &key), &view)?;
     unlock_for_read(call, &bucket, &mut view.version, Purpose::Data).await?;
     check_conditions(call, &view, &HeaderMap::new())?;
-    let requested = input
+    let requested: Vec<&str> = input
         .object_attributes
         .iter()
-        .flat_map(|names| names.as_str().split(','));
-    let requested: Vec<&str> = requested.map(str::trim).collect();
+        .flat_map(|names| names.as_str().split(','))
+        .map(str::trim)
+        .collect();
     let is_requested = |name: &str| requested.contains(&name);
     let version = &view.version;
     let parts = || GetObjectAttributesParts {

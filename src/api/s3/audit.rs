@@ -132,7 +132,8 @@ impl Call {
                 ..self.audited_call(action.to_owned())
             }
         };
-        let (security, needed) = (&self.api.security, (Role::Reader, false));
+        let security = &self.api.security;
+        let needed = (Role::Reader, false);
         let mut audited = AuditedRequest::new(
             security,
             &self.head,

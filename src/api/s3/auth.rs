@@ -62,14 +62,15 @@ impl S3Auth for SecretProvider {
         let unknown = |detail: &str| errors::error(S3ErrorCode::InvalidAccessKeyId, detail);
         if security.access.rules.auth_key.is_none() {
             // Without `auth.key` the node cannot verify access keys, so they grant no access.
-            return match access_key == ANONYMOUS_ID {
-                true => Ok(SecretKey::from(ANONYMOUS_SECRET)),
-                false => Err(unknown(
+            return if access_key == ANONYMOUS_ID {
+                Ok(SecretKey::from(ANONYMOUS_SECRET))
+            } else {
+                Err(unknown(
                     "this node cannot verify access keys because it has no auth.key: use \
                      \"anonymous\" as both the access key ID and the secret, or send the request \
                      unsigned",
                 )
-                .into()),
+                .into())
             };
         }
         let unknown_key = || {
@@ -99,8 +100,8 @@ impl S3Auth for SecretProvider {
 /// treated as absent.
 fn token(call: &Call) -> Option<Cow<'_, str>> {
     let in_form = call.form.get().and_then(|form| form.get(guard::TOKEN_HEADER));
-    let token = in_form.or_else(|| header_text(&call.head.headers, guard::TOKEN_HEADER));
-    let token = token
+    let token = in_form
+        .or_else(|| header_text(&call.head.headers, guard::TOKEN_HEADER))
         .map(Cow::Borrowed)
         .or_else(|| guard::parameter(&call.head, "X-Amz-Security-Token"));
     token.filter(|token| !token.is_empty())

@@ -51,7 +51,8 @@ pub(super) fn decode_chunks(
     if body.is_empty() || framing_of(headers).is_none() {
         return Ok(None);
     }
-    let (mut reframer, mut content) = (Reframer::new(Framing::Removed), Vec::new());
+    let mut reframer = Reframer::new(Framing::Removed);
+    let mut content = Vec::new();
     // Decode 4 KiB at a time to keep `chunks` short, even if the client sends tiny chunks.
     for piece in body.chunks(4096) {
         let mut chunks = Vec::new();
@@ -207,11 +208,10 @@ impl SharedBody {
             None => axum::body::Body::empty(),
         };
         let start = std::mem::take(&mut self.0.lock().put_back);
-        match start.is_empty() {
-            true => rest,
-            false => {
-                axum::body::Body::from_stream(stream::iter(start).map(Ok).chain(rest.into_data_stream()))
-            }
+        if start.is_empty() {
+            rest
+        } else {
+            axum::body::Body::from_stream(stream::iter(start).map(Ok).chain(rest.into_data_stream()))
         }
     }
 
@@ -268,7 +268,8 @@ impl SharedBody {
         if is_empty && form.is_none() {
             return s3s::Body::empty();
         }
-        let (framing, fields) = (framing_of(headers), self.0.lock().put_back.pop_front());
+        let framing = framing_of(headers);
+        let fields = self.0.lock().put_back.pop_front();
         let reader = BodyReader {
             body: self.clone(),
             is_signed: framing == Some(Framing::Signed),
@@ -341,9 +342,10 @@ impl BodyReader {
             let Some(reframer) = &mut self.reframer else {
                 return Ok(Some(piece));
             };
-            let piece = match self.is_signed {
-                true => Bytes::copy_from_slice(&piece),
-                false => piece,
+            let piece = if self.is_signed {
+                Bytes::copy_from_slice(&piece)
+            } else {
+                piece
             };
             let mut framed = Vec::new();
             reframer.feed(piece, &mut framed)?;

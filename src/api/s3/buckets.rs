@@ -86,7 +86,8 @@ impl Call {
         bucket: &Bucket,
         level: Option<Consistency>,
     ) -> Result<(), RequestError> {
-        let (router, context) = (&self.api.placements, &self.authorized().context);
+        let router = &self.api.placements;
+        let context = &self.authorized().context;
         let request = |home| self.bucket_request(name, home, level, BucketChange::Create(bucket.clone()));
         let location = selected.as_ref().and_then(|(_, location)| *location);
         if let Some((state, _)) = selected {
@@ -205,7 +206,8 @@ pub(super) async fn create(
     call: &Call,
     input: CreateBucketInput,
 ) -> S3Result<S3Response<CreateBucketOutput>> {
-    let (api, caller) = (&call.api, &call.authorized().caller);
+    let api = &call.api;
+    let caller = &call.authorized().caller;
     let name = Namespace::bucket(caller.grant.tenant, &input.bucket)?;
     let holder = call.resolve_bucket(name.clone(), &input.bucket);
     if holder != name && !Box::pin(api.placements.release_name(&holder)).await? {
@@ -309,8 +311,8 @@ pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Res
     let after = input.continuation_token.unwrap_or_default();
     let max_buckets = input
         .max_buckets
-        .and_then(|max_buckets| usize::try_from(max_buckets).ok());
-    let max_buckets = max_buckets.unwrap_or(limits::S3_BUCKETS_LISTED_MAX);
+        .and_then(|max_buckets| usize::try_from(max_buckets).ok())
+        .unwrap_or(limits::S3_BUCKETS_LISTED_MAX);
     let buckets = Box::pin(locations::buckets(&call.api, caller.grant.tenant)).await;
     let to_entry = |requester: &policy::Requester<'_>, (namespace, bucket): (&Namespace, &BucketSummary)| {
         let name = caller.grant.name_of(namespace)?;
@@ -328,10 +330,8 @@ pub(super) async fn list(call: &Call, input: ListBucketsInput) -> S3Result<S3Res
             bucket_region: bucket.location.clone(),
         })
     };
-    let (authorizer, identity) = (
-        &call.api.security.authorizer,
-        (caller.principal, Some(&caller.grant)),
-    );
+    let authorizer = &call.api.security.authorizer;
+    let identity = (caller.principal, Some(&caller.grant));
     let buckets = authorizer.evaluate(&call.policy_budget, identity, context, |requester| {
         buckets
             .iter()

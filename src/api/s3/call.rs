@@ -255,9 +255,10 @@ impl Call {
     /// exist and bucket names are cluster-wide, returns another tenant's bucket with this name, if
     /// any.
     pub(super) fn resolve_bucket(&self, tenant_bucket: Namespace, name: &str) -> Namespace {
-        match self.api.settings.s3_global_names && tenant_bucket.unqualified_name() == name {
-            true => self.api.scope.global_namespaces.resolve_bucket(tenant_bucket),
-            false => tenant_bucket,
+        if self.api.settings.s3_global_names && tenant_bucket.unqualified_name() == name {
+            self.api.scope.global_namespaces.resolve_bucket(tenant_bucket)
+        } else {
+            tenant_bucket
         }
     }
 
@@ -471,8 +472,10 @@ impl Call {
                 | Precondition::Absent => false,
             };
             if compares && operation.record_type() == RecordType::Object {
-                let version = operation.only_part().map(SubKey::as_str);
-                let version = version.filter(|_| bucket.settings.versioning != Versioning::Off);
+                let version = operation
+                    .only_part()
+                    .map(SubKey::as_str)
+                    .filter(|_| bucket.settings.versioning != Versioning::Off);
                 self.authorize_comparison(&bucket.name, key, version).await?;
             }
         }
@@ -501,8 +504,9 @@ impl Call {
         let namespaces = &self.api.namespaces;
         let (result, versioning) = loop {
             let settings = namespaces.read(&bucket.name, |config| config.bucket.clone());
-            let settings = settings.filter(|settings| settings.id == bucket.settings.id);
-            let settings = settings.ok_or_else(no_such_bucket)?;
+            let settings = settings
+                .filter(|settings| settings.id == bucket.settings.id)
+                .ok_or_else(no_such_bucket)?;
             let requests = writes.iter().cloned().map(|(condition, operation)| {
                 let operation = operation.with_versioning(settings.versioning);
                 WriteRequest {

@@ -209,14 +209,19 @@ impl ExpectedDigests {
     /// 400 on a mismatch, or if a checksum trailer is missing or undeclared.
     pub(super) fn check(&self, sums: &mut BodyDigests, trailers: Option<&HeaderMap>) -> Result<(), S3Error> {
         if let Some(expected) = &self.payload_hash {
-            let computed = sums.checksums.checksum_sha256.as_ref();
-            let computed = computed.and_then(|sum| STANDARD.decode(sum).ok());
+            let computed = sums
+                .checksums
+                .checksum_sha256
+                .as_ref()
+                .and_then(|sum| STANDARD.decode(sum).ok());
             if computed.is_none_or(|computed| HEXLOWER.encode(&computed) != *expected) {
                 return Err(payload_hash_mismatch());
             }
         }
-        let received = trailers.into_iter().flatten();
-        let received = received.filter(|(name, _)| name.as_str().starts_with(HEADER));
+        let received = trailers
+            .into_iter()
+            .flatten()
+            .filter(|(name, _)| name.as_str().starts_with(HEADER));
         if received.count() > usize::from(matches!(self.checksum, Some((_, None)))) {
             let detail = "the body has a checksum trailer that x-amz-trailer does not announce";
             return Err(custom_error(

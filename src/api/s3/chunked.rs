@@ -118,7 +118,8 @@ impl Reframer {
                         self.peak_buffered_bytes = self.peak_buffered_bytes.max(self.chunk_bytes);
                     }
                     if self.framing == Framing::Unsigned {
-                        let (line, end) = (format!("{len:x}\r\n"), Bytes::from_static(b"\r\n"));
+                        let line = format!("{len:x}\r\n");
+                        let end = Bytes::from_static(b"\r\n");
                         out.extend([Bytes::from(line), piece, end]);
                     } else {
                         out.push(piece);
@@ -184,9 +185,10 @@ impl Reframer {
         }
         self.trailers.extend_from_slice(&piece);
         // The limit is inclusive.
-        match self.trailers.len() > TRAILER_BYTES_MAX {
-            true => Err(AwsChunkedError::Malformed),
-            false => Ok(()),
+        if self.trailers.len() > TRAILER_BYTES_MAX {
+            Err(AwsChunkedError::Malformed)
+        } else {
+            Ok(())
         }
     }
 
@@ -203,12 +205,13 @@ impl Reframer {
         }
         let text = String::from_utf8(self.trailers).map_err(|_| AwsChunkedError::Malformed)?;
         let lines = text.lines().filter(|line| !line.is_empty());
-        let trailers = lines.map(|line| {
-            let (name, value) = line.split_once(':')?;
-            let value = HeaderValue::from_str(value.trim()).ok()?;
-            Some((name.parse::<HeaderName>().ok()?, value))
-        });
-        let trailers = trailers.collect::<Option<HeaderMap>>();
+        let trailers = lines
+            .map(|line| {
+                let (name, value) = line.split_once(':')?;
+                let value = HeaderValue::from_str(value.trim()).ok()?;
+                Some((name.parse::<HeaderName>().ok()?, value))
+            })
+            .collect::<Option<HeaderMap>>();
         trailers.map(Some).ok_or(AwsChunkedError::Malformed)
     }
 }
@@ -229,7 +232,8 @@ mod tests {
 
     /// Feeds `body` in pieces of `piece` bytes and returns the output.
     fn reframed(framing: Framing, body: &str, piece: usize) -> Result<String, AwsChunkedError> {
-        let (mut reframer, mut out) = (Reframer::new(framing), Vec::new());
+        let mut reframer = Reframer::new(framing);
+        let mut out = Vec::new();
         for piece in body.as_bytes().chunks(piece) {
             reframer.feed(Bytes::copy_from_slice(piece), &mut out)?;
         }

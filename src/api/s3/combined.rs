@@ -15,7 +15,8 @@ use crate::s3::checksums::{Algorithm, COMPOSITE, stored};
 /// Returns a multipart entity tag: the MD5 of the part MD5s, followed by the part count. Returns
 /// `None` if a part's entity tag is not an MD5.
 pub(super) fn etag<'a>(parts: impl IntoIterator<Item = &'a str>) -> Option<String> {
-    let (mut md5, mut count) = (Md5::default(), 0);
+    let mut md5 = Md5::default();
+    let mut count = 0;
     for part in parts {
         let is_md5 = part.len() == 32 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
         let sum = u128::from_str_radix(part, 16).ok().filter(|_| is_md5)?;
@@ -32,11 +33,13 @@ pub(super) fn checksum(
     checksum_type: &str,
     parts: &[Arc<ObjectVersion>],
 ) -> Option<String> {
-    let sums = parts.iter().map(|part| {
-        let (_, sum, _) = stored(&part.checksums).filter(|(found, ..)| *found == algorithm)?;
-        Some((STANDARD.decode(sum).ok()?, part.size))
-    });
-    let sums: Vec<(Vec<u8>, u64)> = sums.collect::<Option<_>>()?;
+    let sums: Vec<(Vec<u8>, u64)> = parts
+        .iter()
+        .map(|part| {
+            let (_, sum, _) = stored(&part.checksums).filter(|(found, ..)| *found == algorithm)?;
+            Some((STANDARD.decode(sum).ok()?, part.size))
+        })
+        .collect::<Option<_>>()?;
     if checksum_type == COMPOSITE {
         let all: Vec<u8> = sums.iter().flat_map(|(sum, _)| sum).copied().collect();
         return Some(format!("{}-{}", checksum_base64(algorithm, &all), sums.len()));

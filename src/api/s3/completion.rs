@@ -64,8 +64,10 @@ fn select_parts(
             );
             return Err(invalid_request(detail));
         }
-        let found = parts.binary_search_by_key(&number, |part| part.number).ok();
-        let found = found.map(|index| &parts[index].part);
+        let found = parts
+            .binary_search_by_key(&number, |part| part.number)
+            .ok()
+            .map(|index| &parts[index].part);
         let found = found.filter(|found| part_matches(part, found)).ok_or_else(|| {
             let detail = format!(
                 "part {number} could not be found: it may not have been uploaded, or its entity \
@@ -148,8 +150,9 @@ fn build_version(
         let mut sums = to_stored(algorithm, sum, kind);
         let part_checksums = selected
             .iter()
-            .filter_map(|part| checksums::stored(&part.checksums));
-        let part_checksums = part_checksums.map(|(_, sum, _)| sum).collect();
+            .filter_map(|part| checksums::stored(&part.checksums))
+            .map(|(_, sum, _)| sum)
+            .collect();
         sums.push((checksums::PARTS.to_owned(), part_checksums));
         // Drop the part checksums if they exceed the (inclusive) limit.
         if pair_bytes(&sums) > limits::OBJECT_CHECKSUMS_BYTES_MAX {
@@ -192,9 +195,10 @@ fn check_key_for_checksums(
             .headers
             .keys()
             .any(|name| name.as_str().starts_with("x-amz-checksum-"));
-    match uses_checksums {
-        true => Err(customer_key_required()),
-        false => Ok(()),
+    if uses_checksums {
+        Err(customer_key_required())
+    } else {
+        Ok(())
     }
 }
 
@@ -203,10 +207,12 @@ pub(super) async fn complete(
     mut input: CompleteMultipartUploadInput,
 ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
     let id = input.upload_id.clone();
-    let (mut bucket, key) = (upload_bucket(call, &id).await?, key(&input.key)?);
+    let mut bucket = upload_bucket(call, &id).await?;
+    let key = key(&input.key)?;
     let requested = input.multipart_upload.take().and_then(|upload| upload.parts);
-    let requested = requested.filter(|requested| !requested.is_empty());
-    let requested = requested.ok_or_else(|| malformed_xml("you must specify at least one part"))?;
+    let requested = requested
+        .filter(|requested| !requested.is_empty())
+        .ok_or_else(|| malformed_xml("you must specify at least one part"))?;
     // Only the last part can be small enough to have its data stored inline.
     let last = requested.last().and_then(|last| last.part_number);
     let last = last.and_then(|last| u32::try_from(last).ok()).unwrap_or(0);
@@ -221,16 +227,15 @@ pub(super) async fn complete(
     call.check_upload(&bucket, &key, &initiated.1)?;
     acl::check_upload(&bucket.settings, &initiated.1)?;
     lock::check_upload(call, &bucket, initiated.1.lock())?;
-    let (conditions, target) = (
-        RequestPreconditions::for_target(call, &call.head.headers),
-        call.bucket().await?,
-    );
+    let conditions = RequestPreconditions::for_target(call, &call.head.headers);
+    let target = call.bucket().await?;
     let condition = conditions.for_write(call, (&target, &key), None).await?;
     let protection = Protection::unlock_parts(call, &bucket, &initiated.1, &mut parts).await?;
     check_key_for_checksums(call, &protection, &initiated.1, &requested)?;
     let selected = select_parts(&requested, &parts, &initiated.1)?;
     let mut version = build_version(&initiated.1, &selected, &input)?;
-    let (destination, admission) = (call.destination(&bucket, &key), &call.authorized().admission);
+    let destination = call.destination(&bucket, &key);
+    let admission = &call.authorized().admission;
     let stored = call.api.objects.join(&destination, &selected, admission).await?;
     version.bytes = stored.bytes.clone();
     let object = (key.as_str(), version.size, &version.tags[..]);
@@ -262,7 +267,8 @@ pub(super) async fn abort(
     input: AbortMultipartUploadInput,
 ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
     let id = input.upload_id.as_str();
-    let (mut bucket, key) = (upload_bucket(call, id).await?, key(&input.key)?);
+    let mut bucket = upload_bucket(call, id).await?;
+    let key = key(&input.key)?;
     let (upload, parts) = all_parts(call, &bucket, &key, id, 0).await?;
     let (finalizer, rows) = UploadFinalizer::new(id, upload, &parts)?;
     finalizer
@@ -386,11 +392,12 @@ impl<'a> UploadFinalizer<'a> {
 /// Converts a failed precondition into a retryable error. The precondition is internal, and its
 /// failure means that a concurrent request handed the upload over to the home region.
 fn map_concurrent_mark(err: S3Error) -> S3Error {
-    match *err.code() == S3ErrorCode::PreconditionFailed {
-        true => S3Error::from(RequestError::unavailable(
+    if *err.code() == S3ErrorCode::PreconditionFailed {
+        S3Error::from(RequestError::unavailable(
             "another request is completing this upload: try again",
-        )),
-        false => err,
+        ))
+    } else {
+        err
     }
 }
 
@@ -455,8 +462,10 @@ async fn replay_completion(
     // The original completion may have run in another region without being acknowledged, and this
     // region may be missing the data.
     let parts = [Arc::clone(&current.version)];
-    let (objects, timeout) = (&call.api.objects, call.api.settings.write_timeout);
-    let (destination, admission) = (call.destination(bucket, key), &call.authorized().admission);
+    let objects = &call.api.objects;
+    let timeout = call.api.settings.write_timeout;
+    let destination = call.destination(bucket, key);
+    let admission = &call.authorized().admission;
     objects.join(&destination, &parts, admission).await?;
     // This write is a no-op, but waits for other regions as the original write did.
     write_parts(call, bucket, key, Vec::new(), vec![row(&input.upload_id, 0)?]).await?;
@@ -503,14 +512,16 @@ mod tests {
             (&[(1, "2")], "InvalidPart"),
             (&[(2, "2")], "InvalidPart"),
         ] {
-            let requested = requested.iter().map(|(number, etag)| CompletedPart {
-                part_number: Some(*number),
-                e_tag: Some(ETag::Strong((*etag).to_owned())),
-                ..CompletedPart::default()
-            });
-            let requested: Vec<_> = requested.collect();
-            let found = select_parts(&requested, &parts, &ObjectVersion::default());
-            let found = found.map_or_else(|error| error.code().as_str().to_owned(), |_| String::new());
+            let requested: Vec<_> = requested
+                .iter()
+                .map(|(number, etag)| CompletedPart {
+                    part_number: Some(*number),
+                    e_tag: Some(ETag::Strong((*etag).to_owned())),
+                    ..CompletedPart::default()
+                })
+                .collect();
+            let found = select_parts(&requested, &parts, &ObjectVersion::default())
+                .map_or_else(|error| error.code().as_str().to_owned(), |_| String::new());
             assert_eq!(found, code, "{requested:?}");
         }
     }

@@ -74,7 +74,8 @@ impl RequestPreconditions {
     /// # Errors
     /// Returns the kind of the first condition that is false.
     pub(super) fn check(&self, view: &ObjectView) -> Result<(), Unmet> {
-        let (etag, modified) = (Some(view.version.etag.as_str()), time(view.written.hlc.wall()));
+        let etag = Some(view.version.etag.as_str());
+        let modified = time(view.written.hlc.wall());
         let is_too_new = matches!(&self.if_unmodified_since, Some(since) if modified > *since);
         if !self.if_match.holds(etag) || is_too_new {
             return Err(Unmet::Failed);

@@ -91,7 +91,8 @@ pub(super) async fn source(call: &Call) -> Result<Source, S3Error> {
     let context = reader.authorize(&attempt).await?;
     let bucket = reader.open(bucket, context).await?;
     bucket.check_owner(headers.get("x-amz-source-expected-bucket-owner"))?;
-    let (key, id) = (key(&name)?, version_id(id.as_deref())?);
+    let key = key(&name)?;
+    let id = version_id(id.as_deref())?;
     let found = reader.version(&bucket, &key, id.clone()).await?;
     if id.is_some() && found.as_ref().is_some_and(|found| found.version.is_delete_marker) {
         let detail = "the copy source is a delete marker: specify another version";
@@ -129,8 +130,10 @@ pub(super) async fn store_range(
     sealer: Option<Sealer>,
     on_data: impl FnMut(&[u8]) + Send,
 ) -> Result<Stored, S3Error> {
-    let (objects, size) = (&call.api.objects, range.end - range.start);
-    let (version, admission) = (&source.view.version, &call.authorized().admission);
+    let objects = &call.api.objects;
+    let size = range.end - range.start;
+    let version = &source.view.version;
+    let admission = &call.authorized().admission;
     let reader = &source.reader(call).api.objects;
     let data_key = source.protection.data_key.clone();
     let opening = reader.open(
@@ -176,17 +179,19 @@ impl CopyOverrides {
             Some(_) => Err(invalid_argument("unknown directive: use COPY or REPLACE")),
         };
         let directive = input.metadata_directive.as_ref().map(MetadataDirective::as_str);
-        let description = match is_replaced(directive, MetadataDirective::REPLACE)? {
-            true => Some(CopyMetadata {
+        let description = if is_replaced(directive, MetadataDirective::REPLACE)? {
+            Some(CopyMetadata {
                 headers: stored_headers(headers),
                 metadata: stored_metadata(input.metadata.clone())?,
-            }),
-            false => None,
+            })
+        } else {
+            None
         };
         let directive = input.tagging_directive.as_ref().map(TaggingDirective::as_str);
-        let tags = match is_replaced(directive, TaggingDirective::REPLACE)? {
-            true => Some(tags::from_header(input.tagging.as_deref())?),
-            false => None,
+        let tags = if is_replaced(directive, TaggingDirective::REPLACE)? {
+            Some(tags::from_header(input.tagging.as_deref())?)
+        } else {
+            None
         };
         Ok(Self {
             description,
@@ -269,9 +274,10 @@ async fn store(
     let existing = checksums::stored(&copy.checksums).map(|(existing, ..)| existing);
     // An object above the size limit can only be copied onto itself, and then keeps its parts.
     let merges_parts = !copy.part_sizes.is_empty() && copy.size <= limits::OBJECT_UPLOAD_BYTES_MAX;
-    let requested = match merges_parts || protection.is_sealed() || source.protection.is_sealed() {
-        true => requested.or(existing).or(Some(Algorithm::Crc64Nvme)),
-        false => requested.filter(|requested| Some(*requested) != existing),
+    let requested = if merges_parts || protection.is_sealed() || source.protection.is_sealed() {
+        requested.or(existing).or(Some(Algorithm::Crc64Nvme))
+    } else {
+        requested.filter(|requested| Some(*requested) != existing)
     };
     let to = call.destination(bucket, key);
     if requested.is_none() && source.is_at(bucket, key) {
@@ -310,9 +316,10 @@ async fn write_condition(
         return Ok(condition);
     }
     // The copy must not bring back the source after a concurrent write or delete.
-    Ok(match RequestPreconditions::for_copy_source(call).is_empty() {
-        true => Precondition::CurrentIs(source.view.written),
-        false => Precondition::Matches(vec![source.view.version.etag.clone()]),
+    Ok(if RequestPreconditions::for_copy_source(call).is_empty() {
+        Precondition::CurrentIs(source.view.written)
+    } else {
+        Precondition::Matches(vec![source.view.version.etag.clone()])
     })
 }
 
@@ -333,10 +340,8 @@ pub(super) async fn copy(
     request: S3Request<CopyObjectInput>,
 ) -> S3Result<S3Response<CopyObjectOutput>> {
     let input = &request.input;
-    let (key, changes) = (
-        key(&input.key)?,
-        CopyOverrides::from_request(&call.head.headers, input)?,
-    );
+    let key = key(&input.key)?;
+    let changes = CopyOverrides::from_request(&call.head.headers, input)?;
     let source = source(call).await?;
     let bucket = open_destination(call, &source, &changes, &key).await?;
     let lock_header = lock::for_new_object(call, (&bucket, &key), &request.headers)?;

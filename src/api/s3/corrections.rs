@@ -105,9 +105,10 @@ fn is_policy_violation(document: &str) -> bool {
 /// maps POST policy violations to `AccessDenied`.
 fn with_request_id(document: &str, id: &str) -> String {
     let document = document.replace("</Error>", &format!("<RequestId>{id}</RequestId></Error>"));
-    match is_policy_violation(&document) {
-        true => document.replace("InvalidPolicyDocument", "AccessDenied"),
-        false => document,
+    if is_policy_violation(&document) {
+        document.replace("InvalidPolicyDocument", "AccessDenied")
+    } else {
+        document
     }
 }
 

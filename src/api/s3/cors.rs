@@ -48,8 +48,12 @@ fn find_rule<'a>(rules: &'a CORSConfiguration, request: &CorsRequest<'_>) -> Opt
         .map(|name| name.to_ascii_lowercase())
         .collect();
     rules.cors_rules.iter().find(|rule| {
-        let allowed = rule.allowed_headers.iter().flatten();
-        let allowed: Vec<String> = allowed.map(|name| name.to_ascii_lowercase()).collect();
+        let allowed: Vec<String> = rule
+            .allowed_headers
+            .iter()
+            .flatten()
+            .map(|name| name.to_ascii_lowercase())
+            .collect();
         let is_allowed = |header: &String| allowed.iter().any(|allowed| matches_pattern(allowed, header));
         rule.allowed_origins
             .iter()
@@ -107,8 +111,8 @@ impl Call {
 
     /// Returns the tenant of the access key in a presigned URL, without verifying the signature.
     pub(super) fn claimed_tenant(&self) -> Option<Tenant> {
-        let key = guard::parameter(&self.head, "X-Amz-Credential");
-        let key = key.and_then(|credential| AccessKeyId::parse(credential.split('/').next()?));
+        let key = guard::parameter(&self.head, "X-Amz-Credential")
+            .and_then(|credential| AccessKeyId::parse(credential.split('/').next()?));
         self.api.security.access.name_of(key?)?.1
     }
 
@@ -156,11 +160,13 @@ pub(super) async fn preflight(call: &Call) -> Result<Response<Body>, S3Error> {
         return Err(invalid_request(detail));
     }
     let rules = call.cors_rules().await;
-    let rule = rules.as_ref().and_then(|rules| find_rule(rules, &request));
-    let rule = rule.ok_or_else(|| {
-        let detail = "CORSResponse: this CORS request is not allowed by the bucket's CORS rules";
-        custom_error("AccessForbidden", StatusCode::FORBIDDEN, detail)
-    })?;
+    let rule = rules
+        .as_ref()
+        .and_then(|rules| find_rule(rules, &request))
+        .ok_or_else(|| {
+            let detail = "CORSResponse: this CORS request is not allowed by the bucket's CORS rules";
+            custom_error("AccessForbidden", StatusCode::FORBIDDEN, detail)
+        })?;
     let mut response = Response::new(Body::empty());
     let headers = response.headers_mut();
     add_cors_headers(rule, &request, headers);

@@ -82,8 +82,10 @@ impl Call {
 
     pub(super) async fn document(&self, document: Document) -> Result<String, S3Error> {
         let OpenBucket { settings, .. } = self.bucket().await?;
-        let text = settings.documents.get(document.name());
-        let text = text.ok_or_else(|| document.missing())?;
+        let text = settings
+            .documents
+            .get(document.name())
+            .ok_or_else(|| document.missing())?;
         if text.len() > THROTTLED_BYTES_MIN {
             self.authorized().admission.throttle().await;
         }
@@ -197,8 +199,9 @@ pub(super) fn read_initial_tags(call: &Call, configuration: &str) -> Result<(), 
         return Ok(());
     };
     let mut xml = Deserializer::new(&configuration.as_bytes()[start..]);
-    let tag_set = xml.named_element("Tags", |xml| xml.list_content::<Tag>("Tag"));
-    let tag_set = tag_set.map_err(|_| malformed_xml("the Tags element is malformed"))?;
+    let tag_set = xml
+        .named_element("Tags", |xml| xml.list_content::<Tag>("Tag"))
+        .map_err(|_| malformed_xml("the Tags element is malformed"))?;
     if !tags::validate(tag_set.clone(), tags::BUCKET_TAGS_MAX)?.is_empty() {
         // The document of a request is checked only once.
         let _ = call.bucket_tags.set(to_xml(&Tagging { tag_set })?);

@@ -124,7 +124,8 @@ impl CustomerKey {
                 "the MD5 of the customer-provided key does not match the key",
             ));
         }
-        let (secret, md5) = (Secret::new(key), md5.to_owned());
+        let secret = Secret::new(key);
+        let md5 = md5.to_owned();
         Ok(Some(Self { secret, md5 }))
     }
 }
@@ -153,12 +154,13 @@ fn managed_mode(api: &S3Api, algorithm: &str, key_id: Option<&str>) -> Result<Op
             ));
         }
     };
-    match api.security.encrypts_at_rest {
-        true => Ok(name),
-        false => Err(not_implemented(
+    if api.security.encrypts_at_rest {
+        Ok(name)
+    } else {
+        Err(not_implemented(
             "SSE-S3 and SSE-KMS require encryption at rest: add an [encryption] table to regions.toml \
              (see docs/operations/encryption.md), or use SSE-C",
-        )),
+        ))
     }
 }
 
@@ -170,12 +172,13 @@ fn check_kms_access(call: &Call) -> Result<(), S3Error> {
         .namespaces
         .as_ref()
         .is_some_and(|names| names.is_empty());
-    match caller.principal == Principal::Anonymous && has_no_role {
-        true => Err(error(
+    if caller.principal == Principal::Anonymous && has_no_role {
+        Err(error(
             S3ErrorCode::AccessDenied,
             "SSE-KMS requires a signed request",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 
@@ -275,8 +278,9 @@ impl Protection {
                 "cannot apply the default encryption of {bucket}: {reason}"
             ))
         };
-        let name = from_xml(document).and_then(|configuration| default_mode(api, &configuration));
-        let name = name.map_err(|error| unusable(error.message().unwrap_or_default()))?;
+        let name = from_xml(document)
+            .and_then(|configuration| default_mode(api, &configuration))
+            .map_err(|error| unusable(error.message().unwrap_or_default()))?;
         let created = Self::managed(api, bucket, name, admission).await;
         created.map_err(|cause| unusable(&cause.to_string()))
     }

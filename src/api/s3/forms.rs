@@ -82,7 +82,8 @@ pub(super) async fn read(call: &Call) -> S3Result<()> {
         return Err(error(S3ErrorCode::EntityTooLarge, detail));
     }
     let mut connection = call.head.extensions.get::<Arc<HttpConnection>>();
-    let (mut start, mut parsed_bytes) = (BytesMut::new(), 0);
+    let mut start = BytesMut::new();
+    let mut parsed_bytes = 0;
     loop {
         let piece = call.body.next().await?;
         start.extend_from_slice(piece.as_deref().unwrap_or_default());
@@ -172,9 +173,10 @@ impl FormFields {
                 PostPolicyCondition::ContentLengthRange { .. } => {}
             }
         }
-        match has_bucket_condition {
-            true => Ok(()),
-            false => denied("the POST policy must have a condition on the bucket".to_owned()),
+        if has_bucket_condition {
+            Ok(())
+        } else {
+            denied("the POST policy must have a condition on the bucket".to_owned())
         }
     }
 
@@ -204,12 +206,14 @@ impl FormFields {
                 continue;
             };
             let is_valid = value.is_ascii() || name == header::CONTENT_DISPOSITION;
-            let value = HeaderValue::from_str(value).ok().filter(|_| is_valid);
-            let value = value.ok_or_else(|| {
-                invalid_argument(format!(
-                    "the field {field} contains characters that are not allowed in a header"
-                ))
-            })?;
+            let value = HeaderValue::from_str(value)
+                .ok()
+                .filter(|_| is_valid)
+                .ok_or_else(|| {
+                    invalid_argument(format!(
+                        "the field {field} contains characters that are not allowed in a header"
+                    ))
+                })?;
             headers.insert(name, value);
         }
         guard::check_features(&headers)?;
@@ -284,8 +288,10 @@ impl<'a> Fields<'a> {
             let detail = "the fields before the file are too large after substituting the file name";
             return Err(error(S3ErrorCode::MaxPostPreDataLengthExceededError, detail));
         }
-        let values = self.values.iter();
-        let values = values.map(|(name, value)| (name.clone(), value.replace(FILE_NAME, self.file_name)));
+        let values = self
+            .values
+            .iter()
+            .map(|(name, value)| (name.clone(), value.replace(FILE_NAME, self.file_name)));
         // A form is parsed only once, so the cell is empty.
         let _ = call.form.set(FormFields(values.collect()));
         self.encode().ok_or_else(malformed)
@@ -295,16 +301,17 @@ impl<'a> Fields<'a> {
     /// `${filename}`. Returns `None` if the expansion would inject a multipart boundary.
     fn encode(&self) -> Option<String> {
         let boundary = self.boundary;
-        let (head, delimiter) = (
-            "Content-Disposition: form-data; name=",
-            format!("\r\n{boundary}\r\n"),
-        );
-        let fields = self.values.iter().map(|(name, value)| {
-            let value = value.replace(FILE_NAME, self.file_name);
-            let ends_early = format!("\r\n{value}\r\n").contains(&delimiter);
-            (!ends_early).then(|| format!("{boundary}\r\n{head}\"{name}\"\r\n\r\n{value}\r\n"))
-        });
-        let fields: String = fields.collect::<Option<_>>()?;
+        let head = "Content-Disposition: form-data; name=";
+        let delimiter = format!("\r\n{boundary}\r\n");
+        let fields: String = self
+            .values
+            .iter()
+            .map(|(name, value)| {
+                let value = value.replace(FILE_NAME, self.file_name);
+                let ends_early = format!("\r\n{value}\r\n").contains(&delimiter);
+                (!ends_early).then(|| format!("{boundary}\r\n{head}\"{name}\"\r\n\r\n{value}\r\n"))
+            })
+            .collect::<Option<_>>()?;
         Some(format!("{fields}{boundary}\r\n{head}\"file\"\r\n\r\n"))
     }
 }
@@ -337,7 +344,8 @@ fn parse_disposition(head: &str) -> Option<(&str, &str)> {
         is_disposition.then(|| value.trim())
     })?;
     let mut rest = disposition.strip_prefix("form-data")?;
-    let (mut name, mut file) = (None, "");
+    let mut name = None;
+    let mut file = "";
     while let Some((parameter, value, after)) = next_parameter(rest) {
         if parameter.eq_ignore_ascii_case("name") {
             name = Some(value);

@@ -21,9 +21,8 @@ pub fn route(mut request: Request) -> Request {
     let target = request
         .uri()
         .path_and_query()
-        .and_then(|target| target.as_str().strip_prefix("/v1/s3"));
-    let target =
-        target.filter(|rest| rest.starts_with('/') && request.extensions().get::<S3Port>().is_none());
+        .and_then(|target| target.as_str().strip_prefix("/v1/s3"))
+        .filter(|rest| rest.starts_with('/') && request.extensions().get::<S3Port>().is_none());
     if let Some(uri) = target.and_then(|target| target.parse::<Uri>().ok()) {
         let original = Gateway(request.headers().clone());
         *request.uri_mut() = uri;
@@ -61,7 +60,8 @@ impl Gateway {
         }
         let verified = credentials::authenticate(&call.api.security, &self.0, !head.method.is_safe()).await;
         call.signer.lock().holder = Some(verified.map_err(|problem| {
-            let (status, mut error) = (problem.code().status(), S3Error::from(problem));
+            let status = problem.code().status();
+            let mut error = S3Error::from(problem);
             error.set_status_code(status);
             error
         })?);

@@ -52,8 +52,9 @@ fn headers_in_query(parts: &Parts) -> Vec<(String, String)> {
     }
     let pairs = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
     // `check` rejects requests that exceed this parameter limit.
-    let pairs = pairs.take(limits::S3_PARAMETERS_MAX);
-    let pairs = pairs.map(|(name, value)| (name.to_ascii_lowercase(), value.into_owned()));
+    let pairs = pairs
+        .take(limits::S3_PARAMETERS_MAX)
+        .map(|(name, value)| (name.to_ascii_lowercase(), value.into_owned()));
     let is_placeholder = |name: &str, value: &str| {
         let algorithm = name.strip_prefix("x-amz-checksum-").and_then(Algorithm::parse);
         algorithm.is_some_and(|algorithm| combined::checksum_base64(algorithm, &[]) == value)
@@ -477,10 +478,8 @@ mod tests {
             });
             super::signing_time(&headers.collect())
         };
-        let (auth_header, expected) = (
-            ("authorization", ALGORITHM),
-            HeaderValue::from_static("20261222T074500Z"),
-        );
+        let auth_header = ("authorization", ALGORITHM);
+        let expected = HeaderValue::from_static("20261222T074500Z");
         for zone in ["Tue, 22 Dec 2026 07:45:00 GMT", "Tue, 22 Dec 2026 07:45:00 -0000"] {
             assert_eq!(
                 signing_time(&[auth_header, ("date", zone)]),

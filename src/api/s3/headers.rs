@@ -92,10 +92,11 @@ pub(super) fn join_repeated(headers: &mut HeaderMap) {
         "access-control-request-headers" | "x-amz-trailer" => true,
         name => name.starts_with("x-amz-meta-") || name.starts_with("x-amz-grant-"),
     };
-    let repeated = headers
+    let repeated: Vec<HeaderName> = headers
         .keys()
-        .filter(|name| is_joined(name) && headers.get_all(*name).iter().count() > 1);
-    let repeated: Vec<HeaderName> = repeated.cloned().collect();
+        .filter(|name| is_joined(name) && headers.get_all(*name).iter().count() > 1)
+        .cloned()
+        .collect();
     for name in repeated {
         let values = headers.get_all(&name).iter().map(HeaderValue::as_bytes);
         let joined = values.collect::<Vec<_>>().join(&b',');
@@ -129,18 +130,22 @@ pub(super) fn stored_headers(headers: &HeaderMap) -> Vec<(String, String)> {
         let value = std::str::from_utf8(headers.get(name)?.as_bytes()).ok()?;
         Some((name.as_str().to_owned(), value.to_owned()))
     });
-    let supplied = supplied.map(|(name, value)| match name == "content-encoding" {
-        // `aws-chunked` describes the request framing, not the object.
-        true => (name, without_framing(&value)),
-        false => (name, value),
+    let supplied = supplied.map(|(name, value)| {
+        if name == "content-encoding" {
+            // `aws-chunked` describes the request framing, not the object.
+            (name, without_framing(&value))
+        } else {
+            (name, value)
+        }
     });
     supplied.filter(|(_, value)| !value.is_empty()).collect()
 }
 
 /// Removes `aws-chunked` from a list of encodings, and preserves the spacing of the rest.
 fn without_framing(encodings: &str) -> String {
-    let encodings = encodings.split(',');
-    let encodings = encodings.filter(|encoding| !encoding.trim().eq_ignore_ascii_case("aws-chunked"));
+    let encodings = encodings
+        .split(',')
+        .filter(|encoding| !encoding.trim().eq_ignore_ascii_case("aws-chunked"));
     encodings.collect::<Vec<_>>().join(",").trim().to_owned()
 }
 

@@ -48,10 +48,8 @@ pub(super) fn expiration_header(
     let document = Some(document).filter(|document| document.len() <= EXPIRATION_HEADER_RULES_BYTES_MAX)?;
     let rules = rules(document)?;
     let (end, rule) = earliest_expiration(&rules, object, written)?;
-    let (date, id) = (
-        http_date(&time(end))?,
-        utf8_percent_encode(&rule.id, NAME_ENCODE_SET),
-    );
+    let date = http_date(&time(end))?;
+    let id = utf8_percent_encode(&rule.id, NAME_ENCODE_SET);
     Some(format!("expiry-date=\"{date}\", rule-id=\"{id}\""))
 }
 
@@ -115,14 +113,18 @@ pub fn parse_rule(rule: LifecycleRule) -> Result<ExpirationRule, S3Error> {
             "the ID of a rule must not have more than 255 characters",
         ));
     }
-    let transitions = rule.transitions.iter().flatten().map(transition);
-    let transitions = transitions.collect::<Result<_, _>>()?;
+    let transitions = rule
+        .transitions
+        .iter()
+        .flatten()
+        .map(transition)
+        .collect::<Result<_, _>>()?;
     let noncurrent_transitions = rule
         .noncurrent_version_transitions
         .iter()
         .flatten()
-        .map(noncurrent_transition);
-    let noncurrent_transitions = noncurrent_transitions.collect::<Result<_, _>>()?;
+        .map(noncurrent_transition)
+        .collect::<Result<_, _>>()?;
     let filter = rule.filter.unwrap_or_default();
     let and = filter.and.unwrap_or_default();
     let tags = filter.tag.into_iter().chain(and.tags.unwrap_or_default());
@@ -139,8 +141,10 @@ pub fn parse_rule(rule: LifecycleRule) -> Result<ExpirationRule, S3Error> {
     });
     // Legacy rules put the prefix outside the filter, and some clients also send an empty prefix
     // there.
-    let prefixes = [rule.prefix, filter.prefix, and.prefix].into_iter().flatten();
-    let mut prefixes = prefixes.filter(|prefix| !prefix.is_empty());
+    let mut prefixes = [rule.prefix, filter.prefix, and.prefix]
+        .into_iter()
+        .flatten()
+        .filter(|prefix| !prefix.is_empty());
     let prefix = prefixes.next().unwrap_or_default();
     if prefixes.next().is_some() {
         return Err(malformed_xml("a rule can have at most one prefix"));
@@ -196,10 +200,9 @@ fn check_order(
             "'StorageClass' must be different for 'Transition' actions in the same rule",
         ));
     }
-    let actions = transitions
+    let actions: Vec<_> = transitions
         .iter()
-        .map(|(when, class)| (*when, format!("the transition to {class}")));
-    let actions: Vec<_> = actions
+        .map(|(when, class)| (*when, format!("the transition to {class}")))
         .chain(expiration.map(|when| (when, "the expiration".to_owned())))
         .collect();
     for ((earlier, first), (later, second)) in actions.iter().zip(actions.iter().skip(1)) {
@@ -294,7 +297,8 @@ fn old_versions(rule: &NoncurrentVersionExpiration) -> Result<NoncurrentExpirati
 pub fn midnight(date: &Timestamp) -> Result<WallTime, S3Error> {
     let text = format_time(date, TimestampFormat::EpochSeconds);
     let seconds = text.and_then(|text| text.parse().ok());
-    let seconds = seconds.filter(|seconds: &u64| seconds.is_multiple_of(DAY_SECONDS));
-    let seconds = seconds.ok_or_else(|| invalid_argument("'Date' must be at midnight GMT"))?;
+    let seconds = seconds
+        .filter(|seconds: &u64| seconds.is_multiple_of(DAY_SECONDS))
+        .ok_or_else(|| invalid_argument("'Date' must be at midnight GMT"))?;
     Ok(WallTime::from_millis(seconds.saturating_mul(1000)))
 }

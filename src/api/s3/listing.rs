@@ -49,9 +49,10 @@ impl NameEncoder {
     }
 
     pub(super) fn encode(self, name: &str) -> String {
-        match self.is_encoded {
-            true => utf8_percent_encode(name, NAME_ENCODE_SET).to_string(),
-            false => name.to_owned(),
+        if self.is_encoded {
+            utf8_percent_encode(name, NAME_ENCODE_SET).to_string()
+        } else {
+            name.to_owned()
         }
     }
 
@@ -162,10 +163,8 @@ fn render_page(call: &Call, page: ObjectPage, encoder: NameEncoder, owner: Optio
 }
 
 pub(super) async fn v1(call: &Call, input: ListObjectsInput) -> S3Result<S3Response<ListObjectsOutput>> {
-    let (bucket, encoder) = (
-        call.bucket().await?,
-        NameEncoder::new(input.encoding_type.as_ref())?,
-    );
+    let bucket = call.bucket().await?;
+    let encoder = NameEncoder::new(input.encoding_type.as_ref())?;
     let limit = limit(input.max_keys)?;
     let marker = input.marker.as_deref().filter(|marker| !marker.is_empty());
     let page = PageParams {
@@ -193,10 +192,8 @@ pub(super) async fn v1(call: &Call, input: ListObjectsInput) -> S3Result<S3Respo
 }
 
 pub(super) async fn v2(call: &Call, input: ListObjectsV2Input) -> S3Result<S3Response<ListObjectsV2Output>> {
-    let (bucket, encoder) = (
-        call.bucket().await?,
-        NameEncoder::new(input.encoding_type.as_ref())?,
-    );
+    let bucket = call.bucket().await?;
+    let encoder = NameEncoder::new(input.encoding_type.as_ref())?;
     let limit = limit(input.max_keys)?;
     let token = input.continuation_token.as_ref();
     let after = match token.filter(|token| !token.is_empty()) {
@@ -258,10 +255,8 @@ pub(super) async fn versions(
     call: &Call,
     input: ListObjectVersionsInput,
 ) -> S3Result<S3Response<ListObjectVersionsOutput>> {
-    let (bucket, encoder) = (
-        call.bucket().await?,
-        NameEncoder::new(input.encoding_type.as_ref())?,
-    );
+    let bucket = call.bucket().await?;
+    let encoder = NameEncoder::new(input.encoding_type.as_ref())?;
     let limit = limit(input.max_keys)?;
     let page = PageParams {
         kind: ObjectListingKind::Versions,
@@ -285,7 +280,8 @@ pub(super) async fn versions(
         prefix: Some(encoder.encode(input.prefix.as_deref().unwrap_or_default())),
         ..ListObjectVersionsOutput::default()
     };
-    let (mut document, owner) = (Vec::new(), owner(&bucket.settings.owner));
+    let mut document = Vec::new();
+    let owner = owner(&bucket.settings.owner);
     let mut xml = Serializer::new(&mut document);
     let written = xml.decl().and_then(|()| {
         xml.element_with_ns("ListVersionsResult", XMLNS, |xml| {

@@ -88,11 +88,11 @@ fn parse_rule(rule: ObjectLockRule) -> Result<DefaultRetention, S3Error> {
     };
     let count = u16::try_from(count)
         .ok()
-        .filter(|count| (1..=max).contains(count));
-    let count = count.ok_or_else(|| {
-        let detail = format!("the default retention period must be between 1 and {max}");
-        custom_error("InvalidRetentionPeriod", StatusCode::BAD_REQUEST, detail)
-    })?;
+        .filter(|count| (1..=max).contains(count))
+        .ok_or_else(|| {
+            let detail = format!("the default retention period must be between 1 and {max}");
+            custom_error("InvalidRetentionPeriod", StatusCode::BAD_REQUEST, detail)
+        })?;
     Ok(DefaultRetention {
         mode,
         count,
@@ -107,8 +107,7 @@ pub(super) async fn set_configuration<T: Default>(
     let bucket = call.bucket().await?;
     let configuration = configuration.filter(|configuration| {
         matches!(&configuration.object_lock_enabled, Some(state) if state.as_str() == ObjectLockEnabled::ENABLED)
-    });
-    let configuration = configuration
+    })
         .ok_or_else(|| malformed_xml("ObjectLockEnabled must be Enabled: Object Lock cannot be disabled"))?;
     let default = configuration.rule.map(parse_rule).transpose()?;
     if bucket.settings.versioning != Versioning::Enabled {
@@ -127,11 +126,12 @@ pub(super) async fn set_configuration<T: Default>(
 }
 
 fn require_enabled(bucket: &OpenBucket) -> Result<(), S3Error> {
-    match bucket.settings.has_object_lock() {
-        true => Ok(()),
-        false => Err(invalid_request(
+    if bucket.settings.has_object_lock() {
+        Ok(())
+    } else {
+        Err(invalid_request(
             "the bucket has no Object Lock configuration: enable Object Lock first",
-        )),
+        ))
     }
 }
 
@@ -146,8 +146,9 @@ fn parse_retention(mode: Option<&str>, date: Option<&Timestamp>) -> Result<Optio
     let mode = Mode::parse(mode).ok_or("the retention mode must be GOVERNANCE or COMPLIANCE")?;
     let seconds = format_time(date, TimestampFormat::EpochSeconds).and_then(|text| text.parse::<f64>().ok());
     let since_epoch = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    let since_epoch = since_epoch.filter(|since_epoch| since_epoch.as_secs() <= LAST_SECOND);
-    let since_epoch = since_epoch.ok_or("the retain-until date must be between the years 1970 and 9999")?;
+    let since_epoch = since_epoch
+        .filter(|since_epoch| since_epoch.as_secs() <= LAST_SECOND)
+        .ok_or("the retain-until date must be between the years 1970 and 9999")?;
     // Rounds to the nearest millisecond, because the conversion to a float is inexact.
     let millis = WallTime::from_micros(500).plus(since_epoch).as_millis();
     let until = WallTime::from_millis(millis.min(LAST_SECOND * 1000 + 999));
@@ -155,9 +156,10 @@ fn parse_retention(mode: Option<&str>, date: Option<&Timestamp>) -> Result<Optio
 }
 
 fn check_future(call: &Call, retention: Option<Retention>) -> Result<(), S3Error> {
-    match retention.is_some_and(|retention| retention.until <= call.now()) {
-        true => Err(invalid_argument("the retain-until date must be in the future")),
-        false => Ok(()),
+    if retention.is_some_and(|retention| retention.until <= call.now()) {
+        Err(invalid_argument("the retain-until date must be in the future"))
+    } else {
+        Ok(())
     }
 }
 

@@ -207,9 +207,10 @@ async fn respond(call: &Arc<Call>) -> Response<Body> {
 async fn prepare(call: &Call) -> errors::S3Result<()> {
     guard::check(&call.head)?;
     consistency::requested_level(&call.head.headers)?;
-    match forms::is_form(&call.head) {
-        true => forms::read(call).await,
-        false => Ok(()),
+    if forms::is_form(&call.head) {
+        forms::read(call).await
+    } else {
+        Ok(())
     }
 }
 
@@ -252,7 +253,8 @@ fn service_builder(call: &Arc<Call>) -> S3ServiceBuilder {
 async fn serve(call: &Arc<Call>) -> Response<Body> {
     let mut builder = service_builder(call);
     builder.set_route(RewriteRoute(Arc::clone(call)));
-    let (mut head, is_form) = (call.head.clone(), forms::is_form(&call.head));
+    let mut head = call.head.clone();
+    let is_form = forms::is_form(&call.head);
     let body = call.body.stream(&head.headers, is_form.then(|| Arc::clone(call)));
     if let Some(time) = guard::signing_time(&head.headers) {
         head.headers.insert(guard::DATE_HEADER, time);

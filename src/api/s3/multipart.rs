@@ -61,7 +61,8 @@ pub(super) fn map_missing_upload(err: S3Error) -> S3Error {
 
 fn new_id(call: &Call, bucket: &OpenBucket) -> String {
     let api = &call.api;
-    let (now, random) = (api.clock.now().as_millis(), api.entropy.next_u64());
+    let now = api.clock.now().as_millis();
+    let random = api.entropy.next_u64();
     upload_id(
         now,
         random,
@@ -148,7 +149,8 @@ pub(super) async fn create(
     request: S3Request<CreateMultipartUploadInput>,
 ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
     let input = request.input;
-    let (mut bucket, key) = (call.bucket().await?, key(&input.key)?);
+    let mut bucket = call.bucket().await?;
+    let key = key(&input.key)?;
     let (algorithm, kind) = checksum_settings(&input)?;
     let tags = tags::from_header(input.tagging.as_deref())?;
     tags::check_new(call, (&bucket, &key), &tags)?;
@@ -214,7 +216,8 @@ impl PartWriter {
                 let detail = "part number must be an integer between 1 and 10000, inclusive";
                 invalid_argument(detail)
             })?;
-        let (bucket, key) = (upload_bucket(call, id).await?, key(name)?);
+        let bucket = upload_bucket(call, id).await?;
+        let key = key(name)?;
         let ((_, upload), next) = open(call, &bucket, &key, id, (u32::from(number) - 1, 1, 0)).await?;
         let replaced = next.parts.first().filter(|part| part.number == u32::from(number));
         call.check_upload(&bucket, &key, &upload)?;
@@ -343,7 +346,8 @@ pub(super) async fn upload_copy(
         },
     };
     let mut sums = BodyHasher::new([writer.algorithm]);
-    let (to, headers) = (writer.destination(call), writer.protection.headers());
+    let to = writer.destination(call);
+    let headers = writer.protection.headers();
     let stored = copy::store_range(call, &source, &to, range, writer.sealer(), |bytes: &[u8]| {
         sums.update(bytes);
     })

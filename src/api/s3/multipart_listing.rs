@@ -30,10 +30,8 @@ pub(super) async fn uploads(
     call: &Call,
     input: ListMultipartUploadsInput,
 ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
-    let (bucket, encoder) = (
-        call.bucket().await?,
-        NameEncoder::new(input.encoding_type.as_ref())?,
-    );
+    let bucket = call.bucket().await?;
+    let encoder = NameEncoder::new(input.encoding_type.as_ref())?;
     let limit = listing::limit(input.max_uploads)?;
     let page = PageParams {
         kind: ObjectListingKind::Uploads,
@@ -44,7 +42,8 @@ pub(super) async fn uploads(
     };
     let page = listing::read(call, &bucket, page).await?;
     let next = listing::next_cursor(&page);
-    let (mut uploads, mut prefixes) = (Vec::new(), Vec::new());
+    let mut uploads = Vec::new();
+    let mut prefixes = Vec::new();
     for entry in page.entries {
         let name = Some(encoder.encode(&entry.position.name));
         match entry.item {
@@ -88,7 +87,8 @@ pub(super) async fn uploads(
 }
 
 pub(super) async fn parts(call: &Call, input: ListPartsInput) -> S3Result<S3Response<ListPartsOutput>> {
-    let (bucket, key) = (upload_bucket(call, &input.upload_id).await?, key(&input.key)?);
+    let bucket = upload_bucket(call, &input.upload_id).await?;
+    let key = key(&input.key)?;
     // Region queries require a limit of at least 1.
     let limit = listing::limit(input.max_parts)?.max(1);
     let after = input

@@ -37,10 +37,9 @@ struct Element {
 pub(super) async fn get(call: &Call) -> S3Result<S3Response<GetBucketNotificationConfigurationOutput>> {
     let mut output = GetBucketNotificationConfigurationOutput::default();
     for rule in NotificationRule::all_of(&call.bucket().await?.settings) {
-        let filters = [("Prefix", rule.prefix), ("Suffix", rule.suffix)]
+        let filters: Vec<_> = [("Prefix", rule.prefix), ("Suffix", rule.suffix)]
             .into_iter()
-            .filter(|(_, value)| value.is_some());
-        let filters: Vec<_> = filters
+            .filter(|(_, value)| value.is_some())
             .map(|(name, value)| FilterRule {
                 name: Some(name.to_owned().into()),
                 value,
@@ -51,7 +50,8 @@ pub(super) async fn get(call: &Call) -> S3Result<S3Response<GetBucketNotificatio
                 filter_rules: Some(filters),
             }),
         });
-        let (id, events) = (Some(rule.id), rule.events.into_iter().map(Event::from).collect());
+        let id = Some(rule.id);
+        let events = rule.events.into_iter().map(Event::from).collect();
         match rule.kind {
             RuleKind::Queue => output
                 .queue_configurations
@@ -169,7 +169,8 @@ impl Call {
                 "the event {event:?} is not supported for notifications"
             )));
         }
-        let (mut prefix, mut suffix) = (None, None);
+        let mut prefix = None;
+        let mut suffix = None;
         for FilterRule { name, value } in filter
             .and_then(|filter| filter.key?.filter_rules)
             .unwrap_or_default()

@@ -211,7 +211,8 @@ pub(super) async fn put(
         request.headers = call.head.headers.clone();
         call.bucket().await?
     };
-    let (input, target) = (&request.input, (&bucket, &key));
+    let input = &request.input;
+    let target = (&bucket, &key);
     tags::check_new(call, target, &tags)?;
     let acl_header = acl::for_new_object(call, &bucket, &key, &request.headers)?;
     let conditions = RequestPreconditions::for_target(call, &request.headers);
@@ -283,7 +284,8 @@ impl From<Written> for Deleted {
 /// Returns a session token that makes a request wait until version `id` has replicated from the
 /// region that wrote it. Returns `None` if the version cannot have come from another region.
 fn replication_barrier(call: &Call, id: &SubKey) -> Option<SessionToken> {
-    let (written, api) = (object::version_from_id(id)?, &call.api);
+    let written = object::version_from_id(id)?;
+    let api = &call.api;
     let session: SessionToken = [(written.region, written.hlc)].into_iter().collect();
     let is_remote = written.region != api.identity.region && api.regions.contains(&written.region);
     (is_remote && api.sessions.is_plausible(&session)).then_some(session)
@@ -345,7 +347,8 @@ pub(super) async fn delete_one(
 }
 
 async fn delete_requested(call: &Call, input: &DeleteObjectInput) -> S3Result<Deleted> {
-    let (bucket, key) = (call.bucket().await?, key(&input.key)?);
+    let bucket = call.bucket().await?;
+    let key = key(&input.key)?;
     let id = version_id(input.version_id.as_deref())?;
     let modified = call
         .head

@@ -168,8 +168,11 @@ fn tag_values(tags: &[(String, String)]) -> impl Iterator<Item = (ConditionKey, 
 /// specified when the multipart upload was created.
 pub(super) fn set_upload_values(context: &mut RequestContext, upload: &ObjectVersion, now: WallTime) {
     context.values.retain(|(key, _)| !key.describes_new_object());
-    let acl = upload.headers.iter().filter(|(name, _)| name == CANNED_ACL);
-    let acl = acl.map(|(_, canned)| (ConditionKey::Acl, canned.clone()));
+    let acl = upload
+        .headers
+        .iter()
+        .filter(|(name, _)| name == CANNED_ACL)
+        .map(|(_, canned)| (ConditionKey::Acl, canned.clone()));
     context.values.extend(acl.chain(tag_values(&upload.tags)));
     context
         .values

@@ -21,8 +21,7 @@ pub(super) async fn bucket_policy(call: &Call) -> S3Result<S3Response<GetBucketP
 
 pub(super) async fn set_policy<T: Default>(call: &Call, policy: String) -> S3Result<S3Response<T>> {
     let bucket = call.bucket().await?;
-    let parsed_policy = Policy::for_bucket(&policy, &bucket.name);
-    let parsed_policy = parsed_policy.map_err(|err| {
+    let parsed_policy = Policy::for_bucket(&policy, &bucket.name).map_err(|err| {
         let detail = format!("invalid bucket policy: {err}");
         error(S3ErrorCode::MalformedPolicy, detail)
     })?;
@@ -36,8 +35,7 @@ pub(super) async fn set_policy<T: Default>(call: &Call, policy: String) -> S3Res
     let generation = parsed_policy
         .tenants()
         .map(|tenant| call.api.namespaces.tenant_generation(tenant).0)
-        .max();
-    let generation = generation
+        .max()
         .filter(|latest| *latest > 0)
         .map(|latest| latest.to_string());
     let documents = [

@@ -39,7 +39,8 @@ impl ObjectRead {
     /// Returns the `x-amz-expiration` value. Omitted if the request has a version ID, because the
     /// version may be noncurrent and expire under different rules.
     fn expiration(&self) -> Option<String> {
-        let (view, written) = (&self.view, self.view.written.hlc.wall());
+        let view = &self.view;
+        let written = self.view.written.hlc.wall();
         let object = (self.key.as_str(), view.version.size, &view.tags[..]);
         lifecycle::expiration_header(&self.bucket, object, written).filter(|_| !self.has_version_id)
     }
@@ -48,11 +49,12 @@ impl ObjectRead {
 /// Returns the user-defined metadata that can be sent as headers, and the number of entries that
 /// cannot.
 fn metadata(version: &ObjectVersion) -> (Option<Metadata>, Option<i32>) {
-    let sent = version
+    let sent: Metadata = version
         .metadata
         .iter()
-        .filter(|(name, _)| is_valid_header_name(name));
-    let sent: Metadata = sent.cloned().collect();
+        .filter(|(name, _)| is_valid_header_name(name))
+        .cloned()
+        .collect();
     let missing = i32::try_from(version.metadata.len() - sent.len()).ok();
     (
         Some(sent).filter(|sent| !sent.is_empty()),
@@ -82,16 +84,19 @@ pub(super) fn check_conditions(call: &Call, view: &ObjectView, headers: &HeaderM
 }
 
 async fn read(call: &Call, mut input: GetObjectInput) -> Result<ObjectRead, S3Error> {
-    let (bucket, key) = (call.bucket().await?, key(&input.key)?);
+    let bucket = call.bucket().await?;
+    let key = key(&input.key)?;
     let id = version_id(input.version_id.as_deref())?;
     let found = call.version(&bucket, &key, id.clone()).await?;
     let mut view = require_present(&bucket, found, id.is_some())?;
-    let purpose = match call.head.method == Method::HEAD && input.checksum_mode.is_none() {
-        true => Purpose::Metadata,
-        false => Purpose::Data,
+    let purpose = if call.head.method == Method::HEAD && input.checksum_mode.is_none() {
+        Purpose::Metadata
+    } else {
+        Purpose::Data
     };
     let protection = unlock_for_read(call, &bucket, &mut view.version, purpose).await?;
-    let (version, written) = (&view.version, view.written.hlc.wall());
+    let version = &view.version;
+    let written = view.written.hlc.wall();
     let mut headers = protection.headers();
     add_header(&mut headers, "etag", &format!("\"{}\"", version.etag));
     if let Some(modified) = http_date(&time(written)) {
@@ -217,8 +222,7 @@ fn add_object_headers(
 
 /// Encodes a `response-*` override as an ISO-8859-1 header value.
 fn latin1_header(value: &str) -> Result<HeaderValue, S3Error> {
-    let bytes = value.chars().map(|ch| u8::try_from(ch).ok());
-    let bytes: Option<Vec<u8>> = bytes.collect();
+    let bytes: Option<Vec<u8>> = value.chars().map(|ch| u8::try_from(ch).ok()).collect();
     let value = bytes.and_then(|bytes| HeaderValue::from_bytes(&bytes).ok());
     value.ok_or_else(|| invalid_argument("header value cannot be represented using ISO-8859-1"))
 }
@@ -264,9 +268,10 @@ fn requested_range(version: &ObjectVersion, input: &GetObjectInput) -> Result<Op
 /// part.
 fn part_range(version: &ObjectVersion, index: usize) -> Option<Range<u64>> {
     let whole = [version.size];
-    let sizes = match version.part_sizes.is_empty() {
-        true => &whole[..],
-        false => &version.part_sizes,
+    let sizes = if version.part_sizes.is_empty() {
+        &whole[..]
+    } else {
+        &version.part_sizes
     };
     let size = sizes.get(index)?;
     let start = sizes[..index].iter().sum();
@@ -278,9 +283,12 @@ pub(super) async fn get(call: &Call, input: GetObjectInput) -> S3Result<S3Respon
     storage_class::check_readable(call, &object.view.version)?;
     let mut body = None;
     if !object.range.is_empty() {
-        let (bucket, version) = (&object.bucket.name, &object.view.version);
-        let (objects, admission) = (&call.api.objects, &call.authorized().admission);
-        let (data_key, range) = (object.protection.data_key.clone(), object.range.clone());
+        let bucket = &object.bucket.name;
+        let version = &object.view.version;
+        let objects = &call.api.objects;
+        let admission = &call.authorized().admission;
+        let data_key = object.protection.data_key.clone();
+        let range = object.range.clone();
         let opening = objects.open(bucket, &object.key, version, data_key, range, admission);
         let pieces = opening.await?;
         // Hold the admission permit until the client has received the whole body.

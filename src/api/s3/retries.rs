@@ -64,8 +64,11 @@ impl Invocation {
             return None;
         }
         let line = [id, head.method.as_str(), head.uri.query().unwrap_or_default()];
-        let parts = line.into_iter().chain(IDENTIFYING_HEADERS.map(text));
-        let parts: Vec<&[u8]> = parts.map(str::as_bytes).collect();
+        let parts: Vec<&[u8]> = line
+            .into_iter()
+            .chain(IDENTIFYING_HEADERS.map(text))
+            .map(str::as_bytes)
+            .collect();
         let attempt = text("amz-sdk-request")
             .split(';')
             .find_map(|field| field.trim().strip_prefix("attempt="));

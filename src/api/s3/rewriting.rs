@@ -72,7 +72,8 @@ impl S3Route for RewriteRoute {
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
         let call = &self.0;
-        let (mut headers, mut body) = (request.headers, request.input);
+        let mut headers = request.headers;
+        let mut body = request.input;
         if let Some(document) = call.document.get() {
             // Reading the original body makes s3s verify its hash.
             let read = body.store_all_limited(limits::S3_DOCUMENT_BYTES_MAX).await;

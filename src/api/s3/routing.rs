@@ -99,7 +99,8 @@ fn check_copy_conditions(call: &Call, destination: Location) -> S3Result<()> {
 
 /// Returns the engines of the request's bucket and of its copy source.
 async fn locate(call: &Call, bucket: &str, is_bucket_request: bool) -> S3Result<(Location, Location)> {
-    let (head, engines) = (&call.head, &call.api.engines);
+    let head = &call.head;
+    let engines = &call.api.engines;
     let tenant = match head.method {
         Method::OPTIONS => call.claimed_tenant(),
         _ => call
@@ -113,10 +114,13 @@ async fn locate(call: &Call, bucket: &str, is_bucket_request: bool) -> S3Result<
         return Ok((None, None));
     };
     let is_plain = is_bucket_request && guard::check_subresource("CreateBucket", head).is_ok();
-    let resolve = || match is_plain && head.method == Method::PUT {
-        // A new bucket always belongs to the caller's tenant.
-        true => own.clone(),
-        false => call.resolve_bucket(own.clone(), bucket),
+    let resolve = || {
+        if is_plain && head.method == Method::PUT {
+            // A new bucket always belongs to the caller's tenant.
+            own.clone()
+        } else {
+            call.resolve_bucket(own.clone(), bucket)
+        }
     };
     let is_settings = is_plain && matches!(head.method, Method::PUT | Method::DELETE);
     let engine = engines.locate(resolve, is_settings).await?;
@@ -149,7 +153,8 @@ pub(super) async fn source_call(call: &Call, bucket: &Namespace) -> S3Result<Opt
 /// Sets `call.signer` without consuming the body. Returns the response if s3s rejects the request.
 async fn verify_signature(call: &Arc<Call>) -> S3Result<Option<Response<Body>>> {
     loop {
-        let (mut builder, mut head) = (service_builder(call), call.head.clone());
+        let mut builder = service_builder(call);
+        let mut head = call.head.clone();
         builder.set_route(AcceptAll);
         if let Some(time) = guard::signing_time(&head.headers) {
             head.headers.insert(guard::DATE_HEADER, time);

@@ -101,7 +101,8 @@ pub(super) async fn restore(
 ) -> S3Result<S3Response<RestoreObjectOutput>> {
     let bucket = call.bucket().await?;
     let (key, view) = tags::resolve_version(call, &bucket, &input.key, input.version_id.as_deref()).await?;
-    let (before, now) = (view.version.storage(), call.now());
+    let before = view.version.storage();
+    let now = call.now();
     if !before.class.is_archive() {
         let detail = format!(
             "restore is not allowed for the object's current storage class {}",

@@ -154,10 +154,8 @@ fn check_signed(call: &Call, body: &[u8]) -> S3Result<()> {
     if body.len() > limits::STS_BODY_BYTES_MAX {
         return Err(policy_too_large());
     }
-    let (headers, hash) = (
-        &call.head.headers,
-        HEXLOWER.encode(digest(&SHA256, body).as_ref()),
-    );
+    let headers = &call.head.headers;
+    let hash = HEXLOWER.encode(digest(&SHA256, body).as_ref());
     // Without this header, s3s hashes the body itself to verify the signature.
     let is_covered = headers
         .get(checksums::HASH_HEADER)
@@ -181,8 +179,10 @@ impl S3Route for AssumeRole {
         let Self(call, parameters) = self;
         let mut identity = CallerIdentity::ANONYMOUS;
         let key = call.caller(&mut identity).and_then(|caller| {
-            let signed = request.credentials.as_ref();
-            let signed = signed.filter(|_| request.service.as_deref() == Some("sts"));
+            let signed = request
+                .credentials
+                .as_ref()
+                .filter(|_| request.service.as_deref() == Some("sts"));
             let secret = signed.ok_or_else(not_signed)?.secret_key.expose();
             let parent = match caller.principal {
                 Principal::Key(id) => Some(Parent::key(id, secret)),
@@ -220,17 +220,16 @@ fn requested_key(
             "the STS action is not supported: use AssumeRole or AssumeRoleWithWebIdentity",
         ));
     }
-    let (min, max) = (
-        limits::TEMPORARY_CREDENTIALS_SECONDS_MIN,
-        limits::TEMPORARY_CREDENTIALS_SECONDS_MAX,
-    );
-    let seconds = parameters.remove("DurationSeconds");
-    let seconds = seconds.map_or(Some(limits::TEMPORARY_CREDENTIALS_SECONDS_DEFAULT), |text| {
-        text.parse().ok()
-    });
-    let seconds = seconds.filter(|seconds| (min..=max).contains(seconds));
-    let seconds =
-        seconds.ok_or_else(|| invalid(format!("DurationSeconds must be a number from {min} to {max}")))?;
+    let min = limits::TEMPORARY_CREDENTIALS_SECONDS_MIN;
+    let max = limits::TEMPORARY_CREDENTIALS_SECONDS_MAX;
+    let seconds = parameters
+        .remove("DurationSeconds")
+        .map_or(Some(limits::TEMPORARY_CREDENTIALS_SECONDS_DEFAULT), |text| {
+            text.parse().ok()
+        });
+    let seconds = seconds
+        .filter(|seconds| (min..=max).contains(seconds))
+        .ok_or_else(|| invalid(format!("DurationSeconds must be a number from {min} to {max}")))?;
     // MinIO clients omit the session name.
     let session = parameters
         .remove("RoleSessionName")
@@ -304,7 +303,8 @@ async fn audit(
         resource: key.map(|key| key.session.clone()).unwrap_or_default(),
         ..call.audited_call(format!("sts.{action}"))
     };
-    let (security, needed) = (&call.api.security, (Role::Reader, false));
+    let security = &call.api.security;
+    let needed = (Role::Reader, false);
     let mut audited = AuditedRequest::new(security, &call.head, identity, needed, true, describe);
     if let (Some(audited), Some(key)) = (&mut audited, key) {
         let until = format_wall_time(key.until);

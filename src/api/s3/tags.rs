@@ -28,9 +28,10 @@ const VALUE_CHARACTERS_MAX: usize = 256;
 /// # Errors
 /// 400 if there are more than `max` tags, or a tag is invalid or duplicated.
 pub(super) fn validate(tags: TagSet, max: usize) -> Result<Vec<(String, String)>, S3Error> {
-    let tags = tags.into_iter();
-    let tags = tags.map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default()));
-    let mut tags: Vec<(String, String)> = tags.collect();
+    let mut tags: Vec<(String, String)> = tags
+        .into_iter()
+        .map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default()))
+        .collect();
     tags.sort();
     let invalid = |detail: &str| error(S3ErrorCode::InvalidTag, detail);
     if tags.len() > max {
@@ -127,7 +128,8 @@ pub(super) async fn resolve_version(
     name: &str,
     id: Option<&str>,
 ) -> Result<(Key, ObjectView), S3Error> {
-    let (key, id) = (key(name)?, version_id(id)?);
+    let key = key(name)?;
+    let id = version_id(id)?;
     let view = call.version(bucket, &key, id.clone()).await?;
     let view = versions::require_present(bucket, view, id.is_some())?;
     Ok((key, view))
@@ -146,9 +148,10 @@ pub(super) async fn update_version(
     let applied = call
         .write(bucket, key, vec![(Precondition::None, change)])
         .await?;
-    match applied.iter().any(|applied| applied.version.is_some()) {
-        true => Ok(()),
-        false => Err(no_such_key()),
+    if applied.iter().any(|applied| applied.version.is_some()) {
+        Ok(())
+    } else {
+        Err(no_such_key())
     }
 }
 
@@ -178,7 +181,8 @@ pub(super) async fn get(
     call: &Call,
     input: GetObjectTaggingInput,
 ) -> S3Result<S3Response<GetObjectTaggingOutput>> {
-    let (bucket, id) = (call.bucket().await?, input.version_id.as_deref());
+    let bucket = call.bucket().await?;
+    let id = input.version_id.as_deref();
     let (_, view) = resolve_version(call, &bucket, &input.key, id).await?;
     let tags = view.tags.into_iter().map(|(name, value)| Tag {
         key: Some(name),
@@ -210,7 +214,8 @@ pub(super) async fn delete(
     call: &Call,
     input: DeleteObjectTaggingInput,
 ) -> S3Result<S3Response<DeleteObjectTaggingOutput>> {
-    let (bucket, id) = (call.bucket().await?, input.version_id.as_deref());
+    let bucket = call.bucket().await?;
+    let id = input.version_id.as_deref();
     let version_id = set(call, &bucket, (&input.key, id), Vec::new()).await?;
     Ok(S3Response::new(DeleteObjectTaggingOutput { version_id }))
 }

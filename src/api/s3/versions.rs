@@ -26,9 +26,10 @@ pub(super) fn require_present(
     has_version_id: bool,
 ) -> Result<ObjectView, S3Error> {
     let Some(view) = found else {
-        return Err(match has_version_id {
-            true => error(S3ErrorCode::NoSuchVersion, "the specified version does not exist"),
-            false => no_such_key(),
+        return Err(if has_version_id {
+            error(S3ErrorCode::NoSuchVersion, "the specified version does not exist")
+        } else {
+            no_such_key()
         });
     };
     if !view.version.is_delete_marker {

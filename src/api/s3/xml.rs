@@ -43,7 +43,8 @@ pub(super) fn normalize_xml(document: &str) -> Option<String> {
     if !is_xml || !(document.contains("&#") || document.contains(CDATA_START)) {
         return None;
     }
-    let (mut output, mut rest) = (String::with_capacity(document.len()), document);
+    let mut output = String::with_capacity(document.len());
+    let mut rest = document;
     while let Some((before, text)) = rest.split_once(CDATA_START) {
         // Leave an unterminated section for s3s to reject.
         let (text, after) = text.split_once("]]>")?;

@@ -287,7 +287,8 @@ impl Connections {
             buffered_bytes: 0,
         };
         table.last_number += 1;
-        let (number, fits) = (table.last_number, table.full_scope(entry.network).is_none());
+        let number = table.last_number;
+        let fits = table.full_scope(entry.network).is_none();
         table.insert(number, entry, fits);
         Arc::new(HttpConnection {
             port: Arc::clone(self),
@@ -426,9 +427,10 @@ impl HttpConnection {
         let table = self.port.0.lock();
         let network = table.entries.get(&self.number).and_then(|entry| entry.network);
         let idle = table.limits.idle;
-        match self.progress.is_overflow() || table.is_crowded(network) {
-            true => idle.min(Duration::from_millis(limits::IDLE_UNDER_PRESSURE_MS_MAX)),
-            false => idle,
+        if self.progress.is_overflow() || table.is_crowded(network) {
+            idle.min(Duration::from_millis(limits::IDLE_UNDER_PRESSURE_MS_MAX))
+        } else {
+            idle
         }
     }
 }

@@ -139,7 +139,8 @@ where
         match listener.socket.accept().await {
             Ok((stream, address)) => {
                 has_failed = false;
-                let (tls, handler) = (listener.tls.clone(), listener.handler.clone());
+                let tls = listener.tls.clone();
+                let handler = listener.handler.clone();
                 let conn = listener.connections.accept(address.ip().to_canonical());
                 let serving = connection(stream, address, Arc::clone(&conn), tls, handler);
                 conn.set_task(tokio::spawn(serving).abort_handle());
@@ -324,9 +325,10 @@ async fn accept_tls(stream: TcpStream, tls: Arc<ServerConfig>) -> io::Result<Acc
         let mut first = [0];
         stream.peek(&mut first).await?;
         let is_misdirected = first[0].is_ascii_alphabetic();
-        let stream = match is_misdirected {
-            true => Either::Left(stream),
-            false => Either::Right(Box::new(TlsAcceptor::from(tls).accept(stream).await?)),
+        let stream = if is_misdirected {
+            Either::Left(stream)
+        } else {
+            Either::Right(Box::new(TlsAcceptor::from(tls).accept(stream).await?))
         };
         Ok::<_, io::Error>(AcceptedStream {
             stream,
@@ -341,7 +343,8 @@ where
     A: Fn(Request<Body>) -> F + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
 {
-    let (is_misdirected, connection) = (accepted.is_misdirected, Arc::clone(conn));
+    let is_misdirected = accepted.is_misdirected;
+    let connection = Arc::clone(conn);
     let service = service_fn(move |request: Request<Incoming>| {
         let state = &connection.progress;
         let may_be_truncated = state.start_request();

@@ -225,8 +225,11 @@ async fn full_disk_logs_only_admin_changes_and_rejections_are_throttled() {
     log.record_outcome(NOON, call("link.resume", "eu-west"), 204)
         .await;
     log.head().await.unwrap();
-    let lines = fixture.lines().into_iter();
-    let lines: Vec<String> = lines.map(|line| line.call.action + " " + &line.outcome).collect();
+    let lines: Vec<String> = fixture
+        .lines()
+        .into_iter()
+        .map(|line| line.call.action + " " + &line.outcome)
+        .collect();
     assert_eq!(lines, ["link.resume requested", "link.resume 204"]);
     assert_eq!(log.dropped(), 1);
 
@@ -312,8 +315,12 @@ fn line_format_matches_golden_text() {
     let many = (0..limits::AUDIT_TEXT_BYTES_MAX).map(|number| (number.to_string(), "x".to_owned()));
     line.call.parameters = many.collect();
     line.call.truncate_fields(limits::AUDIT_TEXT_BYTES_MAX);
-    let remaining = line.call.parameters.iter();
-    let remaining: usize = remaining.map(|(name, value)| name.len() + value.len()).sum();
+    let remaining: usize = line
+        .call
+        .parameters
+        .iter()
+        .map(|(name, value)| name.len() + value.len())
+        .sum();
     assert!(
         (1..=limits::AUDIT_TEXT_BYTES_MAX + 2 * '…'.len_utf8()).contains(&remaining),
         "{remaining}"
@@ -322,7 +329,8 @@ fn line_format_matches_golden_text() {
 
 #[tokio::test]
 async fn panic_fails_one_batch_and_keeps_the_log_intact() {
-    let (fixture, batches) = (Fixture::new(u64::MAX), AtomicU64::new(0));
+    let fixture = Fixture::new(u64::MAX);
+    let batches = AtomicU64::new(0);
     let has_room = Box::new(move || {
         assert_ne!(batches.fetch_add(1, Ordering::Relaxed), 1, "injected panic");
         true

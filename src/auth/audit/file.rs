@@ -23,8 +23,10 @@ pub(super) fn files(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
-        let first = name.to_str().and_then(|name| name.strip_prefix("audit-"));
-        let first = first.and_then(|name| name.strip_suffix(".jsonl")?.parse::<u64>().ok());
+        let first = name
+            .to_str()
+            .and_then(|name| name.strip_prefix("audit-"))
+            .and_then(|name| name.strip_suffix(".jsonl")?.parse::<u64>().ok());
         files.extend(first.map(|first| (first, entry.path())));
     }
     files.sort();
@@ -37,7 +39,8 @@ pub(super) fn expired_files(dir: &Path, time: &str) -> io::Result<Vec<(u64, Path
     let files = files(dir)?;
     let mut expired = Vec::new();
     for pair in files.windows(2) {
-        let ((_, path), (next, next_path)) = (&pair[0], &pair[1]);
+        let (_, path) = &pair[0];
+        let (next, next_path) = &pair[1];
         // The first line of the next file is newer than every line in this file.
         let mut line = String::new();
         BufReader::new(File::open(next_path)?).read_line(&mut line)?;
@@ -75,7 +78,8 @@ impl LogFile {
     /// Opens the log for appending, creating it if necessary.
     pub(super) fn open(dir: &Path, node: NodeId) -> io::Result<Self> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        let (mut files, mut torn_bytes) = (files(dir)?, 0);
+        let mut files = files(dir)?;
+        let mut torn_bytes = 0;
         loop {
             let (first, path) = files.pop().unwrap_or_else(|| (1, file_path(dir, 1)));
             let file = open_for_append(&path)?;
@@ -185,7 +189,8 @@ impl LogFile {
         if self.reserved_bytes >= self.bytes + limits::AUDIT_RESERVE_BYTES / 2 {
             return;
         }
-        let (bytes, reservation) = (self.bytes, limits::AUDIT_RESERVE_BYTES);
+        let bytes = self.bytes;
+        let reservation = limits::AUDIT_RESERVE_BYTES;
         let _ = fallocate(&self.file, FallocateFlags::KEEP_SIZE, bytes, reservation);
         self.reserved_bytes = bytes + reservation;
     }

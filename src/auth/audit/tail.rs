@@ -50,7 +50,8 @@ pub(super) fn read(
     limit: usize,
     matches: impl Fn(&AuditLine) -> bool,
 ) -> io::Result<AuditPage> {
-    let (mut lines, mut blocks) = (Vec::new(), 0);
+    let mut lines = Vec::new();
+    let mut blocks = 0;
     for (first, path) in files(dir)?
         .into_iter()
         .rev()
@@ -111,7 +112,8 @@ mod tests {
         std::fs::write(dir.path().join("audit-1001.jsonl"), "{\"sequence\":10").unwrap();
         // The second case ends its first page at the scan limit.
         for (step, pages) in [(1, 10), (100, 2)] {
-            let (mut next, mut found) = (Some(AuditCursor::END), Vec::new());
+            let mut next = Some(AuditCursor::END);
+            let mut found = Vec::new();
             for _ in 0..pages {
                 let page = read(dir.path(), next.unwrap(), 100, |line| line.sequence % step == 0).unwrap();
                 found.extend(page.0.iter().map(|line| line.sequence));

@@ -184,7 +184,8 @@ impl<'a> LogVerifier<'a> {
     fn record(&mut self, line: AuditLine) {
         let report = &mut self.report;
         report.lines += 1;
-        let (sequence, resource) = (line.sequence, &line.call.resource);
+        let sequence = line.sequence;
+        let resource = &line.call.resource;
         if self.last.is_none() {
             self.first = sequence;
             report.node = Some(line.node);
@@ -229,7 +230,8 @@ impl<'a> LogVerifier<'a> {
             ));
         }
         if self.unverified > 0 {
-            let (first, last) = (self.first, self.first + self.unverified - 1);
+            let first = self.first;
+            let last = self.first + self.unverified - 1;
             self.report.notes.push(format!(
                 "lines {first} to {last} cannot be verified with this auth.key: the node had a \
                  different key or no key at the time, or the lines were forged"

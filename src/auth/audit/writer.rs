@@ -137,8 +137,10 @@ impl AuditWriter {
             None => LogFile::open(&self.shared.dir, self.shared.node)?,
         };
         log.auth_key = settings.auth_key;
-        let (has_space, mut needs_sync) = ((self.has_space)(), false);
-        let (mut omitted, mut expired) = (Vec::new(), Vec::new());
+        let has_space = (self.has_space)();
+        let mut needs_sync = false;
+        let mut omitted = Vec::new();
+        let mut expired = Vec::new();
         for message in batch {
             let AuditWriterMessage::Line(entry, _) = message else {
                 // Report events suppressed by the rate limit. The head is requested every minute

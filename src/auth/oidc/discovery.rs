@@ -113,7 +113,8 @@ impl Discovery {
         if let Some(last) = &*last_fetch {
             sleep_until(last.started + FETCH_INTERVAL_MIN).await;
         }
-        let (started, provider) = (Instant::now(), self.config.name);
+        let started = Instant::now();
+        let provider = self.config.name;
         let result = Box::pin(self.fetch()).await;
         let result = result.map_err(|source| Arc::new(FetchError { provider, source }));
         self.is_failing.store(result.is_err(), Ordering::Relaxed);
@@ -136,7 +137,8 @@ impl Discovery {
         }
         let KeySet { keys } = http::get(config.ca_file.as_deref(), &metadata.jwks_uri).await?;
         metadata.keys = keys;
-        let (file, text) = (self.file.clone(), serde_json::to_string(&metadata)?);
+        let file = self.file.clone();
+        let text = serde_json::to_string(&metadata)?;
         *self.cached.write() = Some(Arc::new(metadata));
         let save = move || {
             if std::fs::read_to_string(&file).is_ok_and(|saved| saved == text) {

@@ -62,8 +62,8 @@ impl<'a> Jwt<'a> {
         if header.crit.is_some() || claims.events.is_some() {
             return Err(OidcError::Invalid("is of an unsupported type"));
         }
-        let algorithm = JwtAlgorithm::deserialize(Value::from(header.alg.as_str()));
-        let algorithm = algorithm.map_err(|_| OidcError::Invalid("has no public-key signature"))?;
+        let algorithm = JwtAlgorithm::deserialize(Value::from(header.alg.as_str()))
+            .map_err(|_| OidcError::Invalid("has no public-key signature"))?;
         Ok(Self {
             token,
             header,

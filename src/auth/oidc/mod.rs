@@ -140,8 +140,8 @@ impl Providers {
         let provider = self
             .providers
             .iter()
-            .find(|provider| jwt.claimed_issuer() == provider.config.issuer);
-        let provider = provider.ok_or(OidcError::Invalid("is from an unknown issuer"))?;
+            .find(|provider| jwt.claimed_issuer() == provider.config.issuer)
+            .ok_or(OidcError::Invalid("is from an unknown issuer"))?;
         let VerifiedToken { user, until, claims } = provider.verify(&jwt, Source::Client, now).await?;
         let issued_ms = claims["iat"].as_f64().unwrap_or_default() * 1000.0;
         let issued_at = WallTime::from_millis((issued_ms as u64).min(until.as_millis()));

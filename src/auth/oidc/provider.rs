@@ -170,7 +170,8 @@ impl Provider {
             .into_iter()
             .find_map(text)
             .unwrap_or(subject);
-        let (provider, subject) = (config.name, subject.to_owned());
+        let provider = config.name;
+        let subject = subject.to_owned();
         let Some(rule) = config.rules.iter().find(|rule| rule.matches(&claims)) else {
             return Err(OidcError::NoRule { provider, subject });
         };
@@ -218,8 +219,8 @@ impl Provider {
 
     /// Starts a sign-in and returns the URL to which the browser must be redirected.
     pub async fn start_flow(&self, redirect_uri: String) -> Result<(CodeFlow, Url), OidcError> {
-        let url = secure_url(&self.metadata().await?.authorization_endpoint);
-        let mut url = url.ok_or(OidcError::Unavailable(self.config.name))?;
+        let mut url = secure_url(&self.metadata().await?.authorization_endpoint)
+            .ok_or(OidcError::Unavailable(self.config.name))?;
         let flow = CodeFlow {
             state: new_secret(),
             nonce: new_secret(),
@@ -320,7 +321,8 @@ impl Provider {
     }
 
     async fn request_tokens(&self, form: &[(&str, &str)]) -> Result<TokenResponse, OidcError> {
-        let (metadata, provider) = (self.metadata().await?, self.config.name);
+        let metadata = self.metadata().await?;
+        let provider = self.config.name;
         match Box::pin(self.post(&metadata, form)).await {
             Ok(TokenResponse {
                 error: Some(code), ..

@@ -106,7 +106,8 @@ fn commit(data: &Path, group: u64, value_bytes: usize, time: Duration) -> Result
     let value: Vec<u8> = (0..value_bytes)
         .map(|_| random.next_u64().to_le_bytes()[0])
         .collect();
-    let (started, mut groups) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut groups = 0;
     while started.elapsed() < time {
         let sets: Vec<WriteSet> = (0..group)
             .map(|number| {

@@ -153,10 +153,10 @@ pub fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<Bear
             note(&format!("warning: cannot update {}: {error}", file.display()));
         }
     }
-    let saved = urls
+    let mut saved = urls
         .iter()
-        .map(|url| Ok(saved_login(url)?.map(|saved| saved.login.key)));
-    let mut saved = saved.collect::<Result<Vec<_>, ClientError>>()?;
+        .map(|url| Ok(saved_login(url)?.map(|saved| saved.login.key)))
+        .collect::<Result<Vec<_>, ClientError>>()?;
     saved.dedup();
     if saved.len() > 1 {
         return Err(ClientError::Setup(format!(
@@ -173,7 +173,8 @@ pub fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<Bear
 /// keeps the current session, which may still be valid.
 fn refresh(file: &Path, url: &BaseUrl, options: &RequestOptions) -> io::Result<()> {
     let _lock = lock(file)?;
-    let (mut logins, endpoint) = (read(file)?, url.to_string());
+    let mut logins = read(file)?;
+    let endpoint = url.to_string();
     let old = logins.iter().find(|saved| saved.url == endpoint);
     let Some((token, old_key)) = old.and_then(|old| Some((old.login.due_token()?, old.login.key.clone())))
     else {
@@ -241,7 +242,8 @@ pub fn save_login_to(file: &Path, nodes: &[(BaseUrl, Option<PathBuf>)], login: &
     let _lock = lock(file)?;
     let mut logins = read(file)?;
     for (node, ca) in nodes {
-        let (url, login) = (node.to_string(), login.clone());
+        let url = node.to_string();
+        let login = login.clone();
         let ca = ca.as_deref().filter(|_| node.is_https());
         let ca = ca.map(|ca| save_ca(file, ca)).transpose()?;
         logins.retain(|login| login.url != url);
@@ -307,10 +309,13 @@ fn read(file: &Path) -> io::Result<Vec<SavedLogin>> {
     };
     let logins = text.lines().filter_map(|line| {
         let mut fields = line.split(' ').peekable();
-        let (url, key) = (fields.next()?.to_owned(), BearerKey::parse(fields.next()?)?);
+        let url = fields.next()?.to_owned();
+        let key = BearerKey::parse(fields.next()?)?;
         let ca = fields.next_if(|field| !field.contains(':')).map(str::to_owned);
-        let refresh = fields.next().and_then(|field| field.split_once(':'));
-        let refresh = refresh.and_then(|(due, token)| Some((due.parse().ok()?, token.to_owned())));
+        let refresh = fields
+            .next()
+            .and_then(|field| field.split_once(':'))
+            .and_then(|(due, token)| Some((due.parse().ok()?, token.to_owned())));
         Some(SavedLogin {
             url,
             login: Login { key, refresh },

@@ -74,8 +74,10 @@ pub(super) fn refresh(
 ) -> Result<Tokens, ClientError> {
     let client = Client::without_key(node.clone(), options, NODE_TIMEOUT)?;
     let thread = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| ClientError::Setup(error.to_string()))?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|error| ClientError::Setup(error.to_string()))?;
         runtime.block_on(request_tokens(
             &client,
             &TokenRequest::RefreshToken { refresh_token },

@@ -139,9 +139,10 @@ impl DevArgs {
             control: self.wan_control,
             seed: None,
         };
-        let relay = match self.wan {
-            true => Some(WanRelay::start(&config, &options).await?),
-            false => None,
+        let relay = if self.wan {
+            Some(WanRelay::start(&config, &options).await?)
+        } else {
+            None
         };
         let nodes = tokio::select! {
             started = self.start_all(&config, relay.as_ref(), &certificates, &traces) => started?,
@@ -211,7 +212,8 @@ async fn start(
     options: NodeOptions,
 ) -> Result<Node, Box<dyn Error>> {
     let config = config?;
-    let (region, node) = (options.region, options.node);
+    let region = options.region;
+    let node = options.node;
     let configuration = Arc::new(FixedConfiguration {
         version: version_of(&config),
         since: SystemTime::now(),
@@ -236,7 +238,8 @@ async fn join_startups(
         .enumerate()
         .map(|(number, node)| async move { (number, node.await) });
     let mut starting: FuturesUnordered<_> = numbered.collect();
-    let (mut nodes, mut failure) = (BTreeMap::new(), None);
+    let mut nodes = BTreeMap::new();
+    let mut failure = None;
     let mut timeout = Duration::MAX;
     loop {
         match tokio::time::timeout(timeout, starting.next()).await {
@@ -306,19 +309,23 @@ fn startup_banner(nodes: &[Node], config: &ClusterConfig, data: &Path) -> String
         data.display()
     );
     for node in regions.iter().copied().flatten() {
-        let (region, url) = (node.region().to_string(), node.url());
-        let id = match nodes.len() == regions.len() {
-            true => String::new(),
-            false => format!(" {:<14}", node.id().to_string()),
+        let region = node.region().to_string();
+        let url = node.url();
+        let id = if nodes.len() == regions.len() {
+            String::new()
+        } else {
+            format!(" {:<14}", node.id().to_string())
         };
-        let s3 = config.s3_url(&node.id());
-        let s3 = s3.map_or(String::new(), |url| format!("   S3: {url}"));
+        let s3 = config
+            .s3_url(&node.id())
+            .map_or(String::new(), |url| format!("   S3: {url}"));
         text.push_str(&format!("  {region:<12}{id} {url}{s3}\n"));
     }
     let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
         return text;
     };
-    let (write_url, read_url) = (first.url(), last.url());
+    let write_url = first.url();
+    let read_url = last.url();
     text.push_str(&format!(
         "\n\
          Write in {}, read in {}:\n\n\

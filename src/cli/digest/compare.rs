@@ -36,7 +36,8 @@ pub(super) fn compare(digests: &BTreeMap<String, Digest>, missing: usize) -> Dig
         .map(|digest| digest.partitions.len())
         .max()
         .unwrap_or(0);
-    let (mut catching_up, mut diverged) = (Vec::new(), Vec::new());
+    let mut catching_up = Vec::new();
+    let mut diverged = Vec::new();
     for partition in 0..partitions {
         let first = digests[0].partitions.get(partition);
         if digests

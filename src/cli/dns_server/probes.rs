@@ -111,13 +111,14 @@ impl ProbedEndpoint {
             ));
         }
         self.state.lock().drains = report.dns_drains;
-        match response.status.is_success() {
-            true => Ok(()),
-            false => Err(format!(
+        if response.status.is_success() {
+            Ok(())
+        } else {
+            Err(format!(
                 "HTTP {} in state {:?}",
                 response.status.as_u16(),
                 report.state
-            )),
+            ))
         }
     }
 

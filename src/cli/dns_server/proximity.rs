@@ -76,9 +76,10 @@ impl Locator {
                 location
             }),
         };
-        let distance = |region: &DnsRegionConfig| match is_local(region) {
-            true => 0,
-            false => {
+        let distance = |region: &DnsRegionConfig| {
+            if is_local(region) {
+                0
+            } else {
                 1 + origin
                     .zip(region.location)
                     .map_or(0, |(from, to)| from.distance_km(to))

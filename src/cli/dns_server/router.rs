@@ -110,7 +110,8 @@ impl DnsRouter {
 
     /// Monitors one endpoint until canceled. A slow lookup does not delay the probes.
     pub(super) async fn monitor(&self, index: usize) {
-        let (endpoint, interval) = (&self.endpoints[index], self.config.probe_interval);
+        let endpoint = &self.endpoints[index];
+        let interval = self.config.probe_interval;
         let lookups = async {
             while endpoint.address.ip().is_none() {
                 tokio::join!(endpoint.resolve(), sleep(interval));
@@ -198,7 +199,8 @@ impl DnsRouter {
 
     /// Returns the nearest of `regions`, and the scope of that result.
     fn nearest(&self, mut regions: Vec<usize>, client: DnsClient) -> (usize, u32) {
-        let (configs, resolver) = (&self.config.regions, IpNetwork::host(client.resolver));
+        let configs = &self.config.regions;
+        let resolver = IpNetwork::host(client.resolver);
         let network = client.subnet.unwrap_or(resolver);
         let proximity = self.locator.locate(configs, network);
         let of_resolver = || self.locator.locate(configs, resolver).distances;
@@ -231,13 +233,15 @@ impl DnsRouter {
 
     pub(super) fn status(&self) -> Vec<ProbedRegion> {
         let status = |(region, responses): (&DnsRegionConfig, &AtomicU64)| {
-            let (mut healthy_addresses, mut errors) = (Vec::new(), Vec::new());
+            let mut healthy_addresses = Vec::new();
+            let mut errors = Vec::new();
             for endpoint in self
                 .endpoints
                 .iter()
                 .filter(|endpoint| endpoint.region == region.id)
             {
-                let (state, name) = (endpoint.state.lock(), &endpoint.address);
+                let state = endpoint.state.lock();
+                let name = &endpoint.address;
                 errors.extend(state.lookup_error.iter().map(|error| format!("{name}: {error}")));
                 for (ip, health) in &state.addresses {
                     healthy_addresses.extend(health.is_up.then(|| ip.to_string()));

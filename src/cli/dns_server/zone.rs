@@ -58,7 +58,8 @@ impl Zone {
         let config = cluster.dns.clone().ok_or(DnsError::NotConfigured)?;
         let absolute = |name: &str| Name::from_ascii(format!("{name}."));
         let origin = absolute(&config.zone)?;
-        let (mut name_servers, mut glue) = (Vec::new(), Vec::new());
+        let mut name_servers = Vec::new();
+        let mut glue = Vec::new();
         for server in &config.servers {
             let name = absolute(&server.name)?;
             glue.extend(
@@ -73,10 +74,8 @@ impl Zone {
                 RData::NS(NS(name)),
             ));
         }
-        let (primary, contact) = (
-            absolute(&config.servers[0].name)?,
-            origin.prepend_label("hostmaster")?,
-        );
+        let primary = absolute(&config.servers[0].name)?;
+        let contact = origin.prepend_label("hostmaster")?;
         // The zone is never transferred, so the serial number and the three timers have no effect.
         let soa = SOA::new(primary, contact, 1, 7200, 1800, 1_209_600, config.ttl_seconds);
         Ok(Self {
@@ -166,7 +165,8 @@ impl Zone {
     }
 
     fn lookup(&self, query: &Query, client: DnsClient) -> Lookup {
-        let (name, kind) = (&query.name, query.query_type);
+        let name = &query.name;
+        let kind = query.query_type;
         let is_transfer = matches!(kind, RecordType::AXFR | RecordType::IXFR);
         if query.query_class != DNSClass::IN || is_transfer || !self.origin.zone_of(name) {
             return ResponseCode::Refused.into();

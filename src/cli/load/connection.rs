@@ -94,7 +94,9 @@ impl LoadWorker {
         record: &InputRecord,
         invocation: &mut Invocation,
     ) -> Option<Result<Receipt, ClientError>> {
-        let (shared, mut failures, mut rate_limited) = (&self.shared, 0, 0);
+        let shared = &self.shared;
+        let mut failures = 0;
+        let mut rate_limited = 0;
         while !shared.stop.initialized() {
             let result = self.put_unless_stopped(record, invocation).await?;
             invocation.is_uncertain |= result.as_ref().is_err_and(ClientError::may_have_run);
@@ -160,9 +162,10 @@ impl LoadWorker {
             let earlier = self.region.as_deref().unwrap_or(UNKNOWN_REGION);
             insert_header(&mut client.headers, "atoll-retry", Some(earlier))?;
         }
-        let written = match record.is_batch {
-            true => client.idempotent_batch(name, record.value.clone()).await,
-            false => client.register_put(name, record.value.clone(), &options).await,
+        let written = if record.is_batch {
+            client.idempotent_batch(name, record.value.clone()).await
+        } else {
+            client.register_put(name, record.value.clone(), &options).await
         };
         let leader = written
             .as_ref()

@@ -203,7 +203,8 @@ async fn interrupted_load_counts_unconfirmed_records() {
     };
     let shared = LoadState::new(retry_forever, None);
     let client = Client::new(unreachable_url(), &RequestOptions::for_test()).unwrap();
-    let (input, stopper) = (b"a\t1\nb\t2\n", Arc::clone(&shared));
+    let input = b"a\t1\nb\t2\n";
+    let stopper = Arc::clone(&shared);
     tokio::spawn(async move {
         while stopper.stats.lock().input_bytes < input.len() as u64 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -246,7 +247,8 @@ async fn start_one_of_two(name: &'static str, counter: &Arc<AtomicU64>) -> Clien
 
 #[tokio::test]
 async fn records_go_to_the_node_that_leads_their_partition_once_it_is_known() {
-    let (first, second) = (Arc::default(), Arc::default());
+    let first = Arc::default();
+    let second = Arc::default();
     let clients = vec![
         start_one_of_two("us-east-1", &first).await,
         start_one_of_two("us-east-2", &second).await,
@@ -255,7 +257,8 @@ async fn records_go_to_the_node_that_leads_their_partition_once_it_is_known() {
     let input: String = (0..500).map(|n| format!("key/{n}\tvalue\n")).collect();
     let summary = engine::load(input.as_bytes(), nodes, &LoadState::new(args(), None)).await;
     assert_eq!(summary.counts.loaded, 500);
-    let (first, second) = (first.load(Ordering::Relaxed), second.load(Ordering::Relaxed));
+    let first = first.load(Ordering::Relaxed);
+    let second = second.load(Ordering::Relaxed);
     assert_eq!(first + second, 500);
     // Each connection needs at most one request per partition to discover the leader.
     assert!(

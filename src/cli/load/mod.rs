@@ -85,8 +85,10 @@ pub struct LoadArgs {
 /// Runs `load`.
 pub async fn run(mut args: LoadArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let connection = &context.connection;
-    let clients = connection.nodes().into_iter();
-    let clients = clients.map(|node| Client::new(node, &connection.options));
+    let clients = connection
+        .nodes()
+        .into_iter()
+        .map(|node| Client::new(node, &connection.options));
     let nodes = LoadNodes::connect(clients.collect::<Result<_, _>>()?).await?;
     let (input, size_bytes) = open(&args.file).await?;
     args.format = args.format.or_else(|| format_from_extension(&args.file));

@@ -85,7 +85,9 @@ impl Leaders {
     /// unavailable. Also returns `None` if the nodes span several regions, because each region has
     /// its own leaders.
     async fn discover(clients: &[Client]) -> Option<Self> {
-        let (mut names, mut regions, mut partitions) = (Vec::new(), Vec::new(), None);
+        let mut names = Vec::new();
+        let mut regions = Vec::new();
+        let mut partitions = None;
         for client in clients {
             let (_, status) = client.status(None).await.ok()?;
             names.push(status.node);

@@ -100,7 +100,9 @@ impl ServeArgs {
     }
 
     async fn serve(self, mut signals: ProcessSignals) -> Result<(), Box<dyn Error>> {
-        let (path, region, peers) = (self.config.clone(), self.region, self.peer);
+        let path = self.config.clone();
+        let region = self.region;
+        let peers = self.peer;
         let checked_node = self.require_encryption.then_some(self.node);
         let load = move || load(&path, &region, &peers, checked_node);
         let mut config = load()?;

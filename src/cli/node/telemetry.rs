@@ -44,8 +44,9 @@ pub enum LogFormat {
 fn parse_percent(text: &str) -> Result<u64, String> {
     let percent = text.parse::<f64>().ok();
     // The range check also rejects NaN.
-    let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
-    let percent = percent.ok_or("use a number from 0 to 100")?;
+    let percent = percent
+        .filter(|percent| (0.0..=100.0).contains(percent))
+        .ok_or("use a number from 0 to 100")?;
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,

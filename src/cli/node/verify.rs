@@ -125,7 +125,8 @@ impl VerifyArgs {
 }
 
 fn to_json(report: &VerifyReport, passed: bool) -> serde_json::Value {
-    let (identity, chunks) = (&report.identity, &report.chunks);
+    let identity = &report.identity;
+    let chunks = &report.chunks;
     serde_json::json!({
         "region": identity.region, "node": identity.node,
         "rows": report.rows, "records": report.records, "log_entries": report.log_entries, "chunks": chunks.stored,
@@ -146,7 +147,8 @@ fn show(
     as_json: bool,
 ) -> ExitCode {
     let passed = report.passed(is_strict) && copies.iter().all(|(_, report)| report.passed(is_strict));
-    let (mut json, mut sections) = (to_json(report, passed), vec![describe(report, is_strict)]);
+    let mut json = to_json(report, passed);
+    let mut sections = vec![describe(report, is_strict)];
     for (copy, report) in copies {
         json["placements"][copy.to_string()] = to_json(report, report.passed(is_strict));
         sections.push(format!("placements/{copy}\n{}", describe(report, is_strict)));
@@ -176,7 +178,8 @@ fn incomplete_objects(report: &VerifyReport) -> impl Iterator<Item = (&str, &str
 }
 
 fn describe(report: &VerifyReport, is_strict: bool) -> String {
-    let (identity, chunks) = (&report.identity, &report.chunks);
+    let identity = &report.identity;
+    let chunks = &report.chunks;
     let mut text = format!(
         "node {} of region {}, incarnation {}\n{} rows of {} records, {} log entries, {} object chunks\n",
         identity.node,

@@ -61,7 +61,8 @@ impl Checksum {
 
     pub(super) fn from_file(kind: Kind, path: &Path) -> io::Result<Self> {
         let mut file = File::open(path)?;
-        let (mut total, mut part) = (Self::new(kind, &[]), Vec::new());
+        let mut total = Self::new(kind, &[]);
+        let mut part = Vec::new();
         loop {
             part.clear();
             (&mut file)

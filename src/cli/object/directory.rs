@@ -15,12 +15,14 @@ pub(super) struct LocalFile {
 /// Recursively lists the files in a directory and assigns each an object name under `base`. Follows
 /// symlinks to files. Skips symlinks to directories, because they could form a cycle.
 pub(super) fn files_in(dir: &Path, base: &ObjectName) -> Result<Vec<LocalFile>, CliError> {
-    let (mut files, mut pending_dirs) = (Vec::new(), vec![(dir.to_owned(), base.key.clone())]);
+    let mut files = Vec::new();
+    let mut pending_dirs = vec![(dir.to_owned(), base.key.clone())];
     while let Some((dir, prefix)) = pending_dirs.pop() {
         let failed = |source| CliError::file("read", &dir, source);
         for entry in dir.read_dir().map_err(failed)? {
             let entry = entry.map_err(failed)?;
-            let (path, name) = (entry.path(), entry.file_name());
+            let path = entry.path();
+            let name = entry.file_name();
             let name = name.to_str().ok_or_else(|| {
                 CliError::Input(format!(
                     "{} cannot be used as a key: the file name is not valid UTF-8",

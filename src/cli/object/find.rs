@@ -37,11 +37,11 @@ struct ResultsPage {
 
 /// Runs `object find`.
 pub(super) async fn run(args: FindArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let (client, bucket) = (context.connection.client()?, &args.place.bucket);
+    let client = context.connection.client()?;
+    let bucket = &args.place.bucket;
     let path = RequestPath::new("/v1/data")
         .segment(bucket)
-        .and_then(|path| path.segment("search"));
-    let path = path
+        .and_then(|path| path.segment("search"))
         .map_err(ClientError::from)?
         .query("q", &args.conditions.join(" "))
         .query("prefix", &args.place.key);

@@ -70,9 +70,10 @@ pub(super) async fn run(
         transfer.progress.finish();
         return Ok(CommandOutcome::Success);
     }
-    let path = match args.to.is_dir() {
-        true => path_for_key(&args.to, "", from.key.rsplit('/').next().unwrap_or_default()),
-        false => Some(args.to),
+    let path = if args.to.is_dir() {
+        path_for_key(&args.to, "", from.key.rsplit('/').next().unwrap_or_default())
+    } else {
+        Some(args.to)
     };
     let invalid_name = || {
         CliError::Usage(format!(
@@ -150,7 +151,8 @@ impl Transfer<'_> {
             )));
         }
         let failed = |source| CliError::file("write", path, source);
-        let (expected, kind) = (checksum::from_headers(&head.headers), checksum_kind(head));
+        let expected = checksum::from_headers(&head.headers);
+        let kind = checksum_kind(head);
         let has_same_size = existing.is_ok_and(|existing| existing.len() == head.size);
         if let Some((_, expected)) = expected.filter(|_| has_same_size)
             && checksum_of_file(kind, path).await?.to_base64() == expected
@@ -162,13 +164,17 @@ impl Transfer<'_> {
             std::fs::create_dir_all(dir).map_err(failed)?;
         }
         let partial = partial_path(path, &head.etag);
-        let downloaded = match partial.exists() {
-            true => checksum_of_file(kind, &partial).await?,
-            false => Checksum::new(kind, &[]),
+        let downloaded = if partial.exists() {
+            checksum_of_file(kind, &partial).await?
+        } else {
+            Checksum::new(kind, &[])
         };
         self.progress.add(downloaded.bytes());
-        let file = replacement_options(path).create(true).append(true).open(&partial);
-        let mut file = file.map_err(failed)?;
+        let mut file = replacement_options(path)
+            .create(true)
+            .append(true)
+            .open(&partial)
+            .map_err(failed)?;
         let write = |bytes: &[u8]| file.write_all(bytes).map_err(failed);
         if let Err(error) = self.fetch(from, head, downloaded, write).await {
             if matches!(error, CliError::Input(_)) {
@@ -191,7 +197,8 @@ impl Transfer<'_> {
         downloaded: Checksum,
         mut write: impl FnMut(&[u8]) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let (kind, mut total) = (checksum_kind(head), downloaded);
+        let kind = checksum_kind(head);
+        let mut total = downloaded;
         let offsets = (downloaded.bytes()..head.size).step_by(PART_BYTES);
         let fetching = offsets.map(move |start| async move {
             let end = head.size.min(start + limits::OBJECT_PART_BYTES);

@@ -209,7 +209,8 @@ pub async fn run(args: ObjectArgs, context: &mut Context) -> Result<CommandOutco
                 s3.copy(from, &copy_destination(to, from)).await?;
                 return Ok(CommandOutcome::Success);
             }
-            let (from, to) = (into_prefix(from), into_prefix(to));
+            let from = into_prefix(from);
+            let to = into_prefix(to);
             let copying = for_each_object(&from, s3, context, async |object| {
                 let copied = ObjectName {
                     bucket: to.bucket.clone(),
@@ -233,9 +234,10 @@ async fn list(
         let page = page?;
         let output = &mut context.output;
         for common in &page.common_prefixes {
-            match context.connection.json {
-                true => output.json(&serde_json::json!({ "prefix": common.prefix }))?,
-                false => output.line(&format!("{:>36}  {}", "", text::escape(&common.prefix)))?,
+            if context.connection.json {
+                output.json(&serde_json::json!({ "prefix": common.prefix }))?
+            } else {
+                output.line(&format!("{:>36}  {}", "", text::escape(&common.prefix)))?
             }
         }
         for object in &page.contents {
@@ -243,7 +245,8 @@ async fn list(
                 output.json(object)?;
                 continue;
             }
-            let (modified, size) = (&object.last_modified, text::count(object.size));
+            let modified = &object.last_modified;
+            let size = text::count(object.size);
             output.line(&format!(
                 "{modified:<20}{size:>16}  {}",
                 text::escape(&object.key)
@@ -354,12 +357,14 @@ fn report_not_found(object: &ObjectName) -> CommandOutcome {
 /// Returns an object's size and headers, excluding headers that only describe the HTTP response.
 fn describe(head: &ObjectHead) -> Map<String, Value> {
     let transport_headers = ["connection", "date", "accept-ranges", "server", "content-length"];
-    let headers = head.headers.iter();
-    let headers = headers.filter(|(name, _)| !transport_headers.contains(&name.as_str()));
-    let headers = headers.map(|(name, value)| {
-        let value = String::from_utf8_lossy(value.as_bytes()).into_owned();
-        (name.to_string(), Value::from(value))
-    });
+    let headers = head
+        .headers
+        .iter()
+        .filter(|(name, _)| !transport_headers.contains(&name.as_str()))
+        .map(|(name, value)| {
+            let value = String::from_utf8_lossy(value.as_bytes()).into_owned();
+            (name.to_string(), Value::from(value))
+        });
     let size = [("size".to_owned(), Value::from(head.size))];
     size.into_iter().chain(headers).collect()
 }

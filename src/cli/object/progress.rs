@@ -93,7 +93,8 @@ mod tests {
         let progress = Progress::new(true);
         progress.add_expected(100);
         progress.add(10);
-        let (active, failed) = (progress.track_request(), progress.track_request());
+        let active = progress.track_request();
+        let failed = progress.track_request();
         active.store(5, Ordering::Relaxed);
         failed.store(7, Ordering::Relaxed);
         for (held, expected) in [(Some(failed), 22), (None, 15)] {

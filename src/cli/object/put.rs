@@ -82,9 +82,10 @@ pub(super) async fn run(
         let uploading = Box::pin(transfer.put(tokio::io::stdin(), None, &args.to, options));
         return transfer.run(stream::once(uploading), context).await;
     }
-    let files = match args.recursive {
-        true => files_in(&args.from, &into_prefix(args.to))?,
-        false => vec![file(&args.from, args.to)?],
+    let files = if args.recursive {
+        files_in(&args.from, &into_prefix(args.to))?
+    } else {
+        vec![file(&args.from, args.to)?]
     };
     let transfer = &Transfer::new(s3, args.requests.requests, true);
     transfer
@@ -175,7 +176,8 @@ impl Transfer<'_> {
         if first.len() < part_bytes || size == Some(bytes) {
             let checksum = Checksum::new(CRC64NVME, &first).to_base64();
             self.write(options, bytes, async |s3, transferred| {
-                let (body, transferred) = (first.clone(), Some(transferred));
+                let body = first.clone();
+                let transferred = Some(transferred);
                 s3.put(object, body, &checksum, options, transferred).await
             })
             .await?;
@@ -189,7 +191,8 @@ impl Transfer<'_> {
         let empty = Checksum::new(CRC64NVME, &[]);
         let whole = sent.iter().fold(empty, |whole, (_, part)| whole.combine(*part));
         let parts: Vec<Part> = sent.into_iter().map(|(part, _)| part).collect();
-        let (id, checksum) = (&upload.id, whole.to_base64());
+        let id = &upload.id;
+        let checksum = whole.to_base64();
         self.write(options, 0, async |s3, _| {
             s3.complete_upload(object, id, &parts, &checksum, options).await
         })
@@ -262,8 +265,10 @@ impl<'a> Upload<'a> {
 
     /// Uploads a part unless an earlier attempt already did.
     async fn send(&self, part: Result<(u32, Bytes), CliError>) -> Result<(Part, Checksum), CliError> {
-        let ((number, bytes), progress) = (part?, &self.transfer.progress);
-        let (checksum, size) = (Checksum::new(CRC64NVME, &bytes), bytes.len() as u64);
+        let (number, bytes) = part?;
+        let progress = &self.transfer.progress;
+        let checksum = Checksum::new(CRC64NVME, &bytes);
+        let size = bytes.len() as u64;
         let text = checksum.to_base64();
         if let Some(existing) = self
             .existing_parts
@@ -274,7 +279,8 @@ impl<'a> Upload<'a> {
             return Ok((existing.clone(), checksum));
         }
         let sending = self.transfer.with_retries(size, async |s3, transferred| {
-            let (part, body) = ((self.id.as_str(), number), bytes.clone());
+            let part = (self.id.as_str(), number);
+            let body = bytes.clone();
             s3.put_part(self.object, part, body, &text, Some(transferred))
                 .await
         });

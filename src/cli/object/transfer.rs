@@ -140,7 +140,8 @@ impl<'a> Transfer<'a> {
         transfers: impl Stream<Item = Result<TransferredObject, CliError>>,
         context: &mut Context,
     ) -> Result<CommandOutcome, CliError> {
-        let (started, mut totals) = (Instant::now(), Ok(TransferTotals::default()));
+        let started = Instant::now();
+        let mut totals = Ok(TransferTotals::default());
         let transferring = async { totals = collect_totals(transfers, context).await };
         tokio::select! {
             () = transferring => {}
@@ -163,7 +164,8 @@ async fn collect_totals(
     transfers: impl Stream<Item = Result<TransferredObject, CliError>>,
     context: &mut Context,
 ) -> Result<TransferTotals, CliError> {
-    let (mut totals, mut transfers) = (TransferTotals::default(), pin!(transfers));
+    let mut totals = TransferTotals::default();
+    let mut transfers = pin!(transfers);
     while let Some(transferred) = transfers.next().await {
         let transferred = transferred?;
         if context.connection.json {

@@ -97,7 +97,9 @@ pub async fn run(command: BoundedCommand, context: &mut Context) -> Result<Comma
             n,
             idempotency,
         } => {
-            let (name, key, body) = (record.name(), idempotency.key(), json!({"add": n}));
+            let name = record.name();
+            let key = idempotency.key();
+            let body = json!({"add": n});
             let added = client.change_record("add to", BoundedCounters, name, (&body, None), Some(&key));
             added.await.map_err(|error| args::with_retry_hint(error, &key))?
         }

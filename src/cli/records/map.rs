@@ -115,7 +115,8 @@ pub async fn run(command: MapCommand, context: &mut Context) -> Result<CommandOu
             let value = client.read_record("get a field of", Maps, record.name(), Some(field.as_str()));
             let value: Option<Box<RawValue>> = value.await?;
             let Some(value) = value else {
-                let (key, field) = (text::escape(record.key.as_str()), text::escape(field.as_str()));
+                let key = text::escape(record.key.as_str());
+                let field = text::escape(field.as_str());
                 note(&format!(
                     "atoll: no field \"{field}\" in map \"{key}\" of {}",
                     record.namespace

@@ -104,8 +104,11 @@ fn file_options<'a>(table: &'a mut Table, parent: &str) -> Vec<FileOption<'a>> {
             Value::Table(table) if key != "encryption" => options.extend(file_options(table, &name)),
             Value::Array(items) => {
                 for (index, table) in items.iter_mut().filter_map(Value::as_table_mut).enumerate() {
-                    let id = table.get("name").or(table.get("id")).and_then(Value::as_str);
-                    let id = id.map_or(index.to_string(), str::to_owned);
+                    let id = table
+                        .get("name")
+                        .or(table.get("id"))
+                        .and_then(Value::as_str)
+                        .map_or(index.to_string(), str::to_owned);
                     options.extend(file_options(table, &format!("{name}/{id}")));
                 }
             }

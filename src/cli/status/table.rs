@@ -150,7 +150,8 @@ fn errors(report: &NodeReport) -> Vec<String> {
         Ok((_, status)) => {
             let line = |peer: &PeerStatus| {
                 let error = peer.last_error.as_deref()?;
-                let (node, peer) = (text::escape(&status.node), text::escape(&peer.region));
+                let node = text::escape(&status.node);
+                let peer = text::escape(&peer.region);
                 Some(format!(" {node}, link to {peer}: {}", text::escape(error)))
             };
             status.peers.iter().filter_map(line).collect()

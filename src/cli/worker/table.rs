@@ -62,9 +62,10 @@ fn group<'a>(
 
 fn row(members: &[&ActivityStatus], is_collapsed: bool) -> Vec<String> {
     let first = members[0];
-    let (name, progress) = match is_collapsed {
-        true => (format!("{} ({})", first.name, members.len()), None),
-        false => (first.path.clone(), first.progress),
+    let (name, progress) = if is_collapsed {
+        (format!("{} ({})", first.name, members.len()), None)
+    } else {
+        (first.path.clone(), first.progress)
     };
     let progress = match progress.map(|progress| (progress.done, progress.total)) {
         Some((done, Some(total @ 1..))) => format!("{}%", done.min(total).saturating_mul(100) / total),

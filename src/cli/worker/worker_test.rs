@@ -46,8 +46,10 @@ fn response() -> WithRawJson<Workers> {
 fn healthy_workers_share_a_row_and_errors_follow_the_table() {
     let output = table::render(&response().1, false);
     assert!(output.lines().all(|line| line.chars().count() <= 80), "{output}");
-    let lines = output.lines().filter(|line| line.contains(char::is_alphabetic));
-    let lines = lines.map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
+    let lines = output
+        .lines()
+        .filter(|line| line.contains(char::is_alphabetic))
+        .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
     let expected = [
         "us-1 (us): 5 workers, 1 failing",
         "WORKER STATE FOR PROGRESS RUNS ERRORS RESTARTS",

@@ -157,7 +157,8 @@ impl HealthChecker {
         let failing = self.workers.failing();
         blockers.extend(worker_reasons(&failing, true));
         let mut warnings = worker_reasons(&failing, false);
-        let (local, peers) = (self.identity.region, &self.peers);
+        let local = self.identity.region;
+        let peers = &self.peers;
         let takeover = peers.takeover.observe(local, peers, &self.partitions, now);
         warnings.extend(takeover.map(str::to_owned));
         warnings.extend(self.placement_warnings());
@@ -225,9 +226,9 @@ impl HealthChecker {
     /// Describes the failed placement engines. They are only warnings, because the node must keep
     /// receiving requests for all other data.
     fn placement_warnings(&self) -> impl Iterator<Item = String> {
-        let pending = (self.pending_placements)().into_iter();
-        let pending =
-            pending.map(|(name, reason)| format!("the engine of placement {name} is not running: {reason}"));
+        let pending = (self.pending_placements)()
+            .into_iter()
+            .map(|(name, reason)| format!("the engine of placement {name} is not running: {reason}"));
         let unhealthy = self
             .placements
             .running()

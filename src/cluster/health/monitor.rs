@@ -257,10 +257,9 @@ impl HealthMonitor {
     /// Combines this node's report with recent reports from other nodes into the region's health.
     pub fn region_health(&self, local: &HealthReport, now: Tick) -> NodeHealth {
         let reports = self.node_reports.lock();
-        let recent = reports
+        let recent: Vec<_> = reports
             .iter()
-            .filter(|(_, (received_at, _))| is_recent(*received_at, now));
-        let recent: Vec<_> = recent
+            .filter(|(_, (received_at, _))| is_recent(*received_at, now))
             .map(|(node, (_, health))| (*node, health.clone()))
             .collect();
         let local = NodeHealth {
@@ -328,7 +327,8 @@ fn state_index(state: RegionState) -> u8 {
 
 /// Logs a state transition, as a warning if the new state is degraded or unhealthy.
 fn log_transition(region: RegionId, transition: &Transition) {
-    let (from, to) = (transition.from.name(), transition.to.name());
+    let from = transition.from.name();
+    let to = transition.to.name();
     let reasons = transition.reasons.join("; ");
     match transition.to {
         RegionState::Healthy => {

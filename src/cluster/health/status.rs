@@ -133,8 +133,10 @@ impl StatusReporter {
         }
         let stored = self.chunks.stored().usage();
         // Assume that missing chunks have the same average size as stored ones.
-        let chunk_bytes = stored.bytes.checked_div(stored.chunks);
-        let chunk_bytes = chunk_bytes.unwrap_or(limits::CHUNK_BYTES_MAX as u64);
+        let chunk_bytes = stored
+            .bytes
+            .checked_div(stored.chunks)
+            .unwrap_or(limits::CHUNK_BYTES_MAX as u64);
         StatusView {
             cluster: checker.identity.cluster,
             region: checker.identity.region,
@@ -250,7 +252,8 @@ impl StatusReporter {
     pub fn health(&self) -> HealthView {
         let checker = &self.checker;
         let report = checker.check();
-        let (is_leaving, is_stopping) = (self.admissions.is_draining(), self.admissions.is_stopping());
+        let is_leaving = self.admissions.is_draining();
+        let is_stopping = self.admissions.is_stopping();
         let region = checker.monitor.region_health(&report, checker.clock.tick());
         let mut reasons = region.reasons;
         if is_stopping {

@@ -245,9 +245,11 @@ impl AccessCatalog {
     pub(super) fn flush_pending(&self, committer: &dyn Committer) {
         let PendingKeyUpdates { accepted, unreadable } = std::mem::take(&mut *self.pending.lock());
         if let Some(auth_key) = self.rules.auth_key.as_ref().filter(|_| !accepted.is_empty()) {
-            let (mut set, keys) = (WriteSet::new(), self.keys.read());
+            let mut set = WriteSet::new();
+            let keys = self.keys.read();
             for (id, known) in accepted.iter().filter_map(|id| keys.get_key_value(id)) {
-                let (name, record) = (meta::accepted_key(*id), auth_key.sign(*id, &known.key));
+                let name = meta::accepted_key(*id);
+                let record = auth_key.sign(*id, &known.key);
                 set.put(Family::Meta, &name, &record);
             }
             drop(keys);
@@ -298,7 +300,8 @@ impl AccessCatalog {
         let Some(auth_key) = &self.rules.auth_key else {
             return Ok((None, false));
         };
-        let (mut recorded, mut needs_rewrite) = (Vec::new(), false);
+        let mut recorded = Vec::new();
+        let mut needs_rewrite = false;
         for version in row.versions() {
             let content = version.content.as_ref();
             match content.map(|content| auth_key.verify(id, &content.payload)) {
@@ -513,8 +516,7 @@ impl Catalog for AccessCatalog {
             self.pending.lock().accepted.insert(id);
         }
         // Reuse the accounting so that in-flight requests still count after the key changes.
-        let usage = known.and_then(|known| known.usage.clone());
-        let usage = usage.unwrap_or_else(|| {
+        let usage = known.and_then(|known| known.usage.clone()).unwrap_or_else(|| {
             let tenant = key.grant.tenant.map(|tenant| self.tenant_usage(tenant));
             Arc::new(KeyUsage::for_client(format!("{id} ({})", key.name), tenant))
         });
@@ -560,7 +562,8 @@ mod tests {
         };
         let disk = DirectCommitter(MemoryStore::new());
         let load = || AccessCatalog::load(&disk.0, rules(), Tick::from_millis(0), Arc::default()).unwrap();
-        let (catalog, id) = (load(), atoll_auth::new_key_id());
+        let catalog = load();
+        let id = atoll_auth::new_key_id();
         let mut key = access_key(Grant::for_role(Role::Reader), Vec::new());
         key.revoke();
         let known = KnownKey {

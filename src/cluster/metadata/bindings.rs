@@ -251,9 +251,8 @@ mod tests {
 
     #[test]
     fn bindings_are_limited_per_tenant() {
-        let (catalog, name) = (BindingCatalog::default(), |name: &str| {
-            name.parse::<Namespace>().unwrap()
-        });
+        let catalog = BindingCatalog::default();
+        let name = |name: &str| name.parse::<Namespace>().unwrap();
         let names = (0..limits::TENANT_BINDINGS_MAX).map(|index| name(&format!("acme/n{index}")));
         catalog.entries.write().states = names.map(|name| (name, BindingState::default())).collect();
         for (namespace, fits) in [("acme/new", false), ("acme/n7", true), ("acme2/new", true)] {

@@ -221,7 +221,8 @@ impl ConsumerCatalog {
         let Some(position) = consumer.cursor.position.get(usize::from(partition.0)) else {
             return Ok(NextEntry::Gap);
         };
-        let (store, applied) = (self.store.as_ref(), &view.vector);
+        let store = self.store.as_ref();
+        let applied = &view.vector;
         LogTail {
             store,
             partition,
@@ -231,7 +232,8 @@ impl ConsumerCatalog {
     }
 
     pub fn status(&self, consumer: &ConsumerRecord) -> Result<ConsumerStatus, ReadError> {
-        let (mut retained_bytes, mut is_invalidated) = (0, false);
+        let mut retained_bytes = 0;
+        let mut is_invalidated = false;
         for partition in self.partitions.ids() {
             let view = self.partitions.view(partition);
             let end = view.applied_index.next().0;

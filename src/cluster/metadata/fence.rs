@@ -41,7 +41,8 @@ impl EngineScope {
 
     /// Checks a request whose effective consistency level is `level`.
     pub fn check_request(&self, request: &Request, level: Option<Consistency>) -> Result<(), RequestError> {
-        let (namespace, location) = (&request.namespace, self.name());
+        let namespace = &request.namespace;
+        let location = self.name();
         let Some(bindings) = self.bindings_for(namespace) else {
             return Ok(());
         };
@@ -73,9 +74,10 @@ impl EngineScope {
             return Ok(());
         };
         if !first.namespace.is_system() {
-            return match stores_no_data(transaction) || local.is_dropped(&first.namespace) {
-                true => Ok(()),
-                false => self.check_write(&first.namespace),
+            return if stores_no_data(transaction) || local.is_dropped(&first.namespace) {
+                Ok(())
+            } else {
+                self.check_write(&first.namespace)
             };
         }
         let Some(bucket) = writes.iter().find_map(configured_bucket) else {

@@ -97,9 +97,10 @@ pub fn page<T: DeserializeOwned>(
     let mut values = Vec::new();
     scan(store, Family::Names, &range(prefix, after), |key, _| {
         values.extend(get(store, NameKey::decode(key)?.0.key.as_str())?.filter(&filter));
-        Ok(match values.len() < limit {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        Ok(if values.len() < limit {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         })
     })?;
     Ok(values)

@@ -146,7 +146,8 @@ impl KeyUsage {
     /// Logs which key has reached a limit, at most once a minute.
     pub fn log_rejection(&self, cause: NotAdmitted, now: Tick) {
         if self.should_log(now) {
-            let (key, reason) = (self.key.as_deref().unwrap_or("none"), cause.name());
+            let key = self.key.as_deref().unwrap_or("none");
+            let reason = cause.name();
             tracing::warn!(
                 key,
                 reason,
@@ -235,12 +236,14 @@ impl RateLimiter {
         (subject, advice): (&str, &str),
     ) -> Result<(), TooManyRequests> {
         let Some(limit) = limit else { return Ok(()) };
-        let (now, nodes) = (self.clock.tick(), self.nodes.alive());
+        let now = self.clock.tick();
+        let nodes = self.nodes.alive();
         let Some(wait) = count(&usage.full_at, |full_at| limit.take(full_at, now, nodes)) else {
             return Ok(());
         };
         self.record_rejection(usage, now);
-        let (rate, burst) = (limit.rate(), limit.burst());
+        let rate = limit.rate();
+        let burst = limit.burst();
         Err(TooManyRequests {
             detail: format!(
                 "{subject} may make {rate} requests per second in this region, with a burst of \

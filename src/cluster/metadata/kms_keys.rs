@@ -25,7 +25,8 @@ pub struct StoredKey {
 /// Lists the keys whose records start with `prefix`, by name and then by age. The prefix must
 /// select a single tenant.
 pub fn list(store: &dyn Store, prefix: &str) -> Result<Vec<StoredKey>, ReadError> {
-    let (mut secrets, mut disabled) = (BTreeMap::new(), BTreeSet::new());
+    let mut secrets = BTreeMap::new();
+    let mut disabled = BTreeSet::new();
     for record in record_ids_with_prefix(store, &Namespace::system(), prefix)? {
         let (Some((name, kind)), Some(payload)) = (kms::parse(&record), newest_payload(store, &record)?)
         else {

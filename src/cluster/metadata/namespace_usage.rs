@@ -366,7 +366,8 @@ mod tests {
     fn namespace_limit_is_checked_without_scanning_the_tenant() {
         let table = UsageTable::new(PartitionCount::new(2).unwrap());
         let name = |number: usize| format!("acme/n{number}").parse::<Namespace>().unwrap();
-        let (tenant, limit) = (name(0).whole_tenant().unwrap(), limits::TENANT_USAGE_ENTRIES_MAX);
+        let tenant = name(0).whole_tenant().unwrap();
+        let limit = limits::TENANT_USAGE_ENTRIES_MAX;
         let tombstone = Usage {
             footprint: 65,
             ..Usage::default()

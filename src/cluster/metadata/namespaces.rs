@@ -148,9 +148,10 @@ impl NamespaceCatalog {
 
     /// Returns the location of a namespace. Only the global engine's catalog has bindings.
     pub fn binding(&self, namespace: &Namespace) -> Binding {
-        match namespace.is_whole_tenant() {
-            true => Binding::Global,
-            false => self.bindings.read(namespace, BindingState::binding),
+        if namespace.is_whole_tenant() {
+            Binding::Global
+        } else {
+            self.bindings.read(namespace, BindingState::binding)
         }
     }
 
@@ -171,11 +172,11 @@ impl NamespaceCatalog {
         }
         // Excludes a concurrent drop.
         let _configured = self.configured.read();
-        match self.is_dropped_setting(record) {
-            true => self.has_dropped_settings.store(true, Ordering::Release),
-            false => self
-                .bindings
-                .insert(namespace, binding::decode(&content.payload)?),
+        if self.is_dropped_setting(record) {
+            self.has_dropped_settings.store(true, Ordering::Release)
+        } else {
+            self.bindings
+                .insert(namespace, binding::decode(&content.payload)?)
         }
         Ok(())
     }
@@ -256,9 +257,10 @@ impl NamespaceCatalog {
     /// Returns the name under which a namespace's current rows and usage are stored. The usage of
     /// a whole tenant has no generation: it includes dropped data until that data is reclaimed.
     pub fn stored_name(&self, namespace: &Namespace) -> Namespace {
-        match namespace.is_whole_tenant() {
-            true => namespace.clone(),
-            false => self.settings_name(namespace),
+        if namespace.is_whole_tenant() {
+            namespace.clone()
+        } else {
+            self.settings_name(namespace)
         }
     }
 
@@ -306,8 +308,8 @@ impl NamespaceCatalog {
         let mut generations = self.generations.write();
         let names = configured
             .range::<Namespace, _>(&namespace..)
-            .map(|(name, _)| name);
-        let names = names.take_while(|name| namespace.covers(name));
+            .map(|(name, _)| name)
+            .take_while(|name| namespace.covers(name));
         let dropped: Vec<Namespace> = names
             .filter(|name| generations.current(name) < generation)
             .cloned()
@@ -393,8 +395,11 @@ impl NamespaceCatalog {
     pub fn bucket_named(&self, name: &str) -> Option<Namespace> {
         let placed = self.bindings.claim(name);
         let buckets = self.buckets.read();
-        let named = buckets.get(name).into_iter().flatten();
-        let named = named.map(|(bucket, created)| (*created, bucket.clone()));
+        let named = buckets
+            .get(name)
+            .into_iter()
+            .flatten()
+            .map(|(bucket, created)| (*created, bucket.clone()));
         named.chain(placed).min().map(|(_, bucket)| bucket)
     }
 
@@ -503,8 +508,9 @@ impl NamespaceCatalog {
         let configured = self.configured.read();
         let size = |entry: &CatalogEntry| entry.configuration.size_bytes();
         let before = configured.get(namespace).map_or(0, size);
-        let tenant_entries = configured.range::<Namespace, _>(&tenant..);
-        let tenant_entries = tenant_entries.take_while(|(name, _)| tenant.covers(name));
+        let tenant_entries = configured
+            .range::<Namespace, _>(&tenant..)
+            .take_while(|(name, _)| tenant.covers(name));
         let total: usize = tenant_entries.map(|(_, entry)| size(entry)).sum();
         let after = proposed.size_bytes();
         // A change that does not increase the size is always allowed. The limit is inclusive.
@@ -528,7 +534,8 @@ impl NamespaceCatalog {
 
     /// Returns the namespaces whose conflict policy uses one of a tenant's uploaded handlers.
     pub fn using_handler(&self, tenant: Option<Tenant>, name: HandlerName) -> Vec<Namespace> {
-        let (configured, handler) = (self.configured.read(), MergeHandler::Module(name));
+        let configured = self.configured.read();
+        let handler = MergeHandler::Module(name);
         let using = configured.iter().filter(|(namespace, entry)| {
             entry.configuration.merge_handler.as_deref() == Some(&handler) && namespace.tenant() == tenant
         });

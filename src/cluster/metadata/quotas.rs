@@ -41,7 +41,8 @@ impl Quotas {
         partitions: PartitionCount,
         placement: Option<(PlacementName, &Self)>,
     ) -> Self {
-        let ((name, global), usage) = (placement.unzip(), Arc::new(UsageTable::new(partitions)));
+        let (name, global) = placement.unzip();
+        let usage = Arc::new(UsageTable::new(partitions));
         let engines = global
             .map(|global| Arc::clone(&global.engines))
             .unwrap_or_default();

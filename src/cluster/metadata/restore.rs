@@ -88,11 +88,12 @@ impl RestoreState {
 
     /// Fails while the cluster has only part of its data.
     pub fn check_complete(&self) -> Result<(), RequestError> {
-        match self.is_incomplete.load(Ordering::Acquire) {
-            false => Ok(()),
-            true => Err(RequestError::unavailable(
+        if self.is_incomplete.load(Ordering::Acquire) {
+            Err(RequestError::unavailable(
                 "the restore of this cluster from a backup has not finished: see `atoll backup jobs`",
-            )),
+            ))
+        } else {
+            Ok(())
         }
     }
 }

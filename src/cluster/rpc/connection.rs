@@ -94,7 +94,8 @@ impl PeerConnection {
     pub(super) async fn run(&self, connection: &Arc<dyn Connection>) -> Result<Infallible, ConnectionError> {
         // Open both streams before publishing the connection, because queries could exhaust its
         // stream limit.
-        let (small, large) = (connection.open_stream().await?, connection.open_stream().await?);
+        let small = connection.open_stream().await?;
+        let large = connection.open_stream().await?;
         tokio::select! {
             biased;
             result = self.small.run(connection, small) => result,
@@ -227,11 +228,11 @@ impl CallQueue {
         // Leave the reserved permits available.
         let acquired = acquired
             .ok()
-            .filter(|_| self.permits.available_permits() >= self.reserved_permits);
-        let acquired = acquired.ok_or_else(|| {
-            let reason = format!("too many requests to node {} are in flight: try again", self.node);
-            CallError::new(reason, false)
-        })?;
+            .filter(|_| self.permits.available_permits() >= self.reserved_permits)
+            .ok_or_else(|| {
+                let reason = format!("too many requests to node {} are in flight: try again", self.node);
+                CallError::new(reason, false)
+            })?;
         let id = inner.next_id;
         inner.next_id = id.next();
         let (sender, receiver) = oneshot::channel();

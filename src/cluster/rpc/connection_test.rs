@@ -12,7 +12,8 @@ use crate::rpc::test_kit::{MemoryConnection, REGION, connect_to, node_id};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn connect(queue: &CallQueue) {
-    let (region, node) = (REGION.parse().unwrap(), queue.node);
+    let region = REGION.parse().unwrap();
+    let node = queue.node;
     queue.set_connected(MemoryConnection::to(PeerNode { region, node }).0);
 }
 
@@ -32,7 +33,9 @@ async fn spawn_call(
     body: impl Into<Bytes>,
     timeout: Duration,
 ) -> CallTask {
-    let (task_queue, body, before) = (Arc::clone(queue), body.into(), queue.lock().next_id);
+    let task_queue = Arc::clone(queue);
+    let body = body.into();
+    let before = queue.lock().next_id;
     let task = tokio::spawn(async move { task_queue.call(PartitionId(partition), body, timeout).await });
     while queue.lock().next_id == before {
         tokio::task::yield_now().await;
@@ -245,7 +248,8 @@ async fn calls_over_limits_are_rejected_immediately() {
 
 #[tokio::test]
 async fn large_requests_do_not_starve_small_ones() {
-    let (region, node) = (REGION.parse().unwrap(), node_id("n2"));
+    let region = REGION.parse().unwrap();
+    let node = node_id("n2");
     let (peers, mut ends) = connect_to(&[PeerNode { region, node }]).await;
     let call = |bytes| Box::pin(peers.call(node, PartitionId(0), vec![7; bytes].into(), TIMEOUT));
     let mut waiting = Vec::new();

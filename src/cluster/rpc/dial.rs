@@ -91,13 +91,16 @@ impl Dialer {
     /// Connects and reconnects until canceled. Connection errors are reported to the service and do
     /// not count as failures of the activity.
     pub(super) async fn run(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
-        let (local, PeerNode { region, node }) = (self.handshaker.local.node, self.node());
-        let (max_ms, grace_period) = match region == self.handshaker.local.region {
-            true => (BACKOFF_MS_MAX, DIAL_GRACE_PERIOD),
-            false => (CROSS_REGION_BACKOFF_MS_MAX, CROSS_REGION_DIAL_GRACE_PERIOD),
+        let local = self.handshaker.local.node;
+        let PeerNode { region, node } = self.node();
+        let (max_ms, grace_period) = if region == self.handshaker.local.region {
+            (BACKOFF_MS_MAX, DIAL_GRACE_PERIOD)
+        } else {
+            (CROSS_REGION_BACKOFF_MS_MAX, CROSS_REGION_DIAL_GRACE_PERIOD)
         };
         // Track consecutive failures, and the last logged error to suppress duplicates.
-        let (mut failures, mut logged) = (0_u32, None);
+        let mut failures = 0_u32;
+        let mut logged = None;
         loop {
             while self.service.is_paused(&self.node()) {
                 sleep(LOCAL_PAUSE_POLL_INTERVAL).await;
@@ -141,9 +144,10 @@ impl Dialer {
                     error.is_paused_by_peer()
                 }
             };
-            let pause = match is_paused_by_peer {
-                true => REMOTE_PAUSE_RETRY_INTERVAL,
-                false => backoff(failures, max_ms, self.entropy.next_u64()),
+            let pause = if is_paused_by_peer {
+                REMOTE_PAUSE_RETRY_INTERVAL
+            } else {
+                backoff(failures, max_ms, self.entropy.next_u64())
             };
             failures = tokio::select! {
                 biased;

@@ -57,7 +57,8 @@ impl Fencing {
 
     /// Sends the fenced members of the local region, if any, now and after every change.
     async fn announce(&self, connection: &dyn Connection) -> Infallible {
-        let (mut changes, mut confirmed) = (self.fenced.subscribe(), BTreeSet::new());
+        let mut changes = self.fenced.subscribe();
+        let mut confirmed = BTreeSet::new();
         loop {
             let members = self.fenced.in_local_region();
             if members == confirmed {

@@ -53,9 +53,9 @@ impl Handshaker {
                 let peer = PeerNode::from(connection.peer());
                 self.check_membership(peer, Some(&list))?;
                 // The peer ignored the list of this node.
-                let reason = list.exclusion(&self.local.region);
-                let reason =
-                    reason.unwrap_or_else(|| format!("{} follows the region list at {list}", peer.node));
+                let reason = list
+                    .exclusion(&self.local.region)
+                    .unwrap_or_else(|| format!("{} follows the region list at {list}", peer.node));
                 Err(HandshakeError::Membership(reason).into())
             }
             other => Err(unexpected(&other, "a welcome")),
@@ -135,7 +135,8 @@ impl Handshaker {
     /// data directory is thereby closed to older binaries before it receives any newer format.
     async fn adopt_level(&self, remote: &Introduction) -> Result<(), ConnectionError> {
         let Some(table) = &self.regions else { return Ok(()) };
-        let (region, node) = (remote.region, remote.node);
+        let region = remote.region;
+        let node = remote.node;
         let release = Release {
             version: remote.software.clone(),
             supported: remote.supported_level(),
@@ -232,14 +233,16 @@ fn check(
 ) -> Result<(), HandshakeError> {
     let PeerNode { region, node } = PeerNode::from(certificate);
     if remote.cluster != local.cluster {
-        let (remote, local) = (remote.cluster, local.cluster);
+        let remote = remote.cluster;
+        let local = local.cluster;
         return Err(HandshakeError::Cluster { node, remote, local });
     }
     let claimed = (remote.cluster, remote.region, remote.node);
     let certified = (certificate.cluster, region, node);
     if claimed != certified {
         let text = |(cluster, region, node)| format!("{cluster}/{region}/{node}");
-        let (claimed, certified) = (text(claimed), text(certified));
+        let claimed = text(claimed);
+        let certified = text(certified);
         return Err(HandshakeError::IdentityMismatch {
             node,
             claimed,
@@ -247,7 +250,8 @@ fn check(
         });
     }
     if remote.partitions != local.partitions {
-        let (remote, local) = (remote.partitions.get(), local.partitions.get());
+        let remote = remote.partitions.get();
+        let local = local.partitions.get();
         return Err(HandshakeError::Partitions { node, remote, local });
     }
     if (region, node) == (local.region, local.node) {
@@ -259,7 +263,8 @@ fn check(
 /// Checks that each node supports the feature level that the other node requires.
 fn check_levels(local: &Introduction, remote: &Introduction) -> Result<(), HandshakeError> {
     for (node, peer) in [(local, remote), (remote, local)] {
-        let (supported, required) = (node.supported_level(), peer.required_level());
+        let supported = node.supported_level();
+        let required = peer.required_level();
         if supported < required {
             return Err(HandshakeError::Outdated {
                 node: node.node,

@@ -15,7 +15,8 @@ pub async fn exchange(
     table: &RegionTable,
     connection: &dyn Connection,
 ) -> Result<LevelReport, ConnectionError> {
-    let (levels, peer) = (&table.peers.levels, PeerNode::from(connection.peer()));
+    let levels = &table.peers.levels;
+    let peer = PeerNode::from(connection.peer());
     // The protocol of the initial level has no such request, and the peer can have no other level.
     if levels
         .release_of(&peer)

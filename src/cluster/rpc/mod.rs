@@ -124,7 +124,8 @@ impl Peers {
         service: Arc<dyn PeerService>,
         supervisor: Supervisor,
     ) -> Self {
-        let (region, node) = (handshaker.local.region, handshaker.local.node);
+        let region = handshaker.local.region;
+        let node = handshaker.local.node;
         let callbacks = Arc::new(Callbacks::new(Arc::clone(&network)));
         let tunnels = handshaker.regions.as_ref().map(|table| Tunnels {
             local: PeerNode { region, node },
@@ -188,10 +189,8 @@ impl Peers {
     /// Starts accepting inbound connections. Idempotent.
     pub fn accept(&self) {
         self.listening.call_once(|| {
-            let (spec, listener) = (
-                Spec::new("listener").critical(),
-                Arc::clone(&self.dialers.listener),
-            );
+            let spec = Spec::new("listener").critical();
+            let listener = Arc::clone(&self.dialers.listener);
             self.supervisor.spawn_task(spec, listener, Listener::run);
         });
     }

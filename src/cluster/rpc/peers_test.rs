@@ -19,9 +19,11 @@ use super::*;
 #[tokio::test]
 async fn concurrent_calls_get_matching_responses() {
     let (_region, [one, two]) = Region::with_two_nodes().await;
-    let (to, mut calls) = (two.id, JoinSet::new());
+    let to = two.id;
+    let mut calls = JoinSet::new();
     for number in 0..1000_u16 {
-        let (peers, partition) = (one.peers.local_peers(), PartitionId(number % 64));
+        let peers = one.peers.local_peers();
+        let partition = PartitionId(number % 64);
         calls.spawn(async move {
             let body = Bytes::from(format!("body {number}"));
             let response = peers.call(to, partition, body, LONG_TIMEOUT).await;
@@ -42,9 +44,11 @@ fn load(node: &TestNode, to: NodeId) -> (usize, usize) {
 #[tokio::test]
 async fn hung_call_times_out_without_blocking_others() {
     let (_region, [one, two]) = Region::with_two_nodes().await;
-    let (to, hang) = (two.id, Bytes::from_static(b"hang"));
+    let to = two.id;
+    let hang = Bytes::from_static(b"hang");
     let call = |timeout| {
-        let (peers, hang) = (one.peers.local_peers(), hang.clone());
+        let peers = one.peers.local_peers();
+        let hang = hang.clone();
         tokio::spawn(async move { peers.call(to, PartitionId(1), hang, timeout).await })
     };
     let hanging = call(LONG_TIMEOUT);
@@ -69,7 +73,8 @@ async fn hung_call_times_out_without_blocking_others() {
 #[tokio::test]
 async fn reconnects_after_peer_restart() {
     let (region, [one, two]) = Region::with_two_nodes().await;
-    let (to, peers) = (two.id, one.peers.local_peers());
+    let to = two.id;
+    let peers = one.peers.local_peers();
     // This request is in flight when the node stops, so it may have been executed.
     let in_flight = tokio::spawn(async move {
         let hang = Bytes::from_static(b"hang");
@@ -108,7 +113,8 @@ async fn inbound_connection_triggers_redial_despite_hung_attempt() {
 async fn stale_connection_closes_when_restarted_peer_dials() {
     let (region, [one, old_process]) = Region::with_two_nodes().await;
     old_process.wait_connected(one.id).await;
-    let (to, peers) = (old_process.id, one.peers.local_peers());
+    let to = old_process.id;
+    let peers = one.peers.local_peers();
     let in_flight = tokio::spawn(async move {
         let hang = Bytes::from_static(b"hang");
         peers.call(to, PartitionId(1), hang, LONG_TIMEOUT).await
@@ -233,7 +239,8 @@ async fn queries_return_large_responses_and_report_errors() {
 #[tokio::test]
 async fn listener_restart_keeps_connections_and_dialer_restart_reconnects() {
     let (_region, [one, two]) = Region::with_two_nodes().await;
-    let (to, peers) = (two.id, one.peers.local_peers());
+    let to = two.id;
+    let peers = one.peers.local_peers();
     let in_flight = tokio::spawn(async move {
         let hang = Bytes::from_static(b"hang");
         peers.call(to, PartitionId(1), hang, LONG_TIMEOUT).await

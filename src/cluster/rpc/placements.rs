@@ -171,8 +171,10 @@ impl PlacementNetwork {
     /// Closes `connection` once the engine stops, the peer leaves the placement or the route changes.
     /// `route` is empty unless this node opened the connection as a tunnel.
     async fn watch(self: Arc<Self>, connection: Arc<dyn Connection>, route: Route) {
-        let (peer, peers) = (PeerNode::from(connection.peer()), &self.tunnels.peers);
-        let (mut lists, mut routes) = (peers.subscribe(), peers.routing.table.subscribe());
+        let peer = PeerNode::from(connection.peer());
+        let peers = &self.tunnels.peers;
+        let mut lists = peers.subscribe();
+        let mut routes = peers.routing.table.subscribe();
         let reason = loop {
             if !self.admits(peer, &route) {
                 break "has changed";
@@ -192,7 +194,8 @@ impl PlacementNetwork {
     }
 
     async fn connect(&self, target: &DialTarget) -> Result<Arc<dyn Connection>, ConnectionError> {
-        let (peer, name) = (PeerNode::from(target), self.id.name);
+        let peer = PeerNode::from(target);
+        let name = self.id.name;
         if !self.admits(peer, &[]) {
             return Err(
                 LinkError::Failed(format!("region {} is not in placement {name}", peer.region)).into(),

@@ -51,7 +51,8 @@ async fn request_with_timeout(
         let reason = format!("request to node {node} failed: {}", error_chain(cause));
         CallError::new(reason, may_have_run)
     };
-    let (started, open_timeout) = (Instant::now(), stall_timeout.unwrap_or(timeout));
+    let started = Instant::now();
+    let open_timeout = stall_timeout.unwrap_or(timeout);
     // Waits while the connection is at its stream limit. The request has not been sent yet.
     let opened = timeout_at(started + open_timeout, connection.open_stream()).await;
     let opened = opened.map_err(|_| CallError::timed_out(node, open_timeout, false))?;

@@ -51,9 +51,11 @@ impl RequestHandlerSlot {
     /// Passes an encoded request to the handler. Used for requests on both multiplexed and
     /// dedicated streams.
     pub async fn execute(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, HandlerError> {
-        let handler = self.0.get().and_then(Weak::upgrade);
-        let handler =
-            handler.ok_or_else(|| HandlerError("this node is starting or shutting down".to_owned()))?;
+        let handler = self
+            .0
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or_else(|| HandlerError("this node is starting or shutting down".to_owned()))?;
         let result = handler.handle_peer_request(from, request).await;
         result.map_err(|error| HandlerError(error_chain(&error)))
     }

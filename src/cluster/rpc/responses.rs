@@ -113,7 +113,8 @@ struct PendingResponse {
 impl PendingResponse {
     fn respond(&mut self, result: Result<Bytes, HandlerError>) {
         if let Some(permits) = self.permits.take() {
-            let (id, result) = (self.id, limit_response_size(result));
+            let id = self.id;
+            let result = limit_response_size(result);
             self.responses
                 .lock()
                 .push_back((CallResponse { id, result }, permits));
@@ -134,10 +135,8 @@ impl Drop for PendingResponse {
 /// Replaces an oversized response with an error, so that other requests on the same stream are
 /// unaffected.
 fn limit_response_size(result: Result<Bytes, HandlerError>) -> Result<Bytes, String> {
-    let (body, max) = (
-        result.map_err(HandlerError::into_message)?,
-        limits::CALL_RESPONSE_BYTES_MAX,
-    );
+    let body = result.map_err(HandlerError::into_message)?;
+    let max = limits::CALL_RESPONSE_BYTES_MAX;
     // The limit is inclusive.
     if body.len() <= max {
         return Ok(body);
@@ -180,7 +179,8 @@ impl ResponseQueue {
     /// Encodes as many queued responses as fit in one frame. Also returns the permits to release
     /// after sending it.
     fn take_frame(&self) -> Option<(Bytes, Vec<OwnedSemaphorePermit>)> {
-        let (mut responses, mut permits) = (Vec::new(), Vec::new());
+        let mut responses = Vec::new();
+        let mut permits = Vec::new();
         let mut bytes = 0;
         {
             let mut ready = self.lock();
@@ -210,7 +210,8 @@ mod tests {
 
     #[tokio::test]
     async fn sender_yields_only_while_other_requests_are_in_flight() {
-        let (responses, semaphore) = (Arc::new(ResponseQueue::default()), Arc::new(Semaphore::new(2)));
+        let responses = Arc::new(ResponseQueue::default());
+        let semaphore = Arc::new(Semaphore::new(2));
         let pending = |id| PendingResponse {
             responses: Arc::clone(&responses),
             id: CallId(id),
@@ -224,7 +225,8 @@ mod tests {
             far.receiver.receive().now_or_never().is_some()
         };
         assert!(!sends(), "nothing is ready");
-        let (mut first, second) = (pending(0), pending(1));
+        let mut first = pending(0);
+        let second = pending(1);
         first.respond(Ok(Bytes::new()));
         drop(first);
         assert!(!sends(), "the sender should yield for the second response");

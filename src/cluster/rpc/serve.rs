@@ -54,9 +54,10 @@ impl Listener {
 
     /// Serves one connection until it closes.
     pub(super) async fn serve(self: Arc<Self>, mut connection: Arc<dyn Connection>) {
-        let service = match connection.peer().region == self.handshaker.local.region {
-            true => Some(&self.local_service),
-            false => self.remote_service.get(),
+        let service = if connection.peer().region == self.handshaker.local.region {
+            Some(&self.local_service)
+        } else {
+            self.remote_service.get()
         };
         let Some(service) = service else {
             let reason = "this node is waiting for its region to bootstrap; try again";
@@ -184,7 +185,8 @@ async fn serve_stream(
     match (first, regions) {
         (Message::Requests(first), _) => responder.serve(first, stream).await,
         (Message::Regions(list), Some((table, _))) => {
-            let (region, node) = (remote.region, remote.node);
+            let region = remote.region;
+            let node = remote.node;
             region_lists::respond(&table, PeerNode { region, node }, &list, stream).await;
             Ok(())
         }

@@ -97,7 +97,8 @@ impl RowServer {
         };
         let Err(error) = sent.await else { return };
         let is_failure = !matches!(error, ServeError::NotLeader(..) | ServeError::NoReplica(_));
-        let (local, error) = (self.identity.region, error_chain(&error));
+        let local = self.identity.region;
+        let error = error_chain(&error);
         if is_failure {
             tracing::warn!(%local, %requester, %error, "failed to send partition rows to a peer");
         }

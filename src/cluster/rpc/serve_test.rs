@@ -229,7 +229,8 @@ async fn request_canceled_mid_frame_keeps_connection_open() {
 async fn repeated_rejection_is_logged_once() {
     let one = Region::new().start("n1", &[]);
     let listener = &one.peers.dialers.listener;
-    let (two, three) = (node_id("n2"), node_id("n3"));
+    let two = node_id("n2");
+    let three = node_id("n3");
     assert!(listener.record_rejection(two, "a"));
     assert!(!listener.record_rejection(two, "a"));
     assert!(listener.record_rejection(two, "b"), "a different reason");

@@ -121,9 +121,10 @@ impl PeerService for TestService {
         // The connection must not carry requests until the service has received the peer's
         // introduction.
         let is_usable = |peers: &PeerConnections| peers.connection(remote.node).is_ok();
-        let state = match self.connections.get().is_some_and(is_usable) {
-            true => Err("the connection became usable too early".to_owned()),
-            false => Ok(()),
+        let state = if self.connections.get().is_some_and(is_usable) {
+            Err("the connection became usable too early".to_owned())
+        } else {
+            Ok(())
         };
         self.dial_results.lock().unwrap().insert(remote.node, state);
         expect_no_message(control).await
@@ -284,7 +285,8 @@ impl TestNode {
         partition: u16,
         body: &'static str,
     ) -> Result<Bytes, String> {
-        let (peers, body) = (self.peers.local_peers(), Bytes::from_static(body.as_bytes()));
+        let peers = self.peers.local_peers();
+        let body = Bytes::from_static(body.as_bytes());
         let request = peers.call(node, PartitionId(partition), body, LONG_TIMEOUT);
         request.await.map_err(|error| error.reason)
     }
@@ -366,7 +368,8 @@ pub struct RemoteEnd {
 
 /// Creates in-memory connections to `nodes` and returns their remote ends in the same order.
 pub async fn connect_to(nodes: &[PeerNode]) -> (PeerConnections, Vec<RemoteEnd>) {
-    let (mut connections, mut ends) = (BTreeMap::new(), Vec::new());
+    let mut connections = BTreeMap::new();
+    let mut ends = Vec::new();
     for node in nodes {
         let (connection, mut queries) = MemoryConnection::to(*node);
         let peer = Arc::new(PeerConnection::new(node.node));
@@ -377,7 +380,8 @@ pub async fn connect_to(nodes: &[PeerNode]) -> (PeerConnections, Vec<RemoteEnd>)
             let _ = peer.run(&connection).await;
         });
         // The connection accepts requests once both call streams are open.
-        let (calls, large_calls) = (queries.recv().await.unwrap(), queries.recv().await.unwrap());
+        let calls = queries.recv().await.unwrap();
+        let large_calls = queries.recv().await.unwrap();
         ends.push(RemoteEnd {
             calls,
             large_calls,

@@ -68,9 +68,10 @@ impl FeatureLevels {
 
     /// Returns the level whose formats may be stored and sent.
     pub fn active(&self) -> FeatureLevel {
-        match mutation::is_on(Mutation::UseFormatBeforeFinalize) {
-            true => self.supported,
-            false => self.state().active,
+        if mutation::is_on(Mutation::UseFormatBeforeFinalize) {
+            self.supported
+        } else {
+            self.state().active
         }
     }
 
@@ -98,7 +99,8 @@ impl FeatureLevels {
         let identity = stored_identity(database.store.as_ref())
             .map_err(Box::new)?
             .with_level(next);
-        let (levels, (done, written)) = (Arc::clone(self), oneshot::channel());
+        let levels = Arc::clone(self);
+        let (done, written) = oneshot::channel();
         let on_written = move |result: Result<(), StoreError>| {
             if result.is_ok() {
                 *levels.state.lock() = next;

@@ -376,13 +376,13 @@ impl GroupTable {
                 except: BTreeSet::new(),
             };
         };
-        let led = (0..).map(PartitionId).zip(groups.iter());
-        let led: Vec<(PartitionId, Hlc)> = led
+        let led: Vec<(PartitionId, Hlc)> = (0..)
+            .map(PartitionId)
+            .zip(groups.iter())
             .filter(|(partition, group)| group.is_serving && self.is_resynced(*partition))
             .map(|(partition, group)| (partition, group.closed_timestamp.min(target)))
             .collect();
-        let through = led.iter().map(|(_, closed)| *closed).max();
-        let through = through.unwrap_or_default();
+        let through = led.iter().map(|(_, closed)| *closed).max().unwrap_or_default();
         let except = led.iter().filter(|(_, closed)| *closed < through);
         ClosedTimestampScope {
             through,

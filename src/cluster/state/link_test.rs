@@ -100,7 +100,8 @@ fn quarantine_reason_survives_connection_changes() {
         let view = link.view(Tick::from_millis(millis));
         (view.quarantined_until.is_some(), view.last_error)
     };
-    let (ahead, closed) = (Some("ahead".to_owned()), Some("closed".to_owned()));
+    let ahead = Some("ahead".to_owned());
+    let closed = Some("closed".to_owned());
     link.quarantine(Tick::from_millis(100), "ahead".to_owned());
     link.set_outbound(Some(connection()));
     assert_eq!(status(99), (true, ahead.clone()));

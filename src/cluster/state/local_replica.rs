@@ -100,9 +100,10 @@ impl LocalReplica {
     /// # Errors
     /// Fails if the blocking write to `store` fails.
     pub fn declare_loss(&self, store: &dyn Store) -> Result<(), StoreError> {
-        let lost = match self.groups.is_single_node() {
-            true => self.replica().incarnation.0.saturating_sub(1),
-            false => Incarnation::starting_at(self.clock.now(), None).0,
+        let lost = if self.groups.is_single_node() {
+            self.replica().incarnation.0.saturating_sub(1)
+        } else {
+            Incarnation::starting_at(self.clock.now(), None).0
         };
         let lost = self.declared_loss.fetch_max(lost, Ordering::Relaxed).max(lost);
         let mut set = WriteSet::new();
@@ -160,7 +161,8 @@ impl LocalReplica {
     /// incarnation's changes.
     pub fn origin_seq(&self, replica: &ReplicaId, partition: PartitionId) -> Option<Seq> {
         if replica.region != self.region {
-            let (now, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+            let now = self.clock.tick();
+            let timeout_ms = self.peers.timeout_ms();
             let region = self.peers.region(&replica.region)?;
             return region.origin_seq(replica, partition, now, timeout_ms);
         }

@@ -148,8 +148,10 @@ pub struct NodeTable {
 impl NodeTable {
     /// Creates a table in which all the given nodes are disconnected.
     pub fn new(nodes: impl IntoIterator<Item = NodeId>) -> Self {
-        let nodes = nodes.into_iter().map(|node| (node, Mutex::new(Inner::new())));
-        let nodes: BTreeMap<_, _> = nodes.collect();
+        let nodes: BTreeMap<_, _> = nodes
+            .into_iter()
+            .map(|node| (node, Mutex::new(Inner::new())))
+            .collect();
         Self {
             alive: AtomicU64::new(nodes.len() as u64 + 1),
             nodes,
@@ -264,7 +266,8 @@ impl NodeTable {
     /// Closes any previous inbound connection from that node. A peer needs only one, so the old
     /// connection is abandoned or dead.
     pub fn set_inbound(&self, peer: &Introduction, connection: Arc<dyn Connection>) -> u64 {
-        let (mut replaced, mut number) = (None, 0);
+        let mut replaced = None;
+        let mut number = 0;
         self.update(&peer.node, |inner| {
             number = inner.inbound_count;
             inner.inbound_count += 1;

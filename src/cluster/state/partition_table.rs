@@ -321,9 +321,12 @@ impl PartitionTable {
     /// Returns the number of changes in `vector` that a partition has not applied, or 0 if this
     /// node does not hold the partition.
     pub fn missing(&self, partition: PartitionId, vector: &VersionVector) -> u64 {
-        self.read(partition, |view| match view.is_elsewhere {
-            true => 0,
-            false => vector.changes_beyond(&view.vector),
+        self.read(partition, |view| {
+            if view.is_elsewhere {
+                0
+            } else {
+                vector.changes_beyond(&view.vector)
+            }
         })
     }
 

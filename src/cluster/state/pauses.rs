@@ -92,7 +92,8 @@ impl PauseTable {
 
     /// Copies the global engine's decisions into this placement engine until canceled.
     pub async fn follow(&self, global: &Self) {
-        let (mut decisions, mut regions) = (global.subscribe(), self.peers.subscribe());
+        let mut decisions = global.subscribe();
+        let mut regions = self.peers.subscribe();
         loop {
             self.merge(global.all());
             tokio::select! {

@@ -263,9 +263,11 @@ impl PeerRegion {
                 link.is_up(),
             )
         };
-        let usable = self.links.iter();
-        let usable = usable.filter_map(|link| Some((rank(link), link.outbound()?)));
-        let mut usable: Vec<_> = usable.collect();
+        let mut usable: Vec<_> = self
+            .links
+            .iter()
+            .filter_map(|link| Some((rank(link), link.outbound()?)))
+            .collect();
         // The sort is stable, so ties keep their configuration order.
         usable.sort_by_key(|(rank, _)| std::cmp::Reverse(*rank));
         usable.into_iter().map(|(_, connection)| connection).collect()
@@ -419,8 +421,10 @@ impl PeerRegion {
             .ids()
             .map(|partition| {
                 let vector = partitions.read(partition, |view| view.vector.clone());
-                let local_changes = vector.iter().filter(|dot| dot.replica.region == local_region);
-                let local_changes: VersionVector = local_changes.collect();
+                let local_changes: VersionVector = vector
+                    .iter()
+                    .filter(|dot| dot.replica.region == local_region)
+                    .collect();
                 local_changes.changes_beyond(&self.watermark(partition))
             })
             .sum();

@@ -131,7 +131,8 @@ fn receive_vector(region: &PeerRegion, node: usize, now: Tick, reported: &Versio
 
 #[test]
 fn region_is_reachable_if_any_node_is() {
-    let (region, empty) = (two_node_region(), VersionVector::new());
+    let region = two_node_region();
+    let empty = VersionVector::new();
     assert!(!region.is_reachable(at(0), UNREACHABLE_AFTER_MS));
     assert_eq!(health_input(&region, at(0)).phi, None);
     for second in 0..20 {
@@ -170,7 +171,8 @@ fn backlog_uses_highest_reported_vector() {
 
 #[test]
 fn unreachable_node_does_not_add_lag() {
-    let (region, empty) = (two_node_region(), VersionVector::new());
+    let region = two_node_region();
+    let empty = VersionVector::new();
     receive_vector(&region, 0, at(100), &empty);
     receive_vector(&region, 1, at(100), &empty);
     receive_vector(&region, 1, at(9000), &empty);

@@ -268,7 +268,8 @@ impl PeerRegions {
     /// Returns the changes that each region has applied in a partition, as input for
     /// [`Stability`](atoll_core::model::causality::stability::Stability).
     pub fn applied_reports(&self, partition: PartitionId) -> Vec<MemberVector> {
-        let (now, current) = (self.clock.tick(), self.current());
+        let now = self.clock.tick();
+        let current = self.current();
         let linked = current.regions().iter().map(|peer| {
             let watermark = peer.current_watermark(partition, now, self.timeout_ms);
             (peer.region(), watermark)

@@ -83,9 +83,10 @@ impl RegionTable {
     /// Durably merges `level` into the node's feature level. Does nothing in a placement's engine,
     /// which follows the level of the global engine.
     pub async fn raise_level(&self, level: LevelState) -> Result<(), LevelError> {
-        match self.parts.is_placement {
-            true => Ok(()),
-            false => self.parts.levels.raise(&self.parts.database, level).await,
+        if self.parts.is_placement {
+            Ok(())
+        } else {
+            self.parts.levels.raise(&self.parts.database, level).await
         }
     }
 
@@ -192,8 +193,9 @@ impl RegionTableParts {
         let remote = entries.filter(|entry| {
             entry.id != local && (entry.state.is_linked() || mutation::is_on(Mutation::AcceptEvictedWrites))
         });
-        let regions = remote.map(|entry| kept(entry.id).unwrap_or_else(|| self.peer_region(entry)));
-        let regions = regions.collect();
+        let regions = remote
+            .map(|entry| kept(entry.id).unwrap_or_else(|| self.peer_region(entry)))
+            .collect();
         PeerEpoch::new(local, list, regions)
     }
 

@@ -82,9 +82,10 @@ impl AutoTakeoverState {
             ),
             (State::HandingBack(mut backlog), true) => {
                 backlog.retain(is_pending);
-                match backlog.is_empty() {
-                    true => State::Forwarding,
-                    false => State::HandingBack(backlog),
+                if backlog.is_empty() {
+                    State::Forwarding
+                } else {
+                    State::HandingBack(backlog)
                 }
             }
         };

@@ -137,12 +137,11 @@ impl Agreement {
             // A region may be unable to vote for a moment, for example after a restart.
             votes.push(async move {
                 loop {
-                    let vote = match region == self.identity.region {
-                        true => self.vote(decision.subject, proposal, executor).await.ok(),
-                        false => {
-                            self.request_vote(region, decision.subject, proposal, deadline)
-                                .await
-                        }
+                    let vote = if region == self.identity.region {
+                        self.vote(decision.subject, proposal, executor).await.ok()
+                    } else {
+                        self.request_vote(region, decision.subject, proposal, deadline)
+                            .await
                     };
                     match vote {
                         Some(vote) => return (region, vote),
@@ -151,7 +150,8 @@ impl Agreement {
                 }
             });
         }
-        let (mut missing, mut latest) = (decision.voters.to_vec(), None);
+        let mut missing = decision.voters.to_vec();
+        let mut latest = None;
         while let Ok(Some((region, vote))) = timeout_at(deadline, votes.next()).await {
             match vote {
                 Vote::Granted(accepted) => latest = latest.max(accepted),
@@ -173,7 +173,8 @@ impl Agreement {
         proposal: &Proposal,
         deadline: Instant,
     ) -> Option<Vote> {
-        let (subject, proposal) = (subject.to_owned(), proposal.clone());
+        let subject = subject.to_owned();
+        let proposal = proposal.clone();
         let request = PeerRequest::Vote { subject, proposal }.encode();
         let connections = self.peers.connections(&region);
         for (index, connection) in connections.iter().enumerate() {
@@ -264,7 +265,8 @@ impl Agreement {
         proposal: &Proposal,
         executor: &dyn Execute,
     ) -> Result<Vote, RequestError> {
-        let (local, store) = (self.identity.region, &self.settings_store);
+        let local = self.identity.region;
+        let store = &self.settings_store;
         store.catch_up().await?;
         if !self.recover_votes(subject).await {
             return Err(RequestError::unavailable(
@@ -314,7 +316,7 @@ impl Decision<'_> {
 fn decode(stored: Option<&StoredRecord>) -> Result<Acceptor, RequestError> {
     let decoded = stored
         .map(|stored| agreement::decode(&stored.payload))
-        .transpose();
-    let decoded = decoded.map_err(|error| RequestError::Internal(error.to_string()))?;
+        .transpose()
+        .map_err(|error| RequestError::Internal(error.to_string()))?;
     Ok(decoded.unwrap_or_default())
 }

@@ -213,7 +213,8 @@ impl RegionListManager {
 
     fn changeable_list(&self) -> Result<Arc<RegionList>, RequestError> {
         self.record_first_list();
-        let (list, local) = (Arc::clone(self.peers.list()), self.identity.region);
+        let list = Arc::clone(self.peers.list());
+        let local = self.identity.region;
         if list.is_provisional() {
             return Err(RequestError::unavailable(format!(
                 "{local} has not yet reached the other regions in its regions.toml: nothing was \
@@ -308,7 +309,8 @@ impl RegionListManager {
                 .filter(is_missing)
                 .map(|id| id.to_string())
                 .collect();
-            let (count, majority) = (list.voters().count(), list.majority());
+            let count = list.voters().count();
+            let majority = list.majority();
             if count - missing.len() >= majority {
                 return Ok(());
             }
@@ -382,10 +384,8 @@ impl RegionListManager {
     }
 
     async fn collect_receipts(&self, deadline: Instant) -> Vec<(PeerNode, Receipt)> {
-        let (epoch, deadline) = (
-            self.peers.list().epoch(),
-            deadline.min(Instant::now() + NODE_TIMEOUT),
-        );
+        let epoch = self.peers.list().epoch();
+        let deadline = deadline.min(Instant::now() + NODE_TIMEOUT);
         let mut requests = Vec::new();
         for (node, connection) in self.other_nodes() {
             requests.push(async move {
@@ -400,7 +400,8 @@ impl RegionListManager {
             });
         }
         let mut receipts = join_all(requests).await;
-        let (region, node) = (self.identity.region, self.identity.node);
+        let region = self.identity.region;
+        let node = self.identity.node;
         let receipt = match timeout(NODE_TIMEOUT, self.region_table.durable_list()).await {
             Ok(Ok(_)) => Receipt::Persisted,
             _ => Receipt::Failed,
@@ -411,7 +412,8 @@ impl RegionListManager {
 
     /// Returns every other node of the linked regions, with a connection if the node is reachable.
     pub fn other_nodes(&self) -> Vec<(PeerNode, Option<Arc<dyn Connection>>)> {
-        let (now, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+        let now = self.clock.tick();
+        let timeout_ms = self.peers.timeout_ms();
         let mut nodes = Vec::new();
         for link in self.peers.links() {
             nodes.push((
@@ -420,7 +422,8 @@ impl RegionListManager {
             ));
         }
         if let Some(raft) = &self.raft {
-            let (region, reachable) = (self.identity.region, raft.router.reachable_peers());
+            let region = self.identity.region;
+            let reachable = raft.router.reachable_peers();
             for node in self.nodes.ids() {
                 let connection = raft.client.connection(node).ok();
                 nodes.push((

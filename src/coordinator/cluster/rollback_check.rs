@@ -227,10 +227,10 @@ impl RollbackCheck {
             };
             missing.remove(&region);
             for (id, vector) in vectors {
-                let local = vector
+                let local: VersionVector = vector
                     .iter()
-                    .filter(|dot| dot.replica.region == self.identity.region);
-                let local: VersionVector = local.collect();
+                    .filter(|dot| dot.replica.region == self.identity.region)
+                    .collect();
                 wanted.entry(id).or_default().merge(&local);
             }
         }

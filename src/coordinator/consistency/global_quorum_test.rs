@@ -36,8 +36,11 @@ async fn respond(streams: &mut UnboundedReceiver<Stream>, leads: LeadershipClaim
         Some(Message::GetVectors { .. })
     ));
     let applied = vector(&[dot("eu", seq)]);
-    let vectors = [P, Q].into_iter().filter(|partition| leads.contains(*partition));
-    let vectors = vectors.map(|partition| (partition, applied.clone())).collect();
+    let vectors = [P, Q]
+        .into_iter()
+        .filter(|partition| leads.contains(*partition))
+        .map(|partition| (partition, applied.clone()))
+        .collect();
     let response = Message::Vectors(AppliedReport {
         vectors,
         leads,

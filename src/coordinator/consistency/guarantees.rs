@@ -100,7 +100,8 @@ impl Guarantees {
 
     /// Routes a request. If it runs on this node, waits until its consistency requirements are met.
     async fn route<'a>(&'a self, execution: &'a Execution<'a>) -> Result<RoutingDecision<'a>, RequestError> {
-        let (request, scope) = (execution.request, execution.scope);
+        let request = execution.request;
+        let scope = execution.scope;
         let to_region = |route| Ok(RoutingDecision::Forward(ForwardTarget::Region(route)));
         let to_authority = |route| Ok(RoutingDecision::Forward(ForwardTarget::Authority(route)));
         loop {
@@ -171,7 +172,8 @@ impl Guarantees {
 
     /// Returns the primary for a write, or `None` after a delay if routing should be repeated.
     async fn select_primary(&self, execution: &Execution<'_>) -> Result<Option<RegionId>, RequestError> {
-        let (local, peers) = (self.identity.region, &self.regions.peers);
+        let local = self.identity.region;
+        let peers = &self.regions.peers;
         let primary = peers.available_primary(local, execution.scope.single_partition());
         if primary.is_some() {
             return Ok(primary);
@@ -333,8 +335,11 @@ impl<'a> Guard<'a> {
     /// Waits until the session token, consistency level and staleness bound are satisfied. Returns
     /// `Some(region)` if the request should be forwarded to another region instead.
     async fn wait(&mut self) -> Result<Option<RegionId>, RequestError> {
-        let (execution, request) = (self.execution, self.execution.request);
-        let (guarantees, scope, deadline) = (self.guarantees, execution.scope, execution.deadline);
+        let execution = self.execution;
+        let request = self.execution.request;
+        let guarantees = self.guarantees;
+        let scope = execution.scope;
+        let deadline = execution.deadline;
         let skips_read_index = execution.level == Some(Consistency::Eventual) || !request.accesses_records();
         if request.is_read() && skips_read_index && !guarantees.groups.is_single_node() {
             Box::pin(guarantees.replicas.wait_for_forwarded_writes(execution)).await;
@@ -374,7 +379,8 @@ impl<'a> Guard<'a> {
     }
 
     async fn wait_for_recovery(&self) -> Result<(), RequestError> {
-        let (execution, local_replica) = (self.execution, &self.guarantees.local_replica);
+        let execution = self.execution;
+        let local_replica = &self.guarantees.local_replica;
         let recovered = async {
             while local_replica.delays_writes(execution.scope.single_partition()) {
                 sleep(POLL_INTERVAL).await;
@@ -432,9 +438,12 @@ impl<'a> Guard<'a> {
     /// Waits until the session's changes are applied locally, or returns a region that can serve
     /// the request instead.
     async fn wait_or_fall_back(&self) -> Result<Option<RegionId>, RequestError> {
-        let (execution, request) = (self.execution, self.execution.request);
-        let (scope, deadline) = (execution.scope, execution.deadline);
-        let (sessions, local) = (&self.guarantees.sessions, self.guarantees.identity.region);
+        let execution = self.execution;
+        let request = self.execution.request;
+        let scope = execution.scope;
+        let deadline = execution.deadline;
+        let sessions = &self.guarantees.sessions;
+        let local = self.guarantees.identity.region;
         // A request that requires the home region cannot fall back.
         let may_fall_back =
             request.may_serve_remotely && request.origin.region.is_none() && self.home.is_none();
@@ -486,7 +495,8 @@ impl<'a> Guard<'a> {
     /// passed.
     fn has_lost_replica(&self) -> Result<bool, RequestError> {
         let execution = self.execution;
-        let (replicas, scope) = (&self.guarantees.replicas, execution.scope);
+        let replicas = &self.guarantees.replicas;
+        let scope = execution.scope;
         // Writes need no check, because they succeed only on the leader.
         if !execution.request.is_read() || replicas.replica_generation(scope) == Some(self.replica_generation)
         {
@@ -522,8 +532,10 @@ impl<'a> Guard<'a> {
         &self,
         result: Result<QueryResult, RequestError>,
     ) -> Result<Option<QueryOutput>, RequestError> {
-        let (execution, sessions) = (self.execution, &self.guarantees.sessions);
-        let (request, scope) = (execution.request, execution.scope);
+        let execution = self.execution;
+        let sessions = &self.guarantees.sessions;
+        let request = execution.request;
+        let scope = execution.scope;
         let quorum = &self.guarantees.global_quorum;
         let has_time = !execution.remaining().is_zero();
         let result = match result {

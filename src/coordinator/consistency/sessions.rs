@@ -133,7 +133,8 @@ impl Sessions {
         // A region in the token may be removed during the wait.
         let mut changes = self.peers.subscribe();
         loop {
-            let (list, mut token) = (self.peers.list(), token.clone());
+            let list = self.peers.list();
+            let mut token = token.clone();
             list.prune(&mut token);
             let is_known = token.epoch <= u64::from(list.epoch().0);
             tokio::select! {
@@ -292,14 +293,15 @@ impl Sessions {
         };
         token
             .iter()
-            .filter(|(region, timestamp)| match *region == self.identity.region {
-                true => {
+            .filter(|(region, timestamp)| {
+                if *region == self.identity.region {
                     *timestamp > self.partitions.max_local_timestamp()
                         || partitions
                             .iter()
                             .any(|id| self.local_replica.is_missing_local_changes(*id))
+                } else {
+                    is_missing(*region, *timestamp)
                 }
-                false => is_missing(*region, *timestamp),
             })
             .map(|(region, _)| region)
             .collect()

@@ -225,7 +225,8 @@ impl Bindings {
         to: &Assignment,
         until: Instant,
     ) -> Result<(), RequestError> {
-        let (namespace, mut claim) = (&execution.request.namespace, None);
+        let namespace = &execution.request.namespace;
+        let mut claim = None;
         if matches!(&execution.request.action, Action::Configure(change, _) if change.claims_global_name)
             && to.bucket.is_some()
             && stored.state.current.bucket.is_none()
@@ -241,7 +242,8 @@ impl Bindings {
     }
 
     fn validate(&self, execution: &Execution<'_>, to: &Assignment) -> Result<(), RequestError> {
-        let (namespace, bindings) = (&execution.request.namespace, &self.namespaces.bindings);
+        let namespace = &execution.request.namespace;
+        let bindings = &self.namespaces.bindings;
         let is_well_formed = match to.locations.as_slice() {
             all if namespace.is_whole_tenant() => {
                 to.bucket.is_none() && BTreeSet::from_iter(all).len() == all.len()
@@ -272,9 +274,10 @@ impl Bindings {
                 limits::TENANT_BINDINGS_MAX
             )));
         }
-        match namespace.is_whole_tenant() {
-            true => Ok(()),
-            false => bindings.check_allowed(to.location(), namespace),
+        if namespace.is_whole_tenant() {
+            Ok(())
+        } else {
+            bindings.check_allowed(to.location(), namespace)
         }
     }
 
@@ -290,15 +293,21 @@ impl Bindings {
         let namespace = &execution.request.namespace;
         let sources: Vec<Location> = match namespace.as_tenant() {
             Some(tenant) => {
-                let used = self.namespaces.bindings.placements(Some(tenant));
-                let used = used.into_iter().map(Some).chain([None]);
+                let used = self
+                    .namespaces
+                    .bindings
+                    .placements(Some(tenant))
+                    .into_iter()
+                    .map(Some)
+                    .chain([None]);
                 used.filter(|location| !to.allows(*location)).collect()
             }
             None => vec![from.location()],
         };
-        match sources.contains(&None) {
-            true => self.check_empty(execution, until).await?,
-            false => self.confirm(execution, until).await?,
+        if sources.contains(&None) {
+            self.check_empty(execution, until).await?
+        } else {
+            self.confirm(execution, until).await?
         }
         for source in sources.into_iter().flatten() {
             if self.placements.may_have_data(source) {
@@ -334,7 +343,8 @@ impl Bindings {
     async fn check_empty(&self, execution: &Execution<'_>, until: Instant) -> Result<(), RequestError> {
         // Existing data is reported as such, even if other regions are unreachable.
         let confirmed = self.confirm(execution, fraction_of(until, 0.8)).await;
-        let (namespace, subrequests) = (&execution.request.namespace, execution.subrequests());
+        let namespace = &execution.request.namespace;
+        let subrequests = execution.subrequests();
         let remaining = || until.saturating_duration_since(Instant::now());
         if confirmed.is_ok() {
             self.regions

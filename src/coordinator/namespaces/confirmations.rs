@@ -86,9 +86,10 @@ impl Confirmations {
             confirmed.is_err().then(|| region.to_string())
         });
         let missing: Vec<String> = join_all(confirming).await.into_iter().flatten().collect();
-        match missing.is_empty() {
-            true => Ok(()),
-            false => Err(missing.join(", ")),
+        if missing.is_empty() {
+            Ok(())
+        } else {
+            Err(missing.join(", "))
         }
     }
 
@@ -134,9 +135,10 @@ impl Confirmations {
     ) -> Result<(), ()> {
         let deadline = Instant::now() + timeout.min(Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX));
         let enforcing = async {
-            match from.region == self.identity.region {
-                true => self.enforce_on_node(change).await,
-                false => self.enforce_in_region(change, deadline).await,
+            if from.region == self.identity.region {
+                self.enforce_on_node(change).await
+            } else {
+                self.enforce_in_region(change, deadline).await
             }
         };
         timeout_at(deadline, enforcing).await.map_err(drop)?

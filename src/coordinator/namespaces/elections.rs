@@ -63,7 +63,8 @@ impl ArbiterElections {
         executor: &dyn Execute,
         deadline: Instant,
     ) -> Result<RegionId, RequestError> {
-        let (local, voters) = (self.identity.region, self.regions.all());
+        let local = self.identity.region;
+        let voters = self.regions.all();
         if voters == [local] {
             return Ok(local);
         }

@@ -71,7 +71,8 @@ impl Handovers {
         proposed: &NamespaceConfiguration,
         is_forced: bool,
     ) -> Result<Option<Takeover>, RequestError> {
-        let (local, last) = (self.identity.region, current.takeover.clone());
+        let local = self.identity.region;
+        let last = current.takeover.clone();
         Ok(match current.home_region {
             home if home == proposed.home_region => last,
             from if is_forced => {
@@ -297,7 +298,8 @@ impl Handovers {
 
     /// Starts the worker that completes handovers interrupted by a crash or a client disconnect.
     pub fn start(self: Arc<Self>, executor: Arc<dyn Execute>, supervisor: &Supervisor) {
-        let (spec, schedule) = (Spec::new("handovers"), Schedule::every(HANDOVER_POLL_INTERVAL));
+        let spec = Spec::new("handovers");
+        let schedule = Schedule::every(HANDOVER_POLL_INTERVAL);
         supervisor.spawn_periodic(spec, schedule, (self, executor), Self::finish_pending);
     }
 

@@ -69,7 +69,8 @@ impl Settings {
         change: &NamespaceChange,
         mut idempotency: Option<Idempotency>,
     ) -> Result<Configured, RequestError> {
-        let (namespace, subrequests) = (&execution.request.namespace, execution.subrequests());
+        let namespace = &execution.request.namespace;
+        let subrequests = execution.subrequests();
         // Only the retry of a drop must be recognized across generations.
         if let Some(keyed) = idempotency.as_mut().filter(|_| !change.is_drop) {
             keyed.scope.namespace = self.namespaces.settings_name(namespace);
@@ -138,7 +139,8 @@ impl Settings {
         subrequests: Subrequests<'_>,
     ) -> Result<Configured, RequestError> {
         self.replicas.catch_up_with_configuration(namespace).await?;
-        let (current, admission) = (self.namespaces.get(namespace), subrequests.admission);
+        let current = self.namespaces.get(namespace);
+        let admission = subrequests.admission;
         self.check_home_role(change, &current)?;
         let propagation = change.propagation(&current);
         if propagation == Propagation::AllOrNothing && !change.has_created(&current) {
@@ -268,7 +270,9 @@ impl Settings {
         let mut proposed = change.applied_to(current.clone()).map_err(bucket_error)?;
         self.validate_configuration(namespace, &current, &proposed, subrequests)
             .await?;
-        let (local, executor, elections) = (self.identity.region, subrequests.executor, &self.elections);
+        let local = self.identity.region;
+        let executor = subrequests.executor;
+        let elections = &self.elections;
         let assigns_home = proposed.home_region.is_some() && !change.is_forced;
         let mut decider = current.home_region.map(Decider::Home);
         if decider.is_none() && assigns_home {
@@ -584,7 +588,8 @@ fn bucket_error(rejection: BucketRejection) -> RequestError {
 }
 
 fn wrong_region_error(decider: Decider) -> RequestError {
-    let (region, advice) = (decider.region(), decider.advice());
+    let region = decider.region();
+    let advice = decider.advice();
     RequestError::unavailable(format!(
         "the namespace configuration can only be changed by {region}, {decider}: send the \
          request there; {advice}"

@@ -143,7 +143,8 @@ impl SettingsStore {
 
     /// Reads a system record from this node's store. Returns `None` if it does not exist.
     pub fn read(&self, record: &RecordId) -> Result<Option<StoredRecord>, RequestError> {
-        let (store, partition) = (self.database.store.as_ref(), SYSTEM_PARTITION);
+        let store = self.database.store.as_ref();
+        let partition = SYSTEM_PARTITION;
         let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.clone().row())? else {
             return Ok(None);
         };

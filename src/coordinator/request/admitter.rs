@@ -22,7 +22,8 @@ impl Admitter {
     /// Admits a request whose buffered body is `body_bytes` long. If `usage` is given, the request
     /// also counts against that client's resource limits.
     pub fn admit(&self, body_bytes: usize, usage: Option<&Arc<KeyUsage>>) -> Result<Admission, RequestError> {
-        let (share, expelled) = (usage.and_then(|usage| usage.share()), self.groups.expelled());
+        let share = usage.and_then(|usage| usage.share());
+        let expelled = self.groups.expelled();
         let admitted = self.admissions.admit_to_share(share, body_bytes, expelled);
         if admitted.is_err()
             && let Some(usage) = usage

@@ -128,7 +128,8 @@ impl Escrow {
         }
         // Leave time for the write itself, whose timeout would have an unknown outcome.
         let fetch_deadline = Instant::now() + execution.remaining() * 3 / 4;
-        let (counts, mut rounds) = (&self.counters.escrow, 0);
+        let counts = &self.counters.escrow;
+        let mut rounds = 0;
         loop {
             let mut result = self
                 .writer
@@ -169,7 +170,8 @@ impl Escrow {
     }
 
     fn is_reachable(&self, region: &RegionId) -> bool {
-        let (now, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+        let now = self.clock.tick();
+        let timeout_ms = self.peers.timeout_ms();
         let peer = self.peers.region(region);
         peer.is_some_and(|peer| peer.is_reachable(now, timeout_ms) && !peer.is_paused_at_either_end())
     }
@@ -186,7 +188,8 @@ fn needed_by(writes: &[WriteRequest]) -> u64 {
 }
 
 fn transaction(record: &RecordId, operation: BoundedOperation) -> Transaction {
-    let (namespace, key) = (record.namespace.clone(), record.key.clone());
+    let namespace = record.namespace.clone();
+    let key = record.key.clone();
     Transaction::single(WriteRequest::new(
         namespace,
         key,
@@ -238,7 +241,8 @@ impl Counter<'_> {
 
     /// Commits an operation in this region and ships it without the batch delay.
     async fn commit(&self, operation: BoundedOperation) -> Result<QueryResult, RequestError> {
-        let (writer, transaction) = (&self.escrow.writer, transaction(&self.record, operation));
+        let writer = &self.escrow.writer;
+        let transaction = transaction(&self.record, operation);
         let writing = writer.write(
             self.execution,
             &transaction,
@@ -253,7 +257,8 @@ impl Counter<'_> {
     /// Executes an operation in another region, after that region has applied this region's changes.
     /// Returns once the result has replicated back.
     async fn commit_in(&self, region: RegionId, operation: BoundedOperation) -> Result<(), RequestError> {
-        let (escrow, execution) = (self.escrow, self.execution);
+        let escrow = self.escrow;
+        let execution = self.execution;
         if !escrow.is_reachable(&region) {
             let reason = format!("{region} holds rights and is unreachable; try again, or use that region");
             return Err(RequestError::unavailable(reason));
@@ -298,7 +303,9 @@ impl Counter<'_> {
         let (false, Ok(Some(ledger))) = (writes_at_home, self.ledger()) else {
             return Vec::new();
         };
-        let (list, rights, usable) = (peers.list(), ledger.rights(), ledger.usable(self.replica()));
+        let list = peers.list();
+        let rights = ledger.rights();
+        let usable = ledger.usable(self.replica());
         let is_short = |region: &RegionId| {
             list.state(region) == Some(MemberState::Active)
                 && peers.secondary_of(*region).is_none()
@@ -312,14 +319,16 @@ impl Counter<'_> {
         let Ok(Some(ledger)) = self.ledger() else {
             return;
         };
-        let (rights, usable) = (ledger.rights(), ledger.usable(self.replica()));
+        let rights = ledger.rights();
+        let usable = ledger.usable(self.replica());
         let Escrow {
             counters, transfers, ..
         } = self.escrow;
         if let Add(..0) = operation {
-            match has_fetched {
-                true => counters.escrow.fetched.increment(),
-                false => counters.escrow.local.increment(),
+            if has_fetched {
+                counters.escrow.fetched.increment()
+            } else {
+                counters.escrow.local.increment()
             }
             if rights.values().any(|held| is_imbalanced(usable, *held)) {
                 transfers.enqueue(self.record, false);
@@ -374,7 +383,8 @@ impl Counter<'_> {
     /// Tries to obtain `needed` rights in total, or a fair share if `needed` is 0. Succeeds if the
     /// counter has changed, so that retrying the decrement can have a different outcome.
     async fn fetch(&self, needed: u64, failed_rounds: u32) -> Result<(), RequestError> {
-        let (replica, list) = (self.replica(), self.escrow.peers.list());
+        let replica = self.replica();
+        let list = self.escrow.peers.list();
         if failed_rounds > 1 {
             // Regions that compete for the last rights would otherwise exchange them in lockstep.
             let rank = list.linked().filter(|region| *region <= replica.region).count() as u32;
@@ -421,7 +431,8 @@ impl Counter<'_> {
     /// Takes over the rights of this region's retired incarnations, and of the regions that it
     /// succeeds. Fails if some of those rights remain frozen.
     async fn inherit(&self) -> Result<(), RequestError> {
-        let (replica, list) = (self.replica(), self.escrow.peers.list());
+        let replica = self.replica();
+        let list = self.escrow.peers.list();
         let Some(ledger) = self.ledger()? else {
             return Ok(());
         };
@@ -438,11 +449,14 @@ impl Counter<'_> {
         for &region in &regions {
             // A successor that lost data may already have inherited and spent a departed region's
             // rights, so those rights stay frozen with the successor's.
-            let check = |lost| match region == replica.region {
-                true => self.check_intact(region, lost),
-                false => regions
-                    .iter()
-                    .try_for_each(|other| self.check_intact(*other, lost)),
+            let check = |lost| {
+                if region == replica.region {
+                    self.check_intact(region, lost)
+                } else {
+                    regions
+                        .iter()
+                        .try_for_each(|other| self.check_intact(*other, lost))
+                }
             };
             let inheriting = async {
                 check(self.escrow.local_replica.lost_incarnation())?;
@@ -476,9 +490,10 @@ impl Counter<'_> {
     /// `local_loss` is the latest incarnation of this region that has lost data.
     fn check_intact(&self, region: RegionId, local_loss: Option<Incarnation>) -> Result<(), RequestError> {
         let replica = self.replica();
-        let lost = match region == replica.region {
-            true => local_loss,
-            false => self.escrow.peers.list().lost_incarnation(&region),
+        let lost = if region == replica.region {
+            local_loss
+        } else {
+            self.escrow.peers.list().lost_incarnation(&region)
         };
         let is_suspect =
             |owner: ReplicaId| owner.region == region && owner != replica && Some(owner.incarnation) <= lost;
@@ -497,7 +512,8 @@ impl Counter<'_> {
     /// Checks that only this region can take over the rights of `region`, and applies every change
     /// that any other region has received.
     async fn collect_changes_of(&self, region: RegionId) -> Result<(), RequestError> {
-        let (peers, local) = (&self.escrow.peers, self.replica().region);
+        let peers = &self.escrow.peers;
+        let local = self.replica().region;
         let list = peers.list();
         let wait = |condition: &str| {
             RequestError::unavailable(format!(
@@ -572,9 +588,10 @@ impl Worker for Rebalancer {
                 self.retries.insert(record, attempts);
             }
         }
-        Ok(match self.retries.is_empty() {
-            true => Next::Scheduled,
-            false => Next::After(RETRY_INTERVAL),
+        Ok(if self.retries.is_empty() {
+            Next::Scheduled
+        } else {
+            Next::After(RETRY_INTERVAL)
         })
     }
 

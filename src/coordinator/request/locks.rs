@@ -61,16 +61,19 @@ impl LockClock<'_> {
     /// Returns `local` and the current time of each region whose clock this process has observed,
     /// in ascending order.
     fn region_times(&self, local: WallTime) -> Vec<WallTime> {
-        let (tick, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+        let tick = self.clock.tick();
+        let timeout_ms = self.peers.timeout_ms();
         let peers = self.peers.voters().iter();
         let offsets_ms = peers.filter_map(|peer| peer.clock_offset_ms(tick, timeout_ms));
-        let times = offsets_ms.map(|offset_ms| {
-            WallTime::from_micros(
-                tick.as_micros()
-                    .saturating_add_signed(offset_ms.saturating_mul(1000)),
-            )
-        });
-        let mut times: Vec<WallTime> = times.chain([local]).collect();
+        let mut times: Vec<WallTime> = offsets_ms
+            .map(|offset_ms| {
+                WallTime::from_micros(
+                    tick.as_micros()
+                        .saturating_add_signed(offset_ms.saturating_mul(1000)),
+                )
+            })
+            .chain([local])
+            .collect();
         times.sort_unstable();
         times
     }

@@ -102,7 +102,8 @@ impl Reader {
     /// records.
     #[expect(clippy::too_many_lines, reason = "one short match arm per query type")]
     fn query(&self, query: &Query, scope: PartitionScope) -> Result<QueryResult, RequestError> {
-        let (store, count) = (self.database.store.as_ref(), self.identity.partitions);
+        let store = self.database.store.as_ref();
+        let count = self.identity.partitions;
         let within = match scope {
             PartitionScope::Subset(part) if part != PartitionSet::all(count) => {
                 Some(reading::PartitionFilter {
@@ -114,7 +115,8 @@ impl Reader {
         };
         Ok(match query {
             Query::Parts(record, page) => {
-                let (partition, now) = (scope.single_partition(), self.clock.now());
+                let partition = scope.single_partition();
+                let now = self.clock.now();
                 let reader = reading::LiveRowReader {
                     store,
                     partition,

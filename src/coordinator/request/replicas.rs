@@ -182,7 +182,8 @@ impl Replicas {
         let Some(reads) = &self.read_index else {
             return;
         };
-        let (mut pending, mut deadline) = (Vec::new(), Instant::now());
+        let mut pending = Vec::new();
+        let mut deadline = Instant::now();
         for partition in execution.scope.partitions(self.identity.partitions) {
             if let Some((index, expires_at)) = self.forwarded_writes.latest(partition, execution.request)
                 && index > self.partitions.read(partition, |view| view.raft_applied)
@@ -210,7 +211,8 @@ impl Replicas {
 
     /// Wraps a result in a response that reports the local replica's leader and Raft index.
     pub fn response(&self, execution: &Execution<'_>, result: Result<QueryOutput, RequestError>) -> Response {
-        let (mut leader, mut applied) = (None, RaftIndex::default());
+        let mut leader = None;
+        let mut applied = RaftIndex::default();
         if let PartitionScope::Partition(partition) = execution.scope
             && !self.groups.is_single_node()
         {

@@ -56,7 +56,8 @@ impl Writer {
         let mut transaction = transaction.clone();
         transaction.postpone(execution.started_at.elapsed());
         if transaction.is_for_objects() {
-            let (clock, peers) = (&*self.clock, &*self.peers);
+            let clock = &*self.clock;
+            let peers = &*self.peers;
             let is_home = matches!(reliance, WriteRequirement::Home);
             LockClock { clock, peers }.prepare(&self.namespaces, &mut transaction, is_home)?;
         }

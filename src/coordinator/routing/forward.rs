@@ -159,7 +159,8 @@ impl Forwarder {
         if let (Action::Configure(..), Ok(success)) = (&execution.request.action, &response.result)
             && !is_fallback
         {
-            let (request, deadline) = (execution.request, execution.deadline);
+            let request = execution.request;
+            let deadline = execution.deadline;
             let waiting =
                 self.sessions
                     .wait_for_configuration(request, route.region, &success.session, deadline);
@@ -229,9 +230,10 @@ impl Forwarder {
             return Ok(());
         }
         let is_required = written.outcome.is_ok() || is_barrier;
-        let timeout = match is_required {
-            true => execution.remaining(),
-            false => WRITE_BACK_TIMEOUT.min(execution.remaining() / 2),
+        let timeout = if is_required {
+            execution.remaining()
+        } else {
+            WRITE_BACK_TIMEOUT.min(execution.remaining() / 2)
         };
         let key = execution.request.partition_key().map(|(_, key)| key);
         let local = Request {
@@ -370,7 +372,8 @@ mod tests {
 
     #[test]
     fn response_with_wrong_write_count_is_rejected() {
-        let (shop, key) = ("shop".parse().unwrap(), Key::new("k").unwrap());
+        let shop = "shop".parse().unwrap();
+        let key = Key::new("k").unwrap();
         let write = WriteRequest::new(shop, key, Precondition::None, Operation::ResetCounter);
         let action = Action::Write(Transaction::single(write));
         let request = Request::new("shop".parse().unwrap(), action);

@@ -102,8 +102,10 @@ impl NodeForwarder {
         partition: PartitionId,
         is_ready: bool,
     ) -> Result<Option<Response>, RequestError> {
-        let (raft, is_write) = (self.raft(execution.scope)?, execution.request.is_write());
-        let (request, level) = (execution.request, execution.level);
+        let raft = self.raft(execution.scope)?;
+        let is_write = execution.request.is_write();
+        let request = execution.request;
+        let level = execution.level;
         let call_kind = if !is_write && level == Some(Consistency::Eventual) {
             CallKind::AnyReplica
         } else if is_ready && !self.global_quorum.needs_majority(request, level) {
@@ -160,7 +162,8 @@ impl NodeForwarder {
     /// response until the local replica has applied `index`. The write has succeeded even if the
     /// wait times out.
     async fn on_write_forwarded(&self, execution: &Execution<'_>, raft: &RaftHandles, index: RaftIndex) {
-        let (partition, replicas) = (execution.scope.single_partition(), &self.replicas);
+        let partition = execution.scope.single_partition();
+        let replicas = &self.replicas;
         if let Action::Write(transaction) = &execution.request.action
             && !execution.request.needs_local_apply()
             && replicas.groups.holds(partition)

@@ -167,7 +167,8 @@ impl PlacementRouter {
             return Err(unknown_placement(placement));
         }
         request.principal = forwardable(request.principal);
-        let (started_at, mut last_error) = (Instant::now(), unreachable_error(Some(placement)));
+        let started_at = Instant::now();
+        let mut last_error = unreachable_error(Some(placement));
         let mut regions = self.regions(placement);
         regions.sort_by_cached_key(|region| {
             let peer = self.peers.region(region);
@@ -177,7 +178,8 @@ impl PlacementRouter {
             let route = RegionRoute::new(region, format!("which serves placement {placement}"));
             for connection in self.peers.connections(&region) {
                 let attempt = Box::new(request.after(started_at.elapsed()));
-                let (remaining, call) = (attempt.timeout, PeerRequest::ExecuteIn(placement, attempt));
+                let remaining = attempt.timeout;
+                let call = PeerRequest::ExecuteIn(placement, attempt);
                 let response = route
                     .call::<EngineResponse>(connection.as_ref(), &call, remaining)
                     .await;
@@ -221,7 +223,8 @@ impl PlacementRouter {
         if self.is_used() {
             self.catch_up().await?;
         }
-        let (mut summaries, mut result) = (Vec::from_iter(self.namespaces.summaries(tenant)), Ok(()));
+        let mut summaries = Vec::from_iter(self.namespaces.summaries(tenant));
+        let mut result = Ok(());
         for (placement, found) in self.survey(tenant, Query::Summaries(tenant)).await {
             match found {
                 Some(QueryResult::Summaries(found)) => summaries.extend(found),

@@ -136,7 +136,8 @@ impl ClusterRegions {
     /// fenced. Writes that other regions forward are served until the region is sealed, so that a
     /// decommission affects only this region's own clients.
     pub fn check_has_not_left(&self, request: &Request) -> Result<(), RequestError> {
-        let (list, local) = (self.peers.list(), self.identity.region);
+        let list = self.peers.list();
+        let local = self.identity.region;
         let Some(status) = list.departure_status(&local) else {
             return Ok(());
         };
@@ -210,7 +211,8 @@ impl ClusterRegions {
         request: &Request,
         timeout: Duration,
     ) -> Result<Response, RequestError> {
-        let (started_at, mut last_error) = (Instant::now(), None);
+        let started_at = Instant::now();
+        let mut last_error = None;
         for connection in self.peers.connections(&route.region) {
             let waited = started_at.elapsed();
             let call = peer_request(request.after(waited), self.peers.levels.active());

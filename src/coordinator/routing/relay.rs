@@ -100,7 +100,8 @@ impl RelayRouter {
         if region.is_paused_at_either_end() {
             return Err(target.unreachable("the link is paused"));
         }
-        let (now, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+        let now = self.clock.tick();
+        let timeout_ms = self.peers.timeout_ms();
         let found = region
             .connections(now, timeout_ms)
             .into_iter()
@@ -125,9 +126,10 @@ pub async fn send(
         .and_then(|response| decode_call_response(&response))
         .map_err(|error| {
             let outcome_unknown = is_write && error.may_have_run;
-            let advice = match outcome_unknown {
-                true => "the request may have taken effect there, so check before you repeat it",
-                false => "nothing was changed; try again",
+            let advice = if outcome_unknown {
+                "the request may have taken effect there, so check before you repeat it"
+            } else {
+                "nothing was changed; try again"
             };
             let reason = format!("{} did not respond ({error}): {advice}", connection.peer().region);
             no_response_error(reason, error.is_timeout, outcome_unknown)

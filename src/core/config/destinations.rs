@@ -240,7 +240,8 @@ impl Source<'_> {
         regions: &[RegionConfig],
         is_encrypted: bool,
     ) -> Result<Vec<BackupConfig>, ConfigError> {
-        let (mut names, mut backups) = (BTreeMap::new(), Vec::<BackupConfig>::new());
+        let mut names = BTreeMap::new();
+        let mut backups = Vec::<BackupConfig>::new();
         for raw in tables {
             self.check_unique("backup.name", "backup", &raw.name, &mut names)?;
             let backup = self.backup(raw, regions)?;

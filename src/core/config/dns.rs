@@ -179,7 +179,8 @@ impl Source<'_> {
         }
         let needs_locations =
             raw.geoip_database.is_some() || raw.region.iter().any(|region| region.location.is_some());
-        let (mut regions, mut seen) = (Vec::new(), BTreeMap::new());
+        let mut regions = Vec::new();
+        let mut seen = BTreeMap::new();
         for region in &raw.region {
             self.check_unique("dns.region.id", "region", &region.id, &mut seen)?;
             if needs_locations && region.location.is_none() {
@@ -189,7 +190,8 @@ impl Source<'_> {
             }
             regions.push(self.dns_region(region, &zone, known)?);
         }
-        let (mut servers, mut seen) = (Vec::new(), BTreeMap::new());
+        let mut servers = Vec::new();
+        let mut seen = BTreeMap::new();
         for raw in &raw.server {
             let server = self.name_server(raw, &zone, known)?;
             let name = Spanned::new(raw.name.span(), server.name.clone());
@@ -280,11 +282,11 @@ impl Source<'_> {
             return Err(self.invalid("dns.region.id", &raw.id, reason));
         }
         let field = "dns.region.endpoints";
-        let endpoints = raw
+        let mut endpoints = raw
             .endpoints
             .iter()
-            .map(|raw| self.text_field::<HostPort>(field, raw));
-        let mut endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
+            .map(|raw| self.text_field::<HostPort>(field, raw))
+            .collect::<Result<Vec<_>, _>>()?;
         if endpoints.is_empty() {
             endpoints.extend(region.nodes().iter().map(|node| node.http.clone()));
         }

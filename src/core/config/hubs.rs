@@ -21,7 +21,8 @@ impl Source<'_> {
         regions: &[RegionConfig],
     ) -> Result<HubLayout, ConfigError> {
         let ids: Vec<RegionId> = regions.iter().map(|region| region.id).collect();
-        let (mut uplinks, mut spans) = (BTreeMap::new(), BTreeMap::new());
+        let mut uplinks = BTreeMap::new();
+        let mut spans = BTreeMap::new();
         for (id, raw) in ids.iter().zip(raw) {
             if let Some(hubs) = &raw.get_ref().hubs {
                 let names = hubs.get_ref().iter().map(|hub| self.text_field(FIELD, hub));

@@ -20,7 +20,8 @@ impl ClusterConfig {
         let mut expanded = self.clone();
         for index in 0..expanded.regions.len() {
             let region = &expanded.regions[index];
-            let (id, configured) = (region.id, region.nodes.len());
+            let id = region.id;
+            let configured = region.nodes.len();
             if configured > count {
                 return Err(ConfigError::NodeCountTooLow {
                     region: id,

@@ -148,7 +148,8 @@ struct RawRule {
 
 impl Source<'_> {
     pub(super) fn providers(&self, tables: &[RawOidc]) -> Result<Vec<OidcConfig>, ConfigError> {
-        let (mut names, mut issuers) = (BTreeMap::new(), BTreeMap::new());
+        let mut names = BTreeMap::new();
+        let mut issuers = BTreeMap::new();
         let providers = tables.iter().map(|raw| {
             self.check_unique("oidc.name", "provider", &raw.name, &mut names)?;
             self.check_unique("oidc.issuer", "issuer", &raw.issuer, &mut issuers)?;

@@ -155,8 +155,10 @@ impl Source<'_> {
         let domain = raw.domain.as_ref().map(|raw| {
             // Accept any valid host that is not an IP address.
             let address = format!("{}:1", raw.get_ref()).parse::<HostPort>();
-            let domain = address.ok().filter(|address| address.ip().is_none());
-            let domain = domain.map(|address| address.host().to_owned());
+            let domain = address
+                .ok()
+                .filter(|address| address.ip().is_none())
+                .map(|address| address.host().to_owned());
             let invalid = || FieldError::Domain(raw.get_ref().clone());
             domain.ok_or_else(|| self.field_error("objects.domain", raw.span(), invalid()))
         });
@@ -167,7 +169,8 @@ impl Source<'_> {
             1000..=DAY_MS,
             limits::LIFECYCLE_INTERVAL_MS,
         )?;
-        let (day, size) = (raw.lifecycle_day_ms.as_ref(), raw.transition_min_bytes.as_ref());
+        let day = raw.lifecycle_day_ms.as_ref();
+        let size = raw.transition_min_bytes.as_ref();
         let day_ms = self.number("objects.lifecycle_day_ms", day, 1000..=DAY_MS, DAY_MS)?;
         let size = self.number(
             "objects.transition_min_bytes",
@@ -175,9 +178,11 @@ impl Source<'_> {
             0..=1 << 30,
             TRANSITION_BYTES_MIN,
         )?;
-        let (grace, range) = (raw.garbage_grace_ms.as_ref(), day_ms.min(600_000)..=30 * DAY_MS);
+        let grace = raw.garbage_grace_ms.as_ref();
+        let range = day_ms.min(600_000)..=30 * DAY_MS;
         let grace_ms = self.number("objects.garbage_grace_ms", grace, range, DAY_MS)?;
-        let (interval, bytes) = (raw.access_log_interval_ms.as_ref(), raw.access_log_bytes.as_ref());
+        let interval = raw.access_log_interval_ms.as_ref();
+        let bytes = raw.access_log_bytes.as_ref();
         let interval_ms = self.number(
             "objects.access_log_interval_ms",
             interval,

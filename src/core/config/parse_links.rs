@@ -26,7 +26,8 @@ impl Source<'_> {
         entries: &[Spanned<RawLink>],
         regions: &[RegionConfig],
     ) -> Result<BTreeMap<Direction, LinkShape>, ConfigError> {
-        let (mut two_way, mut one_way) = (Vec::new(), Vec::new());
+        let mut two_way = Vec::new();
+        let mut one_way = Vec::new();
         // The number of region pairs is bounded, so rejecting duplicates also bounds the number of
         // entries.
         let mut seen = BTreeMap::new();
@@ -34,8 +35,8 @@ impl Source<'_> {
             let scope = self.link_scope(entry, regions)?;
             let (field, name) = match &scope {
                 LinkScope::Both(direction) => {
-                    let (first, second) =
-                        (direction.from.min(direction.to), direction.from.max(direction.to));
+                    let first = direction.from.min(direction.to);
+                    let second = direction.from.max(direction.to);
                     ("link.between", format!("between {first} and {second}"))
                 }
                 LinkScope::One(direction) => ("link.from", format!("from {direction}")),

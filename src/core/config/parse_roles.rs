@@ -43,7 +43,8 @@ impl Source<'_> {
     fn secondary(&self, raw: &RawRegion) -> Result<Option<Secondary>, ConfigError> {
         let invalid =
             |span, reason: &str| self.field_error("region.role", span, FieldError::Schema(reason.to_owned()));
-        let (primary, delay) = (raw.primary.as_ref(), raw.takeover_after_ms.as_ref());
+        let primary = raw.primary.as_ref();
+        let delay = raw.takeover_after_ms.as_ref();
         let Some(role) = raw.role.as_ref().filter(|role| role.get_ref() != "primary") else {
             let reason = "primary and takeover_after_ms apply only to a secondary: add role = \"secondary\"";
             let misplaced = primary.map(Spanned::span).or(delay.map(Spanned::span));

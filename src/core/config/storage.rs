@@ -78,7 +78,8 @@ impl Source<'_> {
                 .iter()
                 .find(|disk| path.starts_with(&disk.path) || disk.path.starts_with(&path))
             {
-                let (path, other) = (path.display(), other.path.display());
+                let path = path.display();
+                let other = other.path.display();
                 return invalid(&format!(
                     "{path} and {other} are the same directory, or one contains the other: list each directory once"
                 ));
@@ -113,7 +114,8 @@ impl Source<'_> {
         let Coding::Fixed(scheme) = coding else {
             return Ok(coding);
         };
-        let (width, count) = (scheme.width(), region.nodes.len());
+        let width = scheme.width();
+        let count = region.nodes.len();
         let members: Vec<NodeId> = region.nodes.iter().map(|node| node.id).collect();
         let capacity = scheme.capacity(members.iter().map(|node| region.stripe_zone(*node, &members)));
         let reason = if count < width {

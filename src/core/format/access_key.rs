@@ -132,7 +132,9 @@ mod tests {
                 },
             }],
         };
-        let (name, limit, nonce) = ("03776562", "010509", "02".repeat(12));
+        let name = "03776562";
+        let limit = "010509";
+        let nonce = "02".repeat(12);
         let grant = "01010461636d6501010961636d652f73686f70";
         let policies = format!("01{:02x}{}", policy.len(), HEXLOWER.encode(policy.as_bytes()));
         let expected = format!("01{name}{grant}{policies}{limit}01000701010901{nonce}020304");

@@ -194,7 +194,8 @@ mod tests {
         let around = edges.into_iter().flat_map(|edge| [edge - 10, edge, edge + 1]);
         for len in around.chain([1, 1 << 20]) {
             // Each zero encodes to one byte but counts as 8 or 16 bytes against the limit.
-            let (narrow, wide) = (vec![0_u64; len], vec![0_u128; len]);
+            let narrow = vec![0_u64; len];
+            let wide = vec![0_u128; len];
             assert_eq!(decode::<Vec<u64>>("list", &encode(&narrow)), Ok(narrow), "{len}");
             assert_eq!(decode::<Vec<u128>>("list", &encode(&wide)), Ok(wide), "{len}");
             let text = "x".repeat(len);

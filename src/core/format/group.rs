@@ -452,7 +452,8 @@ impl ProposalBatch {
             .ok_or_else(|| malformed("its format is unknown"))?;
         let ((epoch, boot_id, listed), used) = codec::decode_prefix::<BatchHeader>(SUBJECT, body)?;
         let mut rest = bytes.slice(1 + used..);
-        let (mut proposals, mut seen) = (Vec::with_capacity(listed.len()), BTreeSet::new());
+        let mut proposals = Vec::with_capacity(listed.len());
+        let mut seen = BTreeSet::new();
         for (partition, number, len) in listed {
             if !seen.insert(partition) {
                 return Err(malformed("it lists a partition twice"));
@@ -463,13 +464,14 @@ impl ProposalBatch {
             let entry = len.map(|len| rest.split_to(len));
             proposals.push((partition, PartitionProposal { number, entry }));
         }
-        match rest.is_empty() {
-            true => Ok(Self {
+        if rest.is_empty() {
+            Ok(Self {
                 epoch,
                 boot_id,
                 proposals,
-            }),
-            false => Err(malformed("it has trailing bytes")),
+            })
+        } else {
+            Err(malformed("it has trailing bytes"))
         }
     }
 }

@@ -110,7 +110,9 @@ fn requests_round_trip() {
 
 #[test]
 fn snapshot_requests_round_trip() {
-    let (group, partition, vote) = (GROUP, GROUP.last, vote());
+    let group = GROUP;
+    let partition = GROUP.last;
+    let vote = vote();
     let position = PartitionPosition {
         partition,
         last: Some(id()),
@@ -120,7 +122,8 @@ fn snapshot_requests_round_trip() {
         checkpoint: StoredApplied::default(),
         partitions: vec![position.clone()],
     };
-    let (id, chunk) = (SnapshotId(5), Bytes::from_static(b"chunk"));
+    let id = SnapshotId(5);
+    let chunk = Bytes::from_static(b"chunk");
     for request in [
         GroupRequest::BeginSnapshot {
             group,

@@ -17,8 +17,9 @@ pub fn encode_region_list(list: &RegionList) -> Vec<u8> {
 /// [`DecodeError`] if the input is malformed.
 pub fn decode_region_list(bytes: &[u8]) -> Result<RegionList, DecodeError> {
     let list: RegionList = codec::decode_versioned(SUBJECT, FORMAT, bytes)?;
-    match list.is_valid() {
-        true => Ok(list),
-        false => Err(DecodeError::new(SUBJECT, "its regions are not valid")),
+    if list.is_valid() {
+        Ok(list)
+    } else {
+        Err(DecodeError::new(SUBJECT, "its regions are not valid"))
     }
 }

@@ -26,7 +26,8 @@ fn content() -> Content {
 }
 
 fn write(operation: Operation) -> WriteRequest {
-    let (namespace, key) = ("shop".parse().unwrap(), Key::new("k").unwrap());
+    let namespace = "shop".parse().unwrap();
+    let key = Key::new("k").unwrap();
     WriteRequest::new(namespace, key, Precondition::None, operation)
 }
 
@@ -171,7 +172,8 @@ fn oversized_object_rows_are_rejected() {
             acl: "x".repeat(len),
         })
     };
-    let (inline, text) = (limits::OBJECT_INLINE_BYTES_MAX, limits::OBJECT_TEXT_BYTES_MAX);
+    let inline = limits::OBJECT_INLINE_BYTES_MAX;
+    let text = limits::OBJECT_TEXT_BYTES_MAX;
     for (good, bad) in [
         (
             put_object(object(inline, text)),
@@ -206,7 +208,8 @@ fn transaction_invariants_are_validated() {
     }
     assert!(decoded(Vec::new()).is_err(), "an empty transaction");
     let reset = write(Operation::ResetCounter);
-    let (mut other_partition, mut other_namespace) = (reset.clone(), reset.clone());
+    let mut other_partition = reset.clone();
+    let mut other_namespace = reset.clone();
     other_partition.key = Key::new("other").unwrap();
     other_namespace.namespace = "blog".parse().unwrap();
     assert!(
@@ -236,7 +239,8 @@ fn transaction_invariants_are_validated() {
         }),
     };
     let good = execute(Request::new("shop".parse().unwrap(), Action::Write(idempotent)));
-    let (key, mut bytes) = (b"\x02id", good.encode().to_vec());
+    let key = b"\x02id";
+    let mut bytes = good.encode().to_vec();
     let offset = bytes.windows(3).position(|window| window == key).unwrap();
     bytes[offset + 1] = b'\n';
     assert!(PeerRequest::decode(&bytes).is_err(), "an idempotency key");

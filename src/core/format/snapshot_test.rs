@@ -98,7 +98,8 @@ fn invalid_record_header_is_rejected_before_body_arrives() {
         }
         reader.next_record()
     };
-    let (key, value) = (limits::SNAPSHOT_KEY_BYTES_MAX, limits::SNAPSHOT_VALUE_BYTES_MAX);
+    let key = limits::SNAPSHOT_KEY_BYTES_MAX;
+    let value = limits::SNAPSHOT_VALUE_BYTES_MAX;
     assert_eq!(read_header(9, key, value), Ok(None));
     for (tag, key, value) in [(0, 1, 1), (16, 1, 1), (9, key + 1, 1), (9, 1, value + 1)] {
         assert!(read_header(tag, key, value).is_err(), "{tag} {key} {value}");

@@ -41,7 +41,8 @@ fn row_does_not_decode_as_another_type() {
 fn invalid_partition_state_is_rejected() {
     // Found by the fuzzer: the entry count underflowed for a log with invalid bounds.
     let decoded = |applied, first| {
-        let (applied_index, first_index) = (LogIndex(applied), LogIndex(first));
+        let applied_index = LogIndex(applied);
+        let first_index = LogIndex(first);
         let state = PartitionState {
             applied_index,
             first_index,

@@ -186,14 +186,16 @@ impl Request {
         let read = match &self.action {
             Action::Write(_) => None,
             Action::Configure(change, _) => {
-                let permission = match change.is_drop {
-                    true => Permission::DropNamespace,
-                    false => self.effective_permission(Permission::ConfigureNamespace),
+                let permission = if change.is_drop {
+                    Permission::DropNamespace
+                } else {
+                    self.effective_permission(Permission::ConfigureNamespace)
                 };
                 Some(AccessRequest::for_namespace(permission, &self.namespace, None))
             }
             Action::Get(RowId { record, .. }) | Action::Read(Query::Parts(record, _)) => {
-                let (permission, key) = (Permission::GetRecord, Some(record.key.as_str()));
+                let permission = Permission::GetRecord;
+                let key = Some(record.key.as_str());
                 Some(AccessRequest::for_namespace(permission, &record.namespace, key))
             }
             Action::Read(Query::Keys {
@@ -238,9 +240,10 @@ impl Request {
         };
         let writes = writes.iter().map(move |write| {
             let permission = write.permission();
-            let permission = match permission.is_s3() {
-                true => self.effective_permission(permission),
-                false => permission,
+            let permission = if permission.is_s3() {
+                self.effective_permission(permission)
+            } else {
+                permission
             };
             AccessRequest::for_namespace(permission, &write.namespace, Some(write.key.as_str()))
         });

@@ -67,7 +67,8 @@ impl FromStr for TraceContext {
         if version == 0xff || !has_valid_suffix || dashes != [b'-'; 3] {
             return Err(TraceContextError);
         }
-        let (trace, span) = (hex(head.get(3..35))?, hex(head.get(36..52))?);
+        let trace = hex(head.get(3..35))?;
+        let span = hex(head.get(36..52))?;
         let flags = hex(head.get(53..))?;
         if trace == 0 || span == 0 {
             return Err(TraceContextError);

@@ -123,10 +123,8 @@ fn keys_are_owner_only_and_no_temp_files_remain() {
 fn dev_renews_only_expiring_or_corrupt_certificates() {
     let TempCertificateDir { _guard, dir } = dev_dir();
     let files = dir.node(name().1);
-    let (ca, first) = (
-        fs::read(&files.ca).unwrap(),
-        fs::read(&files.certificate).unwrap(),
-    );
+    let ca = fs::read(&files.ca).unwrap();
+    let first = fs::read(&files.certificate).unwrap();
     ensure_dev_certificates(&dir, cluster("dev"), [name()], now() + DAY * 357).unwrap();
     assert_eq!(fs::read(&files.certificate).unwrap(), first);
 
@@ -206,7 +204,8 @@ fn load_errors_include_file_and_command() {
 
 #[test]
 fn ca_with_mismatched_key_fails_to_load() {
-    let (TempCertificateDir { _guard, dir }, other) = (dev_dir(), dev_dir());
+    let TempCertificateDir { _guard, dir } = dev_dir();
+    let other = dev_dir();
     fs::copy(other.dir.ca_key(), dir.ca_key()).unwrap();
     let error = dir.load_ca().err().unwrap();
     assert!(matches!(error, CertificateError::KeyMismatch { .. }), "{error}");
@@ -239,7 +238,8 @@ fn common_pem_variations_are_accepted() {
     let TempCertificateDir { _guard, dir } = dev_dir();
     let files = dir.node(name().1);
     let local = load(&dir).unwrap();
-    let (other, expired) = (dev_dir(), empty_dir());
+    let other = dev_dir();
+    let expired = empty_dir();
     let past = Validity::days(now() - DAY * 30, 10).unwrap();
     let pair = create_ca(cluster("dev"), past).unwrap();
     expired.dir.write_ca(&pair, Overwrite::Keep).unwrap();
@@ -317,7 +317,8 @@ fn intermediate_cas_may_appear_in_any_order() {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         (params, KeyPair::generate().unwrap())
     };
-    let ((root, root_key), (intermediate, intermediate_key)) = (ca("Example Root"), ca("Example Issuing"));
+    let (root, root_key) = ca("Example Root");
+    let (intermediate, intermediate_key) = ca("Example Issuing");
     let root_certificate = root.self_signed(&root_key).unwrap();
     let root = Issuer::new(root, root_key);
     let intermediate_certificate = intermediate.signed_by(&intermediate_key, &root).unwrap();
@@ -404,7 +405,8 @@ fn https_certificate_cannot_authenticate_a_node() {
 #[test]
 fn https_certificate_reloads_unless_files_are_invalid() {
     let test = TestCertificate::new();
-    let (served, (path, _)) = (test.server_certificate(), test.dir.https());
+    let served = test.server_certificate();
+    let (path, _) = test.dir.https();
     let days_left = || (served.expires().duration_since(now()).unwrap() + DAY / 2).as_secs() / DAY.as_secs();
     assert_eq!(days_left(), 1);
     test.issue(valid(20));

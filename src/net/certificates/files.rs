@@ -153,9 +153,10 @@ impl CertificateDir {
             }
         }
         if let Some(first) = dependents.first() {
-            let command = match *first == self.https().0 {
-                true => self.https_command(),
-                false => format!("{} --force", self.issue_command(None)),
+            let command = if *first == self.https().0 {
+                self.https_command()
+            } else {
+                format!("{} --force", self.issue_command(None))
             };
             let names: Vec<_> = dependents.iter().map(|path| path.display().to_string()).collect();
             let names = names.join(", ");
@@ -170,8 +171,7 @@ impl CertificateDir {
     /// Adds a revocation to `ca.pem`. A node name revokes all certificates issued to that node so
     /// far. A fingerprint revokes a single certificate.
     pub fn revoke(&self, name: &str, now: SystemTime) -> Result<(), CertificateError> {
-        let line = revoked::line_for(name, now);
-        let line = line.ok_or_else(|| CertificateError::InvalidRevocationTarget {
+        let line = revoked::line_for(name, now).ok_or_else(|| CertificateError::InvalidRevocationTarget {
             name: name.to_owned(),
         })?;
         let path = self.ca_certificate();

@@ -71,7 +71,8 @@ pub(super) fn is_trusted_server(
 ) -> bool {
     let check = || {
         let (leaf, intermediates) = split(chain)?;
-        let (leaf, roots) = (ParsedCertificate::try_from(leaf)?, roots(cas)?);
+        let leaf = ParsedCertificate::try_from(leaf)?;
+        let roots = roots(cas)?;
         let algorithms = provider().signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&leaf, &roots, intermediates, unix(at), algorithms)
     };

@@ -96,7 +96,8 @@ async fn dropped_connection_is_unexpected_eof() {
 
 #[tokio::test]
 async fn trust_failures_return_specific_errors() {
-    let (test, other) = (TestCertificate::new(), TestCertificate::new());
+    let test = TestCertificate::new();
+    let other = TestCertificate::new();
     let connect = async |tls| {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (error, server) = tokio::join!(request_error(&listener, tls, TIMEOUT), accept(&listener, &test));

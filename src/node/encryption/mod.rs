@@ -139,11 +139,10 @@ impl ActiveDataKey {
         let Some(config) = &cluster.encryption else {
             return Ok(None);
         };
-        let (region, data) = (options.region, &options.data);
-        let (root_keys, path) = (
-            RootKeys::new(config, region, &options.certificates),
-            data.join(DATA_KEY_FILE),
-        );
+        let region = options.region;
+        let data = &options.data;
+        let root_keys = RootKeys::new(config, region, &options.certificates);
+        let path = data.join(DATA_KEY_FILE);
         let (key, root_key) = match DataKeyFile::read(&path).await? {
             Some(file) => (
                 root_keys.unwrap(&file.wrapped).await?.0,
@@ -188,7 +187,8 @@ impl ActiveDataKey {
                 this.check_root_key(false).await.map_err(external)
             },
         );
-        let (spec, schedule) = (Spec::new("encryption"), Schedule::every(SEGMENT_INTERVAL));
+        let spec = Spec::new("encryption");
+        let schedule = Schedule::every(SEGMENT_INTERVAL);
         storage.spawn_periodic(spec, schedule, Arc::clone(self), Self::encrypt_segments);
     }
 
@@ -246,7 +246,8 @@ impl ActiveDataKey {
         if self.root_keys.current.unwrap(&wrapped).await? != self.key {
             return Err(KeyError::InvalidDataKey);
         }
-        let (region, root_key) = (self.region, wrapped.root_key.clone());
+        let region = self.region;
+        let root_key = wrapped.root_key.clone();
         let text = serde_json::to_string_pretty(&DataKeyFile { region, wrapped });
         write_durably(&self.path, text.expect("the fields are strings") + "\n").await?;
         tracing::info!(%root_key, "wrapped the data key");

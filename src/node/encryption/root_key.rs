@@ -119,7 +119,8 @@ pub(super) async fn write_durably(path: &Path, text: String) -> Result<(), KeyEr
 /// # Errors
 /// Fails if the file is not a root key file or cannot be written.
 pub async fn add_root_key(path: &Path) -> Result<String, KeyError> {
-    let (old, key) = (read_optional(path).await?.unwrap_or_default(), random());
+    let old = read_optional(path).await?.unwrap_or_default();
+    let key = random();
     let text = format!("{}\n{old}", HEXLOWER.encode(&key));
     KeyFile(path.to_owned()).parse(&text)?;
     write_durably(path, text).await?;
@@ -156,7 +157,8 @@ impl KeyFile {
 #[async_trait]
 impl RootKey for KeyFile {
     async fn wrap(&self, key: &KeyBytes) -> Result<WrappedKey, KeyError> {
-        let (keys, mut sealed) = (self.load().await?, Vec::new());
+        let keys = self.load().await?;
+        let mut sealed = Vec::new();
         keys[0].seal(CONTEXT, key, &mut sealed);
         Ok(WrappedKey {
             root_key: name(&keys[0]),

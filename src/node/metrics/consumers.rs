@@ -71,7 +71,8 @@ pub fn render_consumers(page: &mut MetricsPage, node: &Handles) {
 }
 
 fn render_backups_and_sinks(page: &mut MetricsPage, node: &Handles) {
-    let (backups, sinks) = (&node.counters.backups, &node.counters.sinks);
+    let backups = &node.counters.backups;
+    let sinks = &node.counters.sinks;
     let get = |gauge: &AtomicU64| gauge.load(Ordering::Relaxed);
     page.help("Unix time of a backup's newest restorable point; 0 on nodes that do not write the backup")
         .gauges(

@@ -387,8 +387,9 @@ fn render_batches(page: &mut MetricsPage, peers: &PeerRegions, violations: &Viol
     let bytes = shipped.map(|(labels, shipped)| (labels, &shipped.bytes));
     page.help("Compressed bytes per batch sent to the peer")
         .histograms("link_batch_bytes", 1.0, bytes);
-    let violations = violations.all();
-    let violations = violations.map(|(violation, count)| (label("kind", violation.name()), count));
+    let violations = violations
+        .all()
+        .map(|(violation, count)| (label("kind", violation.name()), count));
     page.help("Rejected protocol violations by other nodes")
         .counters("protocol_violations", violations);
 }
@@ -452,8 +453,10 @@ fn render_shared_work(page: &mut MetricsPage, admissions: &Admissions, counters:
         .counter("sse_key_rejections", counters.sse_key_rejections.get());
     page.help("Reads of siblings that invoked a merge handler")
         .counter("merges", counters.merges.get());
-    let failures = MergeFailure::VARIANTS.iter().zip(&counters.merge_failures);
-    let failures = failures.map(|(reason, count)| (label("reason", reason.into()), count.get()));
+    let failures = MergeFailure::VARIANTS
+        .iter()
+        .zip(&counters.merge_failures)
+        .map(|(reason, count)| (label("reason", reason.into()), count.get()));
     page.help("Reads that returned siblings because the merge handler failed")
         .counters("merge_failures", failures);
 }
@@ -491,8 +494,9 @@ fn render_work(page: &mut MetricsPage, counters: &NodeCounters) {
 /// access keys and reports NaN.
 fn render_keys(page: &mut MetricsPage, rules: &AccessRules, authorizer: &Authorizer) {
     let auth_key = rules.auth_key.as_ref();
-    let valid_for = auth_key.and_then(|_| authorizer.keys_valid_for());
-    let valid_for = valid_for.map_or(f64::NAN, |left| left.as_secs_f64());
+    let valid_for = auth_key
+        .and_then(|_| authorizer.keys_valid_for())
+        .map_or(f64::NAN, |left| left.as_secs_f64());
     page.help(
         "Time until access keys are rejected if all other regions become unreachable; NaN if unlimited",
     )
@@ -512,8 +516,12 @@ fn render_audit(page: &mut MetricsPage, log: Option<&AuditLog>) {
 }
 
 fn render_partitions(page: &mut MetricsPage, partitions: &PartitionTable, clock: &ClusterClock) {
-    let (mut writes, mut writes_max, mut messages) = (0, 0, 0);
-    let (mut losing_versions, mut held, mut max_hlc) = (0, 0, partitions.max_local_timestamp());
+    let mut writes = 0;
+    let mut writes_max = 0;
+    let mut messages = 0;
+    let mut losing_versions = 0;
+    let mut held = 0;
+    let mut max_hlc = partitions.max_local_timestamp();
     for partition in partitions.ids() {
         let queue = partitions.queue(partition);
         writes += queue.writes();
@@ -607,7 +615,8 @@ fn render_groups(
 
 /// Renders Raft metrics, which are all zero in a single-node region.
 fn render_raft(page: &mut MetricsPage, handles: &Handles) {
-    let (counts, partitions) = (&handles.groups.counts, &handles.partitions);
+    let counts = &handles.groups.counts;
+    let partitions = &handles.partitions;
     let is_replicated = !handles.groups.is_single_node();
     let groups = is_replicated.then(|| handles.groups.layout().groups().count());
     page.help("Raft groups in the region, according to this node")
@@ -675,8 +684,10 @@ fn render_credentials(page: &mut MetricsPage, credentials: &TlsCredentialStatus)
             "certificate_expiry_timestamp_seconds",
             timestamp(credentials.expires),
         );
-    let cas = credentials.authorities.iter();
-    let cas = cas.map(|ca| (label("authority", &ca.fingerprint), ca));
+    let cas = credentials
+        .authorities
+        .iter()
+        .map(|ca| (label("authority", &ca.fingerprint), ca));
     let expiries = cas.clone().map(|(labels, ca)| (labels, timestamp(ca.expires)));
     page.help("Expiry of each trusted CA certificate as a Unix timestamp")
         .gauges("ca_expiry_timestamp_seconds", expiries);

@@ -40,8 +40,10 @@ pub fn render_objects(page: &mut MetricsPage, chunks: &NodeChunks, counters: &No
         .counter("chunks_pull_failures", missing.failures);
     page.help("Chunks found to be corrupt when read")
         .counter("chunks_corrupt", missing.corrupt);
-    let expired = ExpiredKind::ALL.into_iter().zip(&counters.lifecycle_expirations);
-    let expired = expired.map(|(kind, count)| (label("kind", kind.name()), count.get()));
+    let expired = ExpiredKind::ALL
+        .into_iter()
+        .zip(&counters.lifecycle_expirations)
+        .map(|(kind, count)| (label("kind", kind.name()), count.get()));
     page.help("Expirations by bucket lifecycle rules, and cleanups of abandoned uploads")
         .counters("lifecycle_expirations", expired);
     page.help("Object versions whose storage class a lifecycle rule has changed")

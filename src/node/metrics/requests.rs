@@ -77,7 +77,8 @@ impl RequestTable {
     fn kinds(&self) -> impl Iterator<Item = (String, &KindStats)> {
         let slots = self.0.iter().enumerate();
         slots.filter_map(|(index, counts)| {
-            let (counts, kind) = (counts.get()?, RequestKind::from_index(index));
+            let counts = counts.get()?;
+            let kind = RequestKind::from_index(index);
             let labels = [
                 label("route", kind.route()),
                 label("method", kind.method()),
@@ -90,8 +91,9 @@ impl RequestTable {
     pub fn render(&self, page: &mut MetricsPage) {
         let completed = self.kinds().flat_map(|(labels, kind)| {
             let statuses = (STATUS_MIN..).zip(kind.statuses.iter());
-            let counts = statuses.map(|(status, count)| (status, count.get()));
-            let counts = counts.filter(|(_, count)| *count > 0);
+            let counts = statuses
+                .map(|(status, count)| (status, count.get()))
+                .filter(|(_, count)| *count > 0);
             counts.map(move |(status, count)| {
                 let status = label("status", &status.to_string());
                 (format!("{labels}{status}"), count)

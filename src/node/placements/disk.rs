@@ -146,7 +146,9 @@ impl PlacementStorage for DiskStorage {
         config: &ClusterConfig,
         hooks: &mut NodeHooks,
     ) -> Result<EngineStorage, StartError> {
-        let (directory, config, encryption) = (self.directory(copy), config.clone(), self.encryption.clone());
+        let directory = self.directory(copy);
+        let config = config.clone();
+        let encryption = self.encryption.clone();
         let new_incarnation = self.new_incarnation.load(Ordering::Acquire);
         let options = NodeOptions {
             data: directory.clone(),
@@ -165,7 +167,8 @@ impl PlacementStorage for DiskStorage {
         }));
         let guard = with_component("the store", opening.await)??;
         let open = guard.as_ref().expect("the task has opened the copy");
-        let (metrics, store) = (Arc::clone(&open.metrics), Arc::clone(&open.opened.store));
+        let metrics = Arc::clone(&open.metrics);
+        let store = Arc::clone(&open.opened.store);
         // A new incarnation may have started since the store was opened.
         let identity = read_identity(store.as_ref(), &directory)?.unwrap_or(open.opened.identity);
         let credentials = Arc::clone(&hooks.credentials);

@@ -119,7 +119,8 @@ impl EngineSlot {
 
     /// Returns the current definition, or `None` if this engine should no longer run.
     pub(super) fn definition(&self) -> Option<&PlacementRecord> {
-        let (list, local) = (self.host.handles.peers.list(), self.host.handles.identity.region);
+        let list = self.host.handles.peers.list();
+        let local = self.host.handles.identity.region;
         let placement = list.definition(self.id)?;
         (placement.is_linked(&local) && placement.copy_in(&local) == Some(self.copy)).then_some(placement)
     }
@@ -157,7 +158,8 @@ impl EngineSlot {
     /// Starts the engine, or returns without an engine if the attempt must be repeated.
     async fn start(&self, placement: &PlacementRecord) -> Result<(), StartError> {
         let host = &self.host;
-        let (config, mut hooks) = (host.config.for_placement(placement), host.hooks.without_metrics());
+        let config = host.config.for_placement(placement);
+        let mut hooks = host.hooks.without_metrics();
         let storage = host.storage.open(self.copy, &config, &mut hooks).await?;
         let store = storage.store.as_ref();
         let is_new = store.get(Family::Meta, &meta::region_list())?.is_none();
@@ -215,7 +217,8 @@ impl EngineSlot {
     /// Returns the nodes that bootstrap the engine's Raft groups, or `None` if no bootstrap is
     /// needed. These are the members of the global engine, which may be fewer than are configured.
     async fn first_nodes(&self, store: &dyn Store) -> Result<Option<BTreeSet<NodeId>>, StartError> {
-        let (handles, coordinator) = (&self.host.handles, &self.host.coordinator);
+        let handles = &self.host.handles;
+        let coordinator = &self.host.coordinator;
         loop {
             let stored = stored_bootstrap(store)?;
             if handles.nodes.ids().next().is_none() || stored.region_in_use().is_some() {
@@ -229,8 +232,10 @@ impl EngineSlot {
             let scope = PartitionScope::Partition(SYSTEM_PARTITION);
             if coordinator.replicas.catch_up_with_region(scope).await.is_ok() {
                 let nodes = coordinator.node_admin.nodes().await.nodes.into_iter();
-                let members = nodes.filter(|node| node.state != NodeState::NotAdded);
-                let members: BTreeSet<NodeId> = members.map(|node| node.node).collect();
+                let members: BTreeSet<NodeId> = nodes
+                    .filter(|node| node.state != NodeState::NotAdded)
+                    .map(|node| node.node)
+                    .collect();
                 if members.contains(&handles.identity.node) {
                     return Ok(Some(members));
                 }

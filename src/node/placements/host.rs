@@ -133,7 +133,8 @@ impl Hosted {
     }
 
     fn start_missing(&self) {
-        let (handles, mut slots) = (&self.parts.handles, self.slots.lock());
+        let handles = &self.parts.handles;
+        let mut slots = self.slots.lock();
         let local = handles.identity.region;
         for placement in handles.peers.list().placements() {
             let name = placement.id.name;
@@ -166,7 +167,8 @@ impl Hosted {
     /// Returns `false` if a copy remains because the cold store defers deletions.
     async fn delete_obsolete(&self) -> Result<bool, Failure> {
         let mut deferred = None;
-        let (storage, identity) = (&self.parts.storage, self.parts.handles.identity);
+        let storage = &self.parts.storage;
+        let identity = self.parts.handles.identity;
         let copies = storage.list().await;
         for copy in copies.map_err(|error| format!("failed to list the directory `placements`: {error}"))? {
             // After a crash, an earlier list must not start the engine on a partially deleted copy.

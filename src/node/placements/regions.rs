@@ -21,7 +21,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn start(parent: &Arc<ParentEngine>, engine: &Arc<PlacementEngine>, supervisor: &Supervisor) {
-    let (parent, engine) = (Arc::clone(parent), Arc::clone(engine));
+    let parent = Arc::clone(parent);
+    let engine = Arc::clone(engine);
     supervisor.spawn_worker(
         Spec::new("follow-regions"),
         Schedule::every(RETRY_INTERVAL),
@@ -43,8 +44,10 @@ struct RegionFollower {
 
 impl Worker for RegionFollower {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
-        let (handles, id) = (&self.engine.handles, self.engine.id);
-        let (cluster, list) = (self.parent.handles.peers.list(), handles.peers.list());
+        let handles = &self.engine.handles;
+        let id = self.engine.id;
+        let cluster = self.parent.handles.peers.list();
+        let list = handles.peers.list();
         let local = handles.identity.region;
         let is_driver =
             !list.is_provisional() && list.is_voter(&local) && handles.groups.leads(SYSTEM_PARTITION);

@@ -37,8 +37,10 @@ pub fn build(
         admitter,
         ..
     } = coordinator;
-    let (retention, frontier) = (cluster.replication.feed_retention, Arc::default());
-    let (configs, objects) = (cluster.sinks.clone(), objects.clone());
+    let retention = cluster.replication.feed_retention;
+    let frontier = Arc::default();
+    let configs = cluster.sinks.clone();
+    let objects = objects.clone();
     let placement = node.scope.placement;
     let sites = match &node.parent {
         Some(parent) => Arc::clone(&parent.sites),

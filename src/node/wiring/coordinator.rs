@@ -150,10 +150,17 @@ pub struct Coordinator {
 /// components created before it.
 #[expect(clippy::too_many_lines, reason = "a table with one entry per component")]
 pub fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
-    let (handles, shippers, raft) = (parts.handles, parts.shippers, parts.raft);
-    let (credentials, configuration, encryption) = (parts.credentials, parts.configuration, parts.encryption);
-    let (request_totals, local_peers) = (parts.request_totals, parts.local_peers);
-    let (max_staleness, region_table, packs) = (parts.max_staleness, parts.region_table, parts.packs);
+    let handles = parts.handles;
+    let shippers = parts.shippers;
+    let raft = parts.raft;
+    let credentials = parts.credentials;
+    let configuration = parts.configuration;
+    let encryption = parts.encryption;
+    let request_totals = parts.request_totals;
+    let local_peers = parts.local_peers;
+    let max_staleness = parts.max_staleness;
+    let region_table = parts.region_table;
+    let packs = parts.packs;
     let router = raft.as_ref().map(|raft| Arc::clone(&raft.router));
     let read_index = raft.as_ref().map(|raft| Arc::clone(&raft.reads));
     let leader_writes = raft.as_ref().map(|raft| Arc::clone(&raft.writes));
@@ -230,7 +237,8 @@ pub fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
     let executor = component!(Executor:
         node.{identity, groups, namespaces, scope, placements},
         admitter, replicas, guarantees, reader, writer, escrow, forwarder, failover, settings, missed_bindings);
-    let (compiled, upload_lock) = (Arc::default(), Arc::default());
+    let compiled = Arc::default();
+    let upload_lock = Arc::default();
     let merge_handlers = component!(MergeHandlers:
         node.{database, namespaces, counters}, settings_store, confirmations, executor, compiled, upload_lock);
     let create_lock = Arc::default();

@@ -12,7 +12,8 @@ pub type MetricsHook = Box<dyn Fn(&Handles) -> String + Send + Sync>;
 
 /// Returns a function that renders the metrics of `node` and of its placement engines.
 pub fn bind(node: &Arc<Handles>, render: MetricsHook) -> RenderMetrics {
-    let (handles, operations) = (Arc::clone(node), Arc::clone(&node.operations));
+    let handles = Arc::clone(node);
+    let operations = Arc::clone(&node.operations);
     let render: Arc<RenderMetrics> = Arc::new(Box::new(move || render(&handles)));
     if let Some(parent) = &node.parent {
         parent

@@ -39,8 +39,10 @@ pub fn build(
     let nodes = region.nodes().iter().map(|node| (node.id, node.zone));
     let store = &node.database.store;
     let floor = store.get(Family::Meta, &meta::closed_timestamp_floor())?;
-    let floor = floor.map(|bytes| decode_timestamp(&bytes)).transpose();
-    let floor = floor.map_err(ReadError::from)?;
+    let floor = floor
+        .map(|bytes| decode_timestamp(&bytes))
+        .transpose()
+        .map_err(ReadError::from)?;
     if store.get(Family::Meta, &meta::expelled())?.is_some() {
         node.groups.set_expelled(true);
         let member = membership.local;

@@ -92,7 +92,8 @@ pub fn start(
     let lifecycle = Arc::new(lifecycle(node, coordinator, cluster.objects.clone()));
     Arc::clone(&lifecycle).start(cluster.objects.lifecycle_interval, supervisor);
     OrphanedUploads::start(lifecycle, Arc::clone(&node.namespaces), supervisor);
-    let (chunks, interval) = (Arc::clone(&node.chunks), cluster.storage.scrub_interval);
+    let chunks = Arc::clone(&node.chunks);
+    let interval = cluster.storage.scrub_interval;
     ChunkScrubber::start(node.identity.region, chunks, interval, supervisor);
     sweeper
 }

@@ -38,7 +38,8 @@ pub fn start(node: &Handles, admin: &Arc<NodeAdmin>, supervisor: &Supervisor) {
         }
         return;
     };
-    let (name, global) = (parent.id.name, &parent.handles);
+    let name = parent.id.name;
+    let global = &parent.handles;
     global.health_checker.placements.register(name, &node.status);
     global.operations.node_admins.register(name, admin);
     global.operations.surveyors.register(name, &admin.surveyor);

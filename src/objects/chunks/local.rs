@@ -174,9 +174,10 @@ impl LocalChunks {
             }
             // If this node does not hold the write's partition, use the replication progress of the
             // system partition, which every node holds.
-            let partition = match self.groups.holds(write.partition) {
-                true => write.partition,
-                false => SYSTEM_PARTITION,
+            let partition = if self.groups.holds(write.partition) {
+                write.partition
+            } else {
+                SYSTEM_PARTITION
             };
             let received = self
                 .partitions
@@ -332,7 +333,8 @@ impl LocalChunks {
         // Serve chunks even if this node was removed from its region. They are still valid, and
         // other nodes may be missing them.
         let admission = self.admissions.admit(0, None)?;
-        let (mut chunks, mut bytes) = (Vec::new(), 0);
+        let mut chunks = Vec::new();
+        let mut bytes = 0;
         for id in ids {
             let mut chunk = self.read_local_chunk(*id).await;
             if chunk.is_none() && includes_packs {

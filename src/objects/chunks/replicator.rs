@@ -109,7 +109,9 @@ async fn stored_by_majority(
     nodes: usize,
     mut stored: mpsc::Receiver<Result<ChunkId, RequestError>>,
 ) -> Result<ChunkId, RequestError> {
-    let (mut chunk, mut count, mut last_error) = (None, 0, None);
+    let mut chunk = None;
+    let mut count = 0;
+    let mut last_error = None;
     while let Some(put) = stored.recv().await {
         match put {
             Ok(id) if *chunk.get_or_insert(id) == id => count += 1,
@@ -188,7 +190,8 @@ impl ChunkReplicator {
 
     /// Returns whether `source` is reached through a hub.
     pub fn is_behind_hub(&self, source: &ChunkSource) -> bool {
-        let (layout, local) = (&self.peers.routing.layout, self.identity.region);
+        let layout = &self.peers.routing.layout;
+        let local = self.identity.region;
         matches!(source, ChunkSource::Link(link) if !layout.are_neighbors(local, link.peer().region))
     }
 
@@ -397,15 +400,19 @@ impl ChunkReplicator {
         chunk: &Chunk,
         permit: Permit,
     ) -> impl Future<Output = Result<ChunkId, RequestError>> + Send + use<> {
-        let (local, permit) = (self.identity.node, Arc::new(permit));
+        let local = self.identity.node;
+        let permit = Arc::new(permit);
         let request = match holders {
             [only] if *only == local => Bytes::new(),
             _ => PeerRequest::Chunks(ChunkRequest::Put(chunk.id().scope(), chunk.bytes().clone())).encode(),
         };
         let (result_tx, stored) = mpsc::channel(holders.len().max(1));
         for node in holders.iter().copied() {
-            let (this, permit, result_tx) = (Arc::clone(self), Arc::clone(&permit), result_tx.clone());
-            let (chunk, request) = (chunk.clone(), request.clone());
+            let this = Arc::clone(self);
+            let permit = Arc::clone(&permit);
+            let result_tx = result_tx.clone();
+            let chunk = chunk.clone();
+            let request = request.clone();
             tokio::spawn(async move {
                 let putting = async {
                     if node == local {

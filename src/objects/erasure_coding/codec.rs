@@ -25,7 +25,8 @@ pub fn encode(scheme: Scheme, mut pack: Vec<u8>) -> Vec<Bytes> {
 }
 
 fn parity(scheme: Scheme, data: &[Bytes]) -> Option<Vec<Bytes>> {
-    let (count, len) = (usize::from(scheme.parity), data[0].len());
+    let count = usize::from(scheme.parity);
+    let len = data[0].len();
     if scheme.is_mirror() {
         return Some(vec![data[0].clone(); count]);
     }
@@ -47,7 +48,8 @@ fn parity(scheme: Scheme, data: &[Bytes]) -> Option<Vec<Bytes>> {
 /// Returns the shards at the indexes `wanted`, or `None` if too few `shards` are present. The input
 /// may be any aligned range of the shards, in which case the output is the same range.
 pub fn decode(scheme: Scheme, shards: &[Option<Bytes>], wanted: &[usize]) -> Option<Vec<Bytes>> {
-    let (data_count, first) = (usize::from(scheme.data), shards.iter().flatten().next()?);
+    let data_count = usize::from(scheme.data);
+    let first = shards.iter().flatten().next()?;
     if shards.iter().flatten().any(|shard| shard.len() != first.len()) {
         return None;
     }
@@ -65,7 +67,8 @@ pub fn decode(scheme: Scheme, shards: &[Option<Bytes>], wanted: &[usize]) -> Opt
 }
 
 fn restore_data(scheme: Scheme, shards: &[Option<Bytes>], len: usize) -> Option<Vec<Bytes>> {
-    let (data, parity) = (usize::from(scheme.data), usize::from(scheme.parity));
+    let data = usize::from(scheme.data);
+    let parity = usize::from(scheme.parity);
     let mut restored = vec![Vec::new(); data];
     let mut decoder = ReedSolomonDecoder::new(data, parity, len.min(SLICE_BYTES)).ok()?;
     for start in (0..len).step_by(SLICE_BYTES) {
@@ -107,7 +110,8 @@ mod tests {
             Scheme::new(2, 2),
             Scheme::new(1, 2),
         ] {
-            let (pack, all) = (random(1000), Vec::from_iter(0..scheme.width()));
+            let pack = random(1000);
+            let all = Vec::from_iter(0..scheme.width());
             let shards = encode(scheme, pack.clone());
             assert!(shards.concat().starts_with(&pack));
             for mask in 0_u32..1 << scheme.width() {

@@ -231,12 +231,15 @@ impl Compactor {
     /// Queues the live chunks that belong in another tier, or all live chunks if `is_forced`.
     /// Returns their size.
     fn queue_moves(&self, inspection: &Inspection, is_forced: bool, queue: &mut PackQueue) -> u64 {
-        let (region, pack, mut bytes) = (&self.writer.region, &inspection.pack, 0);
+        let region = &self.writer.region;
+        let pack = &inspection.pack;
+        let mut bytes = 0;
         for (id, extent, demand) in inspection.live() {
             let target = demand.target(region.clock.now(), region.objects.lifecycle_day);
             let tier = self.writer.effective_tier(target.unwrap_or(pack.tier));
             if is_forced || tier != pack.tier {
-                let (source, len) = (Some(pack.id), extent.len);
+                let source = Some(pack.id);
+                let len = extent.len;
                 self.writer.push(queue, tier, Queued { id: *id, source, len });
                 bytes += u64::from(len);
             }
@@ -284,8 +287,12 @@ impl Compactor {
 
     /// Returns whether a retired pack is kept because no deletion explains some of its garbage.
     async fn is_quarantined(&self, inspection: &Inspection, scan: &mut Scan) -> Result<bool, RequestError> {
-        let garbage = inspection.chunks.iter().filter(|(_, _, demand)| !is_live(demand));
-        let garbage: Vec<ChunkId> = garbage.map(|(id, ..)| *id).collect();
+        let garbage: Vec<ChunkId> = inspection
+            .chunks
+            .iter()
+            .filter(|(_, _, demand)| !is_live(demand))
+            .map(|(id, ..)| *id)
+            .collect();
         let pack = &inspection.pack;
         let is_held = Orphans::new(&self.writer, None)
             .holds_retired(pack.id, &garbage)
@@ -298,7 +305,8 @@ impl Compactor {
 
     /// Deletes a retired or abandoned pack unless a node depends on it. Returns whether it did.
     async fn delete(&self, pack: &Pack) -> Result<bool, RequestError> {
-        let (region, reader) = (&self.writer.region, &self.writer.reader);
+        let region = &self.writer.region;
+        let reader = &self.writer.reader;
         match Box::pin(check_pack(&Orphans::new(&self.writer, None), pack)).await? {
             Entries::Intact => {}
             Entries::Reindexed => return Ok(false),
@@ -356,7 +364,9 @@ impl Compactor {
                 if region.is_custodian(pack.id) && !region.reachable().contains(&node) => {}
             _ => return Ok(()),
         }
-        let (id, revision, released) = (pack.id, pack.revision, Vec::new());
+        let id = pack.id;
+        let revision = pack.revision;
+        let released = Vec::new();
         region
             .commit(PackChange::Delete {
                 id,
@@ -473,7 +483,8 @@ impl Compactor {
 
     async fn scan(&self, activity: &Activity) -> Result<Next, RequestError> {
         let scan_started = Instant::now();
-        let (writer, region) = (&self.writer, &self.writer.region);
+        let writer = &self.writer;
+        let region = &self.writer.region;
         let reports = region.reports().await;
         let mut scan = Scan {
             layout: region.layout(&reports),
@@ -487,7 +498,8 @@ impl Compactor {
             has_worked: false,
         };
         // A failure for one pack or tier does not end the scan.
-        let (mut after, mut result) = (None, Ok(()));
+        let mut after = None;
+        let mut result = Ok(());
         while let Some(mut packs) = region.next_page(&mut after).await? {
             let started = Instant::now();
             for pack in &packs {
@@ -532,7 +544,8 @@ impl Compactor {
         owners: &BTreeSet<ChunkOwner>,
         progress: &mut Option<ErasureProgress>,
     ) -> Result<Remainder, RequestError> {
-        let (writer, region) = (&self.writer, &self.writer.region);
+        let writer = &self.writer;
+        let region = &self.writer.region;
         let state = match progress {
             Some(state) => state,
             None => progress.insert(self.find_erased(owners).await?),
@@ -592,7 +605,9 @@ impl Compactor {
     }
 
     async fn find_erased(&self, owners: &BTreeSet<ChunkOwner>) -> Result<ErasureProgress, RequestError> {
-        let (region, mut found, mut after) = (&self.writer.region, BTreeSet::new(), None);
+        let region = &self.writer.region;
+        let mut found = BTreeSet::new();
+        let mut after = None;
         let adopted = region.stats.sweeps.report().adopted;
         let mut possibly_listed = None;
         *self.writer.generation.lock().await += 1;
@@ -632,7 +647,8 @@ impl Compactor {
             let sweeps = &self.writer.region.chunks.sweeps;
             for (id, extent, demand) in &inspection.chunks {
                 if !is_live(demand) && !sweeps.is_erased(id.owner()) {
-                    let (source, len) = (Some(pack.id), extent.len);
+                    let source = Some(pack.id);
+                    let len = extent.len;
                     let tier = self.writer.effective_tier(pack.tier);
                     self.writer
                         .push(&mut queue, tier, Queued { id: *id, source, len });

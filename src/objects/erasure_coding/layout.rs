@@ -83,7 +83,8 @@ impl RegionLayout {
     }
 
     fn new(region: &PackRegion, reports: &[(NodeId, Option<StorageReport>)]) -> Self {
-        let (staying, mut outages) = (staying_nodes(region), region.outages.lock());
+        let staying = staying_nodes(region);
+        let mut outages = region.outages.lock();
         let previous = std::mem::take(&mut *outages);
         let empty = StripeLayout {
             coding: region.config.coding,

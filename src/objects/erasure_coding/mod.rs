@@ -64,9 +64,10 @@ const IDLE_THROTTLE: Throttle = Throttle::new(19);
 
 /// Returns the delay after a scan that began at `started`.
 fn next_scan(interval: Duration, started: Instant, has_worked: bool) -> Next {
-    match has_worked {
-        true => Next::Scheduled,
-        false => Next::After(interval.max(IDLE_THROTTLE.delay(started))),
+    if has_worked {
+        Next::Scheduled
+    } else {
+        Next::After(interval.max(IDLE_THROTTLE.delay(started)))
     }
 }
 
@@ -82,7 +83,8 @@ pub fn start(
     let writer = Arc::new(PackWriter::new(Arc::clone(reader), quotas, entropy));
     let packer = packer::Packer(Arc::clone(&writer));
     let compactor = Compactor { writer };
-    let (compacting, repairer) = (compactor.clone(), repairer::Repairer(Arc::clone(reader)));
+    let compacting = compactor.clone();
+    let repairer = repairer::Repairer(Arc::clone(reader));
     supervisor.spawn_worker(Spec::new("packer"), schedule, move || packer.clone());
     supervisor.spawn_worker(Spec::new("compactor"), schedule, move || compacting.clone());
     supervisor.spawn_worker(Spec::new("repairer"), schedule, move || repairer.clone());

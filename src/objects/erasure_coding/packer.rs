@@ -68,13 +68,13 @@ impl Packer {
 
     /// Releases or queues the replicas in one page.
     async fn scan_page(&self, ids: Vec<ChunkId>, scan: &mut Scan) -> Result<(), RequestError> {
-        let (writer, region) = (&self.0, &self.0.region);
-        let (settle_time, now) = (region.options.pack_after, region.clock.now());
+        let writer = &self.0;
+        let region = &self.0.region;
+        let settle_time = region.options.pack_after;
+        let now = region.clock.now();
         let infos = region.chunks.stored().describe(&ids).await.map_err(unavailable)?;
-        let (demands, located) = (
-            region.demands(ids.clone()).await?,
-            writer.reader.locate(&ids).await?,
-        );
+        let demands = region.demands(ids.clone()).await?;
+        let located = writer.reader.locate(&ids).await?;
         let mut garbage = Vec::new();
         let mut covered = BTreeMap::<PackId, (Pack, Vec<ChunkId>)>::new();
         for (((id, info), demand), location) in ids.into_iter().zip(infos).zip(demands).zip(located) {
@@ -103,7 +103,8 @@ impl Packer {
                 .filter(|_| demand.rows > 0)
             {
                 let tier = writer.effective_tier(tier);
-                let (source, len) = (pack.map(|pack| pack.id), info.size.len);
+                let source = pack.map(|pack| pack.id);
+                let len = info.size.len;
                 scan.settled.push((info.age, tier, Queued { id, source, len }));
             }
         }
@@ -153,7 +154,8 @@ impl Packer {
 
     /// Writes the chunks that the scan has collected.
     async fn flush(&self, scan: &mut Scan) {
-        let (writer, settle_time) = (&self.0, self.0.region.options.pack_after);
+        let writer = &self.0;
+        let settle_time = self.0.region.options.pack_after;
         let mut chunks = std::mem::take(&mut scan.settled);
         if chunks.is_empty() {
             return;
@@ -188,7 +190,8 @@ impl Packer {
     }
 
     async fn scan(&self, activity: &Activity) -> Result<bool, RequestError> {
-        let (region, stored) = (&self.0.region, self.0.region.chunks.stored());
+        let region = &self.0.region;
+        let stored = self.0.region.chunks.stored();
         let mut scan = Scan {
             queue: self.0.new_queue().await,
             settled: Vec::new(),
@@ -198,9 +201,12 @@ impl Packer {
             has_worked: false,
             error: None,
         };
-        let (mut after, mut done, total) = (None, 0, stored.usage().chunks);
+        let mut after = None;
+        let mut done = 0;
+        let total = stored.usage().chunks;
         loop {
-            let (started, page) = (Instant::now(), stored.list(after).await.map_err(unavailable)?);
+            let started = Instant::now();
+            let page = stored.list(after).await.map_err(unavailable)?;
             done += page.ids.len() as u64;
             if !page.ids.is_empty() {
                 self.scan_page(page.ids, &mut scan).await?;

@@ -113,9 +113,10 @@ impl PackReader {
     /// has no replicas. Returns `None` on any failure.
     pub async fn read_striped(&self, id: ChunkId) -> Option<Chunk> {
         let (pack, extent) = self.locate(&[id]).await.ok()?.pop()??;
-        match pack.is_active() && pack.stripe.is_some() {
-            true => self.read_cached(id, &pack, extent).await.ok(),
-            false => None,
+        if pack.is_active() && pack.stripe.is_some() {
+            self.read_cached(id, &pack, extent).await.ok()
+        } else {
+            None
         }
     }
 
@@ -231,7 +232,8 @@ impl PackReader {
         wanted: &[usize],
         range: Range<u32>,
     ) -> Result<Vec<Bytes>, RequestError> {
-        let (scheme, reachable) = (stripe.scheme, self.region.reachable());
+        let scheme = stripe.scheme;
+        let reachable = self.region.reachable();
         let mut sources: Vec<usize> = (0..stripe.shards.len()).collect();
         sources.retain(|index| reachable.contains(&stripe.shards[*index].node));
         sources.sort_by_key(|index| wanted.contains(index));
@@ -248,7 +250,8 @@ impl PackReader {
                 Err(_) => reads.extend(sources.next().map(read)),
             }
         }
-        let (count, wanted) = (shards.iter().flatten().count(), wanted.to_vec());
+        let count = shards.iter().flatten().count();
+        let wanted = wanted.to_vec();
         let decoded = self
             .region
             .database
@@ -299,7 +302,8 @@ impl PackReader {
     ) -> Result<T, ColdError> {
         let timed_out =
             |limit: Duration| ColdError::Unavailable(format!("no response within {} s", limit.as_secs()));
-        let (mut request, slow) = (pin!(request), limit / 4);
+        let mut request = pin!(request);
+        let slow = limit / 4;
         let result = if let Ok(result) = timeout(slow, &mut request).await {
             result
         } else {
@@ -344,10 +348,8 @@ impl PackReader {
         &self,
         shards: &[Shard],
     ) -> impl Stream<Item = BTreeMap<ShardId, ShardState>> + Unpin + use<'_> {
-        let (reachable, mut by_node) = (
-            self.region.reachable(),
-            BTreeMap::<NodeId, BTreeSet<ShardId>>::new(),
-        );
+        let reachable = self.region.reachable();
+        let mut by_node = BTreeMap::<NodeId, BTreeSet<ShardId>>::new();
         for shard in shards.iter().filter(|shard| reachable.contains(&shard.node)) {
             by_node.entry(shard.node).or_default().insert(shard.id);
         }
@@ -406,8 +408,12 @@ impl PackReader {
             states.extend(response);
             uncertain.retain(|location| !is_readable(&states, location));
         }
-        let cold = located.iter().flatten().filter(|(pack, _)| pack.stripe.is_none());
-        let cold: BTreeSet<PackId> = cold.map(|(pack, _)| pack.id).collect();
+        let cold: BTreeSet<PackId> = located
+            .iter()
+            .flatten()
+            .filter(|(pack, _)| pack.stripe.is_none())
+            .map(|(pack, _)| pack.id)
+            .collect();
         let checks = cold
             .into_iter()
             .map(|id| async move { self.is_in_cold_store(id).await.map(|exists| (id, exists)) });

@@ -607,9 +607,10 @@ impl PackRegion {
             .unwrap_or_else(|| reachable.clone())
             .into_iter()
             .map(|node| async move {
-                match reachable.contains(&node) {
-                    true => (node, self.call(node, PackRequest::Report).await.ok()),
-                    false => (node, None),
+                if reachable.contains(&node) {
+                    (node, self.call(node, PackRequest::Report).await.ok())
+                } else {
+                    (node, None)
                 }
             });
         join_all(calls).await

@@ -79,9 +79,12 @@ pub struct Repairer(pub Arc<PackReader>);
 impl Repairer {
     /// Probes all stripes. Returns those that need a change, starting with the most endangered.
     async fn scan(&self) -> Result<Vec<PackId>, RequestError> {
-        let (region, layout) = (&self.0.region, RegionLayout::load(&self.0.region).await);
-        let (mut queue, mut by_redundancy, mut degraded, mut after) =
-            (BTreeSet::new(), BTreeMap::new(), 0, None);
+        let region = &self.0.region;
+        let layout = RegionLayout::load(&self.0.region).await;
+        let mut queue = BTreeSet::new();
+        let mut by_redundancy = BTreeMap::new();
+        let mut degraded = 0;
+        let mut after = None;
         while let Some(mut packs) = region.next_page(&mut after).await? {
             packs.retain(|pack| (pack.is_active() || pack.is_lost()) && region.is_custodian(pack.id));
             let states = self
@@ -114,7 +117,8 @@ impl Repairer {
 
     /// Checks a pack again, and applies the change that it needs. Returns whether it changed.
     async fn repair(&self, id: PackId) -> Result<bool, RequestError> {
-        let (region, started) = (&self.0.region, Instant::now());
+        let region = &self.0.region;
+        let started = Instant::now();
         let pack = region.catalog(move |catalog| catalog.pack(id)).await?;
         let Some(pack) = pack.filter(|pack| pack.is_active() || pack.is_lost()) else {
             return Ok(false);
@@ -184,7 +188,9 @@ impl Repairer {
         if !region.commit(PackChange::Put(claim.clone(), Vec::new())).await? {
             return Ok(false);
         }
-        let (mut repaired, mut old, mut new) = (stripe.clone(), Vec::new(), Vec::<Shard>::new());
+        let mut repaired = stripe.clone();
+        let mut old = Vec::new();
+        let mut new = Vec::<Shard>::new();
         for &(index, node) in plan {
             let shard = &mut repaired.shards[index];
             old.push(*shard);
@@ -212,17 +218,21 @@ impl Worker for Repairer {
     }
 
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        let (region, started) = (&self.0.region, Instant::now());
+        let region = &self.0.region;
+        let started = Instant::now();
         if !region.should_scan_catalog() {
             return Ok(Next::Scheduled);
         }
         let queue = Box::pin(self.scan()).await.map_err(external)?;
-        let (scan_pause, total) = (SCAN_THROTTLE.delay(started), queue.len() as u64);
+        let scan_pause = SCAN_THROTTLE.delay(started);
+        let total = queue.len() as u64;
         let this = &*self;
         let mut repairs = stream::iter(queue)
             .map(|id| Box::pin(this.repair(id)))
             .buffer_unordered(REPAIRS_MAX);
-        let (mut done, mut has_changed, mut result) = (0, false, Ok(()));
+        let mut done = 0;
+        let mut has_changed = false;
+        let mut result = Ok(());
         while let Some(repaired) = repairs.next().await {
             done += 1;
             activity.set_progress(done, Some(total));
@@ -231,9 +241,10 @@ impl Worker for Repairer {
         }
         result.map_err(external)?;
         // After changes, the next scan updates the statistics and finds any remaining work.
-        Ok(Next::After(match has_changed {
-            true => scan_pause.max(region.options.pack_interval / 10),
-            false => scan_pause.max(region.options.pack_interval),
+        Ok(Next::After(if has_changed {
+            scan_pause.max(region.options.pack_interval / 10)
+        } else {
+            scan_pause.max(region.options.pack_interval)
         }))
     }
 }

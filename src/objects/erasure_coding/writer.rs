@@ -116,16 +116,18 @@ impl PackWriter {
             .cold
             .as_ref()
             .is_some_and(|cold| cold.is_draining);
-        match self.reader.cold.is_none() || is_draining {
-            true => tier.min(Tier::Warm),
-            false => tier,
+        if self.reader.cold.is_none() || is_draining {
+            tier.min(Tier::Warm)
+        } else {
+            tier
         }
     }
 
     /// Empties a queue, and returns whether a pack was written. A tier that fails does not block
     /// the other tiers.
     pub async fn flush(&self, queue: &mut PackQueue) -> Result<bool, RequestError> {
-        let (mut has_written, mut result) = (false, Ok(()));
+        let mut has_written = false;
+        let mut result = Ok(());
         for ((tier, _), batch) in std::mem::take(&mut queue.batches) {
             match Box::pin(self.write_batch(tier, &batch, queue.generation)).await {
                 Ok(written) => has_written |= written,
@@ -147,7 +149,8 @@ impl PackWriter {
             if *current != generation {
                 break;
             }
-            let (started, id) = (Instant::now(), PackId(self.entropy.next_u64()));
+            let started = Instant::now();
+            let id = PackId(self.entropy.next_u64());
             let placement = self.place(tier, id).await?;
             let scheme = placement.as_ref().map(|(scheme, _)| *scheme);
             let count = fitting(batch.iter().map(|chunk| chunk.len as usize), scheme);
@@ -217,7 +220,8 @@ impl PackWriter {
                 reads.push(self.read_chunk(chunk.id, location));
             }
         }
-        let (mut reads, mut chunks) = (stream::iter(reads).buffered(READS_MAX), Vec::new());
+        let mut reads = stream::iter(reads).buffered(READS_MAX);
+        let mut chunks = Vec::new();
         while let Some(read) = reads.next().await {
             match read {
                 Ok(chunk) => chunks.extend(chunk),
@@ -294,11 +298,14 @@ impl PackWriter {
         holders: Vec<NodeId>,
         chunks: Vec<Chunk>,
     ) -> Result<(Option<Stripe>, PackContents), RequestError> {
-        let (level, id, revision) = (self.region.options.compression_level, pack.id, pack.revision);
+        let level = self.region.options.compression_level;
+        let id = pack.id;
+        let revision = pack.revision;
         let encode = move || {
             let size: usize = chunks.iter().map(|chunk| chunk.bytes().len()).sum();
             let padding = usize::from(scheme.data) * limits::SHARD_ALIGNMENT_BYTES as usize;
-            let (mut bytes, mut contents) = (Vec::with_capacity(size + padding), PackContents::new());
+            let mut bytes = Vec::with_capacity(size + padding);
+            let mut contents = PackContents::new();
             for chunk in chunks {
                 let stored = compress(chunk.bytes(), level);
                 let [offset, stored_len, len] =
@@ -372,7 +379,9 @@ impl PackWriter {
             return Err(unavailable(ColdError::Corrupt(path)));
         }
         let extents = chunks.iter().zip(ranges).map(|(chunk, range)| {
-            let (offset, stored_len, len) = (range.start, range.len() as u32, chunk.bytes().len() as u32);
+            let offset = range.start;
+            let stored_len = range.len() as u32;
+            let len = chunk.bytes().len() as u32;
             (
                 chunk.id(),
                 Extent {

@@ -195,10 +195,9 @@ impl Prober {
         let peers = &self.replicator.peers;
         let mut requests: BTreeMap<(RegionId, NodeId), (ChunkSource, Vec<ChunkId>)> = BTreeMap::new();
         for (partition, pieces) in by_partition {
-            let leaders = peers
+            let mut leaders: Vec<_> = peers
                 .links()
-                .filter(|link| peers.is_responsive(link) && link.leads().contains(partition));
-            let mut leaders: Vec<_> = leaders
+                .filter(|link| peers.is_responsive(link) && link.leads().contains(partition))
                 .filter_map(|link| Some((link, link.outbound()?)))
                 .collect();
             leaders.sort_by_cached_key(|(_, connection)| connection.round_trip());

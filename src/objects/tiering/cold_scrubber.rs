@@ -54,8 +54,11 @@ fn resume(stored: Option<&[u8]>, previous_run: WallTime, period: Duration) -> (P
 impl ColdScrubber {
     pub fn new(reader: Arc<PackReader>) -> Self {
         let region = &reader.region;
-        let stored = region.database.store.get(Family::Meta, &meta::cold_scrub());
-        let stored = stored.unwrap_or_default();
+        let stored = region
+            .database
+            .store
+            .get(Family::Meta, &meta::cold_scrub())
+            .unwrap_or_default();
         let previous_run = region.clock.now().minus(region.options.scrub_interval);
         let (cursor, covered_at) = resume(stored.as_deref(), previous_run, region.options.cold_scrub_period);
         Self {

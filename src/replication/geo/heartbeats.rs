@@ -145,8 +145,7 @@ impl HeartbeatReceiver {
         peer.link
             .record_clock_sample(heartbeat.sent_at, self.clock.tick());
         let vectors = std::mem::take(&mut heartbeat.vectors);
-        let partitions = vectors.iter().map(|(partition, _)| *partition);
-        let partitions = partitions.chain(
+        let partitions = vectors.iter().map(|(partition, _)| *partition).chain(
             heartbeat
                 .leads
                 .iter()
@@ -181,8 +180,11 @@ impl HeartbeatReceiver {
         reported.vectors.extend(vectors);
         if has_leads {
             let empty = VersionVector::new();
-            let led = self.partitions.ids().filter(|id| leads.contains(*id));
-            let led = led.map(|partition| (partition, reported.vectors.get(&partition).unwrap_or(&empty)));
+            let led = self
+                .partitions
+                .ids()
+                .filter(|id| leads.contains(*id))
+                .map(|partition| (partition, reported.vectors.get(&partition).unwrap_or(&empty)));
             peer.region.on_leader_vectors(led);
         }
         peer.link.set_last_ping(Some(heartbeat.ping));
@@ -207,7 +209,8 @@ impl HeartbeatReceiver {
     ) -> Result<(), DecodeError> {
         let partitions = sums.iter().map(|(partition, _)| *partition);
         check_partitions_exist("digests", partitions, self.identity.partitions)?;
-        let (groups, leads) = (&self.groups, peer.link.leads());
+        let groups = &self.groups;
+        let leads = peer.link.leads();
         for (partition, remote) in sums {
             // Followers are compared with their leader within each region.
             if !groups.leads(*partition) || !leads.contains(*partition) {
@@ -222,7 +225,8 @@ impl HeartbeatReceiver {
             let Some(local) = local else { continue };
             let is_equal = local == *remote;
             if peer.link.record_comparison(*partition, is_equal) && !is_equal {
-                let (region, node) = (self.identity.region, peer.link.peer());
+                let region = self.identity.region;
+                let node = peer.link.peer();
                 tracing::error!(local = %region, peer = %node.region, node = %node.node, %partition, "data has diverged: partition digests differ at equal version vectors; \
                      comparing the rows");
             }
@@ -308,7 +312,8 @@ impl HeartbeatReceiver {
                     }))
         };
         let is_quarantined = holder.is_quarantined(now);
-        let (mut totals, mut led) = (PeerChangeTotals::default(), Vec::new());
+        let mut totals = PeerChangeTotals::default();
+        let mut led = Vec::new();
         for (partition, vector) in &reported.vectors {
             let Some(term) = leading::term(&self.groups, *partition) else {
                 reported.stalls.clear(*partition);
@@ -321,10 +326,10 @@ impl HeartbeatReceiver {
         }
         reported.stalls.update(totals, now);
         for (partition, vector, term, applied) in led {
-            let peer_dots = vector
+            let peer_dots: Vec<Dot> = vector
                 .iter()
-                .filter(|dot| dot.replica.region == peer && !applied.covers(dot));
-            let peer_dots: Vec<Dot> = peer_dots.collect();
+                .filter(|dot| dot.replica.region == peer && !applied.covers(dot))
+                .collect();
             let is_stuck = reported.stalls.is_stuck(*partition, &peer_dots, &applied, now) && !is_quarantined;
             let missing = vector
                 .iter()

@@ -112,7 +112,8 @@ async fn single_node_closed_timestamp_covers_all_partitions() {
 #[tokio::test]
 async fn closed_timestamp_waits_for_senders_vector() {
     let node = TestNode::start(1, &[("eu", 2)]).await;
-    let (mut first, mut second) = (ReportedState::default(), ReportedState::default());
+    let mut first = ReportedState::default();
+    let mut second = ReportedState::default();
     let led = || Some(leads(&[(P, 3)]));
     deliver(
         &node,
@@ -179,7 +180,8 @@ async fn shippers_are_notified_only_when_peer_leadership_changes() {
         }
         counts
     };
-    let (mut eu, mut ap) = (ReportedState::default(), ReportedState::default());
+    let mut eu = ReportedState::default();
+    let mut ap = ReportedState::default();
     deliver(
         &node,
         "eu-1",
@@ -303,7 +305,8 @@ async fn digests_are_compared_at_equal_vectors_only() {
             view.digest_root = DigestSum(7);
         });
     }
-    let (peer, mut reported) = (node.peer("eu-1"), ReportedState::default());
+    let peer = node.peer("eu-1");
+    let mut reported = ReportedState::default();
     peer.link.set_leads(Arc::new(leads(&[(P, 1), (Q, 1)])));
     let differing = || node.handles.peers[0].differing_partitions();
     let receive = |reported: &ReportedState, sum| {

@@ -60,7 +60,8 @@ impl CommitReceiver {
         stream: Stream,
     ) -> Result<(), ConnectionError> {
         let peer = link.peer();
-        let (clock, tracer) = (Arc::clone(&self.clock), Arc::clone(&self.tracer));
+        let clock = Arc::clone(&self.clock);
+        let tracer = Arc::clone(&self.tracer);
         let receipts = Arc::new(LaneReceipts::new(self.region, clock, tracer, link));
         let Stream {
             mut sender,
@@ -191,7 +192,8 @@ impl CommitReceiver {
         let is_hub = self.peers.routing.layout.is_hub(peer.region);
         let may_ship = |origin| origin == peer.region || (is_hub && origin != self.region);
         let first = origins.position(|origin| !may_ship(origin.region))?;
-        let (region, origin) = (peer.region, commits[first].commit.origin);
+        let region = peer.region;
+        let origin = commits[first].commit.origin;
         commits.truncate(first);
         let detail = format!("{region} sent unsolicited changes from {origin}");
         self.violations.record(Violation::ForeignChanges, &peer, &detail);

@@ -110,7 +110,8 @@ impl LaneReceipts {
     }
 
     fn record_rejection(&self, partition: PartitionId, reason: RewindReason, detail: &str) {
-        let (link, local) = (&self.link, self.local);
+        let link = &self.link;
+        let local = self.local;
         let PeerNode { region: peer, node } = link.peer();
         let now = self.clock.tick();
         match reason {

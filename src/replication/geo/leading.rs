@@ -112,7 +112,8 @@ pub(super) fn leader_claims(
     wanted: Hlc,
 ) -> LeaderClaims {
     let closed = groups.closed_timestamp(wanted);
-    let (through, mut except) = (closed.through, closed.except);
+    let through = closed.through;
+    let mut except = closed.except;
     if groups.is_single_node() {
         // Without a claim, secondaries and proxies send their writes to another region.
         let leads = if groups.is_disk_stalled() {

@@ -56,7 +56,8 @@ impl LinkManager {
     }
 
     async fn maintain_routes(&self) {
-        let (peers, local) = (&self.shared.peers, self.shared.identity.region);
+        let peers = &self.shared.peers;
+        let local = self.shared.identity.region;
         loop {
             if peers
                 .routing

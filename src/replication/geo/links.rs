@@ -91,8 +91,10 @@ impl PeerService for LinkService {
         if link.is_paused() {
             return Err(ConnectionError::Paused(self.region));
         }
-        let handle = self.shippers.get(&link.peer());
-        let handle = handle.ok_or(ConnectionError::RegionsChanged)?;
+        let handle = self
+            .shippers
+            .get(&link.peer())
+            .ok_or(ConnectionError::RegionsChanged)?;
         shipper::run_streams(&handle, control, lanes).await
     }
 

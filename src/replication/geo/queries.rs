@@ -82,7 +82,8 @@ impl QueryServer {
                     last_seq,
                 };
                 if let Err(error) = self.serve_fetch(&mut stream, &span).await {
-                    let (local, error) = (self.identity.region, error_chain(&error));
+                    let local = self.identity.region;
+                    let error = error_chain(&error);
                     tracing::warn!(%local, peer = %from.region, %error, "failed to serve a request for missing commits");
                 }
             }
@@ -112,7 +113,8 @@ impl QueryServer {
         let mut window = self.rows.open_window();
         let mut next = span.first_seq;
         while next <= span.last_seq {
-            let (store, span) = (Arc::clone(&self.database.store), *span);
+            let store = Arc::clone(&self.database.store);
+            let span = *span;
             // Offload the work, since reading may block and compressing a large batch is slow.
             let read = move || -> Result<Option<(BatchEncoder, Bytes, Seq)>, ReadError> {
                 let commits = read_batch(store.as_ref(), span, next)?;
@@ -154,7 +156,9 @@ fn read_batch(store: &dyn Store, span: FetchSpan, next: Seq) -> Result<Vec<(Byte
         replica: span.replica,
         seq: next,
     };
-    let (mut found, mut bytes, mut expected_seq) = (Vec::new(), 0, next);
+    let mut found = Vec::new();
+    let mut bytes = 0;
+    let mut expected_seq = next;
     commits_from(store, span.partition, first, |entry| {
         // Stop at a gap, because the requester cannot apply anything after it.
         if entry.header.first_seq != expected_seq {

@@ -152,9 +152,10 @@ impl Resyncer {
         should_poll_fast |= !self.replica_id.is_confirmed();
         // After this long, the delay is due to an offline peer, so fast polling does not help.
         should_poll_fast &= self.clock.tick().millis_since(state.started) < FAST_POLL_WINDOW_MS;
-        match should_poll_fast {
-            true => Next::After(FAST_POLL_INTERVAL),
-            false => Next::Scheduled,
+        if should_poll_fast {
+            Next::After(FAST_POLL_INTERVAL)
+        } else {
+            Next::Scheduled
         }
     }
 
@@ -227,7 +228,8 @@ impl Resyncer {
 
     /// Publishes the numbers of empty and lagging partitions.
     fn publish_progress(&self, empty: usize, behind: usize) {
-        let (count, now) = (self.identity.partitions.get(), self.clock.tick());
+        let count = self.identity.partitions.get();
+        let now = self.clock.tick();
         self.resync_progress
             .lock()
             .update(empty + behind, usize::from(count), empty > 0, now);
@@ -241,9 +243,12 @@ impl Resyncer {
         due: Vec<(PartitionId, Option<VersionVector>)>,
         survey: &PeerSurvey,
     ) -> ResyncPlan {
-        let (mut plan, mut waits_for) = (ResyncPlan::default(), Vec::new());
-        let (mut empty_count, mut lagging_count) = (0, 0);
-        let (now, region) = (self.clock.tick(), self.identity.region);
+        let mut plan = ResyncPlan::default();
+        let mut waits_for = Vec::new();
+        let mut empty_count = 0;
+        let mut lagging_count = 0;
+        let now = self.clock.tick();
+        let region = self.identity.region;
         // Give links time to connect, so that a running region with data overrides the operator's
         // declaration.
         let may_start_empty = self.start_empty
@@ -327,9 +332,10 @@ impl Resyncer {
         let ResyncPlan { sources, empty } = self.plan(state, due, survey);
         // The leader resyncs a partition on behalf of all its replicas.
         let is_led_locally = |partition: &PartitionId| self.groups.leads_group(*partition);
-        let initializations = empty.iter().filter(|partition| is_led_locally(partition));
-        let initializations =
-            initializations.map(|partition| self.importer.apply_step(*partition, ResyncStep::StartEmpty));
+        let initializations = empty
+            .iter()
+            .filter(|partition| is_led_locally(partition))
+            .map(|partition| self.importer.apply_step(*partition, ResyncStep::StartEmpty));
         let result = join_all(initializations)
             .await
             .into_iter()
@@ -349,7 +355,9 @@ impl Resyncer {
                 (partition, source, result)
             })
             .collect();
-        let (mut done, total, mut failed) = (0, transfers.len() as u64, Vec::new());
+        let mut done = 0;
+        let total = transfers.len() as u64;
+        let mut failed = Vec::new();
         activity.set_progress(done, Some(total));
         let mut transfers = stream::iter(transfers).buffer_unordered(self.transfers_max());
         while let Some((partition, source, result)) = transfers.next().await {
@@ -368,7 +376,8 @@ impl Resyncer {
             // The next attempt cannot reuse the staged rows, and low disk space may have caused
             // this failure.
             let _ = self.importer.apply_step(partition, ResyncStep::Discard).await;
-            let (at, previous) = (self.clock.tick(), state.failures.get(&partition));
+            let at = self.clock.tick();
+            let previous = state.failures.get(&partition);
             let retries = previous.map_or(0, |failure| failure.retries + 1);
             state
                 .failures

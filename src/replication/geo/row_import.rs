@@ -94,7 +94,8 @@ impl RowImporter {
         merges: &Semaphore,
     ) -> Result<u64, ResyncError> {
         let mut rows = self.fetcher.request_all(connection, partition).await?;
-        let (mut number, mut next) = (0, rows.next().await?);
+        let mut number = 0;
+        let mut next = rows.next().await?;
         while let Some(chunk) = next {
             self.resync_progress.lock().bytes += chunk.len() as u64;
             // Receive the next chunk while this chunk is written.

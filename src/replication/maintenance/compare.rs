@@ -155,7 +155,8 @@ impl Comparer {
         let mut conclusive: BTreeSet<Id> = found.keys().copied().collect();
         let leaves: BTreeSet<LeafId> = found.into_values().flatten().collect();
         let leaves: Vec<LeafId> = leaves.into_iter().collect();
-        let (mut undecided_rows, mut differing) = (0, BTreeSet::new());
+        let mut undecided_rows = 0;
+        let mut differing = BTreeSet::new();
         for leaves in leaves.chunks(limits::COMPARED_LEAVES_MAX) {
             let leaves: BTreeSet<LeafId> = leaves.iter().copied().collect();
             let found = self.compare_rows(partition, replicas, leaves).await?;
@@ -202,7 +203,9 @@ impl Comparer {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    let (local, peer, error) = (replicas.local, other.id, error_chain(&error));
+                    let local = replicas.local;
+                    let peer = other.id;
+                    let error = error_chain(&error);
                     tracing::info!(%local, %partition, %peer, %error, "failed to fetch the peer's digest for comparison");
                 }
             }
@@ -217,7 +220,8 @@ impl Comparer {
         replicas: &ReplicaSet<Id>,
         leaves: BTreeSet<LeafId>,
     ) -> Result<Reconciliation<Id>, ScanError> {
-        let (local, trusted) = (replicas.local, replicas.trusted);
+        let local = replicas.local;
+        let trusted = replicas.trusted;
         let count = replicas.expected.len() + 1;
         let generation = self.groups.replica_generation(partition);
         let wanted = leaves.clone();
@@ -236,7 +240,8 @@ impl Comparer {
             {
                 Ok((vector, rows)) => responses.push((other.id, vector, rows)),
                 Err(error) => {
-                    let (peer, error) = (other.id, error_chain(&error));
+                    let peer = other.id;
+                    let error = error_chain(&error);
                     tracing::info!(%local, %partition, %peer, %error, "failed to fetch the peer's rows for comparison");
                 }
             }
@@ -288,17 +293,20 @@ impl Comparer {
             found.undecided.extend(too_large.map(|repair| repair.key));
         }
         if let Some(example) = found.undecided.first() {
-            let (rows, example) = (found.undecided.len(), describe_row_key(example));
-            let remedy = match Id::IS_REGION {
-                true => "run `atoll repair --from REGION` to adopt one region's rows",
-                false => "start the nodes that are down, or replace the faulty node",
+            let rows = found.undecided.len();
+            let example = describe_row_key(example);
+            let remedy = if Id::IS_REGION {
+                "run `atoll repair --from REGION` to adopt one region's rows"
+            } else {
+                "start the nodes that are down, or replace the faulty node"
             };
             tracing::error!(%local, %partition, rows, %example, "data has diverged: replicas with the same changes have different rows, and no \
                  majority agrees; {remedy}");
         }
         let mut replaced = 0;
         if let Some(example) = found.repairs.first() {
-            let (rows, example) = (found.repairs.len(), describe_row_key(&example.key));
+            let rows = found.repairs.len();
+            let example = describe_row_key(&example.key);
             tracing::error!(%local, %partition, rows, %example, "data had diverged: replacing local rows with the majority's; the previous \
                  values are in the conflict log");
             let unwritten = self.adopt::<Id>(partition, &found.repairs, read_vector).await;
@@ -339,9 +347,10 @@ impl Comparer {
             });
             // Always include at least one row.
             let (batch, remaining) = rest.split_at(fits.count().max(1));
-            let adopt = match Id::IS_REGION {
-                true => Maintenance::Adopt(batch.to_vec(), read_vector.clone()),
-                false => Maintenance::AdoptLocally(batch.to_vec(), read_vector.clone()),
+            let adopt = if Id::IS_REGION {
+                Maintenance::Adopt(batch.to_vec(), read_vector.clone())
+            } else {
+                Maintenance::AdoptLocally(batch.to_vec(), read_vector.clone())
             };
             if let Err(reason) = run_maintenance(&self.handles, partition, adopt).await {
                 let region = self.region;

@@ -79,7 +79,8 @@ impl ConflictLogTrimmer {
 
     /// Trims the conflict log if it has new entries and enough time has passed since the last scan.
     pub(super) async fn trim_if_due(&mut self) -> Result<(), Failure> {
-        let (partitions, started) = (&self.partitions, Instant::now());
+        let partitions = &self.partitions;
+        let started = Instant::now();
         let counts = partitions
             .ids()
             .map(|id| partitions.read(id, |view| view.losing_versions_written));
@@ -150,9 +151,10 @@ fn older_than(store: &dyn Store, cutoff: WallTime) -> Result<Vec<Vec<u8>>, Store
     let mut keys = Vec::new();
     store.scan(Family::ConflictLog, &[], &end.encode(), &mut |key, _| {
         keys.push(key.to_vec());
-        match keys.len() < EXPIRATIONS_PER_PASS_MAX {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        if keys.len() < EXPIRATIONS_PER_PASS_MAX {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
     })?;
     Ok(keys)
@@ -268,7 +270,8 @@ mod tests {
 
     #[test]
     fn a_full_log_evicts_the_oldest_entries_of_the_largest_tenant() {
-        let (store, mut set) = (MemoryStore::new(), WriteSet::new());
+        let store = MemoryStore::new();
+        let mut set = WriteSet::new();
         let names = [
             "quiet/aa", "shop", "noisy/aa", "noisy/bb", "noisy/cc", "noisy/dd", "quiet/aa",
         ];

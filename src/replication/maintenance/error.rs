@@ -33,9 +33,10 @@ impl ScanError {
     /// Other store errors, such as a full disk, are transient or reported separately.
     pub(super) fn into_failure(self, action: impl Display) -> Failure {
         let message = format!("failed to {action}: {}", error_chain(&self));
-        match self.is_corruption() || matches!(self, Self::Interrupted(_)) {
-            true => message.into(),
-            false => external(message),
+        if self.is_corruption() || matches!(self, Self::Interrupted(_)) {
+            message.into()
+        } else {
+            external(message)
         }
     }
 }

@@ -69,7 +69,8 @@ impl Holds {
         view: &PartitionView,
         total_bytes: u64,
     ) -> Result<Vec<ConsumerHold>, ReadError> {
-        let (erasures, limit) = (&self.counters.erasures, self.options.consumer_retention_bytes);
+        let erasures = &self.counters.erasures;
+        let limit = self.options.consumer_retention_bytes;
         let hold = |from, limit| ConsumerHold::new(from, (view.log_bytes, total_bytes), limit, self.count);
         let younger_than = |age: Duration| {
             let age = age.min(self.options.feed_retention);

@@ -101,7 +101,8 @@ impl Purger {
     /// A purge cannot be undone, so the clock of another region must confirm the time. Otherwise a
     /// partitioned region with a fast clock would destroy values that have not expired.
     fn expired_through(&self) -> WallTime {
-        let (tick, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
+        let tick = self.clock.tick();
+        let timeout_ms = self.peers.timeout_ms();
         let now = self.clock.passed_time();
         let offsets = self
             .peers
@@ -248,9 +249,10 @@ fn unconfirmed_time(now: WallTime, last_known: WallTime, uptime: Duration) -> Wa
         WallTime::from_micros(time.as_micros().saturating_add(micros))
     };
     let earliest = after(last_known, uptime);
-    match uptime >= CONFIRMATION_WAIT && now <= after(earliest, UNCONFIRMED_GAP_MAX) {
-        true => now,
-        false => earliest.min(now),
+    if uptime >= CONFIRMATION_WAIT && now <= after(earliest, UNCONFIRMED_GAP_MAX) {
+        now
+    } else {
+        earliest.min(now)
     }
 }
 

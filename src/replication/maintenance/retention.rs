@@ -55,7 +55,8 @@ pub struct RetentionPlanner {
 
 impl RetentionPlanner {
     pub fn start(self, conflict_log: ConflictLogTrimmer, allowances: LogAllowances, supervisor: &Supervisor) {
-        let (retention, truncated) = (Arc::new(self), Arc::default());
+        let retention = Arc::new(self);
+        let truncated = Arc::default();
         let schedule = Schedule::every(INTERVAL).fixed_rate();
         supervisor.spawn_worker(Spec::new("retention"), schedule, move || RetentionWorker {
             retention: Arc::clone(&retention),
@@ -71,7 +72,8 @@ impl RetentionPlanner {
 
     /// Finds a batch of expired idempotency records, which the partition purges when it is idle.
     fn plan_purge(&self, partition: PartitionId) -> Plan {
-        let (store, now) = (self.database.store.as_ref(), self.clock.passed_time());
+        let store = self.database.store.as_ref();
+        let now = self.clock.passed_time();
         let expired = expired_outcomes(store, partition, now, self.idempotency_retention)?;
         Ok((!expired.is_empty()).then_some(Maintenance::PurgeOutcomes(expired)))
     }
@@ -244,7 +246,8 @@ impl RetentionWorker {
     /// obtained the changes elsewhere. The log shipper alone would not detect the gap until it
     /// tried to read the unsent entries.
     fn flag_log_gaps(&self) {
-        let (peers, mut truncated) = (&self.retention.peers, self.truncated.lock());
+        let peers = &self.retention.peers;
+        let mut truncated = self.truncated.lock();
         for peer in peers.iter() {
             let is_acknowledged = |(partition, vector): (&PartitionId, &VersionVector)| {
                 peer.watermark(*partition).covers_all(vector)
@@ -260,10 +263,8 @@ impl RetentionWorker {
     /// Emits one message when the partition logs exceed their size limit, and another when they
     /// drop back within the limit.
     fn log_limit_transition(&mut self) {
-        let (bytes, limit) = (
-            self.retention.partitions.log_bytes(),
-            self.retention.log_retention_bytes,
-        );
+        let bytes = self.retention.partitions.log_bytes();
+        let limit = self.retention.log_retention_bytes;
         let is_over = bytes > limit;
         if is_over != self.was_over_limit {
             let region = self.retention.identity.region;

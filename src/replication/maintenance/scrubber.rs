@@ -105,8 +105,7 @@ impl Scrubber {
 
     /// Returns the partitions that are suspect or differ from another replica.
     fn differing(&self) -> BTreeSet<PartitionId> {
-        let links = self.peers.links();
-        let links = links.filter(|link| link.outbound().is_some());
+        let links = self.peers.links().filter(|link| link.outbound().is_some());
         let mut differing: BTreeSet<PartitionId> = links.flat_map(|link| link.differing()).collect();
         differing.extend(&self.scrub.progress().suspect);
         differing.extend(self.partitions.differing_from_leaders());
@@ -123,7 +122,8 @@ struct ScrubWorker {
 impl ScrubWorker {
     async fn rescrub_differing(&mut self, activity: &Activity) {
         let scrubber = &self.scrubber;
-        let (differing, now) = (scrubber.differing(), scrubber.clock.tick());
+        let differing = scrubber.differing();
+        let now = scrubber.clock.tick();
         // Keep the backoff for a full round, because a divergence that recurs within it was not
         // resolved.
         let is_recent = |last: &ComparisonBackoff| now < last.at.plus(scrubber.interval);
@@ -148,7 +148,8 @@ impl ScrubWorker {
 impl Worker for ScrubWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         self.rescrub_differing(activity).await;
-        let (scrubber, count) = (&self.scrubber, self.scrubber.partition_count.get());
+        let scrubber = &self.scrubber;
+        let count = self.scrubber.partition_count.get();
         loop {
             let partition = self.cursor.lock().next;
             activity.set_progress(partition.0.into(), Some(count.into()));

@@ -35,7 +35,8 @@ pub struct SearchIndexer {
 
 impl SearchIndexer {
     pub fn start(self, supervisor: &Supervisor) {
-        let (spec, schedule) = (Spec::new("search-index"), Schedule::every(POLL_INTERVAL));
+        let spec = Spec::new("search-index");
+        let schedule = Schedule::every(POLL_INTERVAL);
         supervisor.spawn_periodic(spec, schedule, Arc::new(self), Self::run);
     }
 
@@ -45,7 +46,8 @@ impl SearchIndexer {
         groups: &GroupTable,
         partitions: &PartitionTable,
     ) -> BTreeSet<(Namespace, PartitionId)> {
-        let (enabled, mut pending) = (namespaces.indexed_buckets(), BTreeSet::new());
+        let enabled = namespaces.indexed_buckets();
+        let mut pending = BTreeSet::new();
         for partition in partitions.ids().filter(|partition| groups.holds(*partition)) {
             let indexes = partitions.read(partition, |view| view.search_indexes.clone());
             for bucket in indexes.iter().map(|(bucket, _)| bucket).chain(&enabled) {
@@ -112,7 +114,8 @@ impl SearchIndexer {
             {
                 return Ok(());
             }
-            let (started, bucket) = (Instant::now(), bucket.clone());
+            let started = Instant::now();
+            let bucket = bucket.clone();
             run_maintenance(
                 &self.handles,
                 partition,

@@ -129,8 +129,12 @@ impl Verifier {
         let (scrub, local_rows) = self.database.blocking.run(read).await?;
         let local_rows = Arc::new(local_rows?);
         let counters = counters_in(&local_rows);
-        let nodes = self.replicas.nodes(partition).others.into_iter();
-        let nodes = nodes.map(|node| node.connection);
+        let nodes = self
+            .replicas
+            .nodes(partition)
+            .others
+            .into_iter()
+            .map(|node| node.connection);
         let regions = self.replicas.regions(partition).others.into_iter();
         for connection in nodes
             .chain(regions.map(|region| region.connection))

@@ -208,7 +208,8 @@ mod tests {
     #[test]
     fn queued_notifications_coalesce_per_group() {
         let queue = CommitIndexQueue::default();
-        let (a, b) = (member("a"), member("b"));
+        let a = member("a");
+        let b = member("b");
         let starts_sender = |member, committed| {
             queue.add(member, committed);
             queue.member_added().now_or_never().is_some()
@@ -227,8 +228,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn delayed_entries_are_released_together_unless_expedited() {
-        let (queue, started) = (CommitIndexQueue::default(), Instant::now());
-        let (node, step) = (member("a").node, BATCH_INTERVAL / 10);
+        let queue = CommitIndexQueue::default();
+        let started = Instant::now();
+        let node = member("a").node;
+        let step = BATCH_INTERVAL / 10;
         let hold = async |from: u32, group| {
             tokio::time::sleep(step * from).await;
             let has_expired = queue.hold(node, id(group)).await;
@@ -247,7 +250,8 @@ mod tests {
     #[test]
     fn awaited_index_ends_pause() {
         let queue = CommitIndexQueue::default();
-        let (a, b) = (member("a"), member("b"));
+        let a = member("a");
+        let b = member("b");
         let is_awaited = |member| queue.awaited(member).now_or_never().is_some();
         queue.expedite(a.node, id(1), RaftIndex(8));
         queue.add(a, upto(1, 7));

@@ -50,9 +50,14 @@ impl Consensus {
         floor: Hlc,
         layout: Layout,
     ) -> Self {
-        let (started, local_id, partitions) = (clock.tick(), membership.local, identity.partitions);
-        let members = membership.initial_members.iter();
-        let members: Members = members.map(|member| (*member, NodeRole::Active)).collect();
+        let started = clock.tick();
+        let local_id = membership.local;
+        let partitions = identity.partitions;
+        let members: Members = membership
+            .initial_members
+            .iter()
+            .map(|member| (*member, NodeRole::Active))
+            .collect();
         let plan = MembershipPlan::new(layout, factor, members, &zones(&configured));
         Self {
             local_id,

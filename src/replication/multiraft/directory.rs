@@ -114,8 +114,10 @@ fn members_from_report(report: &LedGroup) -> Option<GroupMembers> {
         }
         _ => return None,
     };
-    let nodes = report.members.nodes.iter();
-    let nodes: Members = nodes
+    let nodes: Members = report
+        .members
+        .nodes
+        .iter()
         .filter_map(|(node, role)| Some((node.member()?, *role)))
         .collect();
     Some(GroupMembers {

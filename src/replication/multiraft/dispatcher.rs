@@ -92,7 +92,8 @@ impl Dispatcher {
 
     /// Waits until a partition requires the group to restart. Cancel safe.
     pub(super) async fn failed(&self) -> GroupFailure {
-        let (group, mut failure) = (self.group, self.failure.subscribe());
+        let group = self.group;
+        let mut failure = self.failure.subscribe();
         loop {
             if let Some(RaftApplyError(reason)) = failure.borrow_and_update().clone() {
                 return GroupFailure { group, reason };
@@ -127,7 +128,8 @@ impl Dispatcher {
     /// Returns a position through which every partition has written its entries.
     fn written_through(&self) -> Result<Option<AppliedRecord>, RaftApplyError> {
         let mut state = self.lock_open()?;
-        let (mut through, bytes) = (state.dispatched.clone(), std::mem::take(&mut state.recent_bytes));
+        let mut through = state.dispatched.clone();
+        let bytes = std::mem::take(&mut state.recent_bytes);
         if mutation::is_on(Mutation::CheckpointBeforeApply) {
             return Ok(through);
         }
@@ -243,7 +245,8 @@ impl GroupMachine for Dispatcher {
     }
 
     async fn checkpoint(&self) -> Result<StoredApplied, RaftApplyError> {
-        let (through, stored) = (self.written_through()?, self.stored_checkpoint()?);
+        let through = self.written_through()?;
+        let stored = self.stored_checkpoint()?;
         if through.as_ref().map(|through| through.index) <= stored.last.map(|id| id.index) {
             return Ok(stored);
         }
@@ -259,10 +262,8 @@ impl GroupMachine for Dispatcher {
     ) -> Result<Option<u32>, RaftApplyError> {
         let staging = self.handle(partition).lock_staging().await;
         let receiver = self.take_receiver(partition, id)?;
-        let (store, count) = (
-            Arc::clone(&self.database.store),
-            self.groups.layout().partitions(),
-        );
+        let store = Arc::clone(&self.database.store);
+        let count = self.groups.layout().partitions();
         let work = move || {
             let _staging = staging;
             let mut receiver = match receiver {

@@ -60,7 +60,8 @@ async fn settle() {
 
 impl Follower {
     async fn start() -> Self {
-        let (node, disk) = (TestNode::start(3, &[]).await, Arc::new(Disk::default()));
+        let node = TestNode::start(3, &[]).await;
+        let disk = Arc::new(Disk::default());
         let database = Database {
             store: Arc::new(disk.store.clone()),
             committer: Arc::<Disk>::clone(&disk),
@@ -89,7 +90,8 @@ impl Follower {
             store: Arc::clone(&database.store),
         };
         let dispatcher = Dispatcher::new(GROUP, &partitions, database).unwrap();
-        let (log, applied) = (Vec::new(), StoredApplied::default());
+        let log = Vec::new();
+        let applied = StoredApplied::default();
         Self {
             node,
             disk,
@@ -108,7 +110,8 @@ impl Follower {
             leader: member("us-2").into(),
             index,
         };
-        let (entry, mut set) = (StoredEntry { id, payload }, WriteSet::new());
+        let entry = StoredEntry { id, payload };
+        let mut set = WriteSet::new();
         set.put(
             Family::Raft,
             &RaftEntryKey { group: GROUP, index }.encode(),
@@ -207,7 +210,8 @@ async fn blocked_partition_holds_back_only_the_checkpoint() {
 #[tokio::test(start_paused = true)]
 async fn missing_overflow_entry_fails_the_group_and_is_not_skipped() {
     let follower = Follower::with_backlog().await;
-    let (mut set, index) = (WriteSet::new(), RaftIndex(10));
+    let mut set = WriteSet::new();
+    let index = RaftIndex(10);
     set.delete(Family::Raft, &RaftEntryKey { group: GROUP, index }.encode());
     follower.disk.store.write(&[set], Durability::Synced).unwrap();
     *follower.disk.blocks_q.lock() = false;

@@ -186,7 +186,8 @@ impl Salvager {
 
 /// Combines the responses for a group's partitions. Returns `None` while a merge may still finish.
 fn combine(responses: Vec<Option<GroupResponse>>) -> Option<GroupResponse> {
-    let (mut missing, mut is_waiting) = (None, false);
+    let mut missing = None;
+    let mut is_waiting = false;
     for response in responses {
         match response {
             Some(GroupResponse::Salvage(SalvageProgress::Done)) => {}

@@ -183,9 +183,12 @@ impl GroupState {
         let Some(leading) = self.leading.as_ref().filter(|_| !self.has_yielded()) else {
             return false;
         };
-        lease_holds(now, &self.voters, |member| match member == leading.epoch.leader {
-            true => leading.local_grant_at,
-            false => granted_at(member, Term(leading.epoch.term)),
+        lease_holds(now, &self.voters, |member| {
+            if member == leading.epoch.leader {
+                leading.local_grant_at
+            } else {
+                granted_at(member, Term(leading.epoch.term))
+            }
         })
     }
 
@@ -245,7 +248,8 @@ mod tests {
 
     #[test]
     fn yielded_epoch_has_no_lease_after_restart_or_split() {
-        let (now, leader) = (Tick::default(), member("a"));
+        let now = Tick::default();
+        let leader = member("a");
         let mut group = GroupState::new(
             GroupId {
                 first: PartitionId(1),

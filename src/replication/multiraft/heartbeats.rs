@@ -75,9 +75,10 @@ impl Heartbeats {
         }
         // Incoming voters must store every closed timestamp. Without writes, nothing else would
         // raise their floors that far.
-        let required_floors = state.groups().filter(|group| group.change.voters.is_some());
-        let required_floors =
-            required_floors.filter_map(|group| Some(group.leading.as_ref()?.closed.required_floor()));
+        let required_floors = state
+            .groups()
+            .filter(|group| group.change.voters.is_some())
+            .filter_map(|group| Some(group.leading.as_ref()?.closed.required_floor()));
         let through = through.max(required_floors.max().unwrap_or(Hlc::ZERO));
         let store = state.floor.request(through);
         let level = state.plan.layout().level();
@@ -145,7 +146,8 @@ impl Heartbeats {
             .liveness
             .on_heartbeat(now, sender, groups, heartbeat.trusts.clone());
         let is_mutual = state.liveness.is_mutually_reachable(now, sender);
-        let (mut except, mut store) = (Vec::new(), None);
+        let mut except = Vec::new();
+        let mut store = None;
         let mut through = Hlc::ZERO;
         if is_mutual {
             // Groups of another split level are excluded too.

@@ -31,7 +31,8 @@ impl Leaders {
     /// Handles a change in a group's Raft status.
     pub(super) fn on_status_change(&self, raft: &Group, status: &RaftStatus) {
         let _transition = self.transition.lock();
-        let (group, now) = (raft.id(), self.consensus.now());
+        let group = raft.id();
+        let now = self.consensus.now();
         let mut state = self.consensus.lock();
         let floor = state.floor.floor();
         let Some(group_state) = state.group_mut(group) else {

@@ -68,8 +68,11 @@ impl LogUpkeep {
         let now = self.consensus.now();
         let (led, suspected) = {
             let state = self.consensus.lock();
-            let led = state.groups().filter(|group| group.is_active_leader());
-            let led: Vec<GroupMembers> = led.map(|group| group.members.clone()).collect();
+            let led: Vec<GroupMembers> = state
+                .groups()
+                .filter(|group| group.is_active_leader())
+                .map(|group| group.members.clone())
+                .collect();
             (led, state.liveness.suspected(now))
         };
         let mut due = Vec::new();
@@ -97,7 +100,8 @@ impl LogUpkeep {
             self.applied_at_last_check.insert(group, applied);
             let is_stalled = before.get(&group) == Some(&applied) && !raft.status().is_leader;
             if is_stalled && let Some(leader) = self.partitions.leader(group) {
-                let (client, request) = (Arc::clone(&self.client), GroupRequest::ResendCommitted);
+                let client = Arc::clone(&self.client);
+                let request = GroupRequest::ResendCommitted;
                 activity.spawn(async move {
                     let _ = client
                         .call_group(leader, group.first, &request, REQUEST_TIMEOUT)

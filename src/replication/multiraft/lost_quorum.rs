@@ -71,7 +71,8 @@ impl QuorumRecovery {
     }
 
     async fn survey_and_plan(&self, named: &BTreeSet<NodeId>) -> Result<RecoveryPlan, RecoverError> {
-        let (layout, local_id) = (self.consensus.layout(), self.consensus.local_id);
+        let layout = self.consensus.layout();
+        let local_id = self.consensus.local_id;
         let groups = layout.groups().collect();
         // A member that is starting does not report, and other nodes may still suspect it.
         let probes = join_all(named.iter().map(|node| self.client.probe(*node)));
@@ -81,10 +82,14 @@ impl QuorumRecovery {
             .into_iter()
             .flatten()
             .filter(|member| members.contains(member));
-        let reachable = reports.iter().flat_map(|report| report.reachable.iter().copied());
-        let reachable = reachable.chain(running.map(|member| member.node)).collect();
-        let reports = reports.into_iter();
-        let reports = reports.map(|report| (report.member, report.replicas.into_iter().collect()));
+        let reachable = reports
+            .iter()
+            .flat_map(|report| report.reachable.iter().copied())
+            .chain(running.map(|member| member.node))
+            .collect();
+        let reports = reports
+            .into_iter()
+            .map(|report| (report.member, report.replicas.into_iter().collect()));
         let now = Incarnation::starting_at(self.clock.now(), None);
         let survey = RegionSurvey {
             layout,
@@ -99,9 +104,10 @@ impl QuorumRecovery {
             random: self.entropy.next_u64(),
         };
         let plan = survey.plan(named)?;
-        match plan.survivors.contains(&local_id) && self.groups.expelled().is_none() {
-            true => Ok(plan),
-            false => Err(RecoverError::NotAMember(local_id.node)),
+        if plan.survivors.contains(&local_id) && self.groups.expelled().is_none() {
+            Ok(plan)
+        } else {
+            Err(RecoverError::NotAMember(local_id.node))
         }
     }
 
@@ -139,8 +145,10 @@ impl QuorumRecovery {
     async fn assign_roles(&self, roles: &Members) -> Result<(), RecoverError> {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
-            let leader = self.groups.leader(SYSTEM_PARTITION);
-            let leader = leader.unwrap_or(self.consensus.local_id.node);
+            let leader = self
+                .groups
+                .leader(SYSTEM_PARTITION)
+                .unwrap_or(self.consensus.local_id.node);
             let result = self.send(leader, RecoveryStep::AssignRoles(roles.clone())).await;
             if result.is_ok() || Instant::now() >= deadline {
                 return result;
@@ -188,8 +196,10 @@ impl QuorumRecovery {
     /// Changes all roles in one entry. Otherwise the placement plan could replace one lost voter
     /// with another.
     async fn assign_roles_as_leader(&self, mut roles: Members) -> Result<(), String> {
-        let group = self.running.get(REGION_GROUP);
-        let group = group.filter(|_| self.groups.leads_group(SYSTEM_PARTITION));
+        let group = self
+            .running
+            .get(REGION_GROUP)
+            .filter(|_| self.groups.leads_group(SYSTEM_PARTITION));
         let group = group.ok_or("it does not lead the Raft group of partition 0")?;
         let members = group.status().members.nodes;
         roles.retain(|member, _| members.contains_key(member));

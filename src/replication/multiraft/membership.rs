@@ -73,8 +73,11 @@ impl NodeMembership {
             )
         };
         let count = |holds: &dyn Fn(&GroupMembers) -> bool| {
-            let found = groups.iter().filter(|group| holds(group));
-            let found: usize = found.map(|members| members.group.partition_count()).sum();
+            let found: usize = groups
+                .iter()
+                .filter(|group| holds(group))
+                .map(|members| members.group.partition_count())
+                .sum();
             u16::try_from(found).unwrap_or(u16::MAX)
         };
         let view_of = |node: NodeId, member: Option<(MemberId, NodeRole)>| {
@@ -157,18 +160,15 @@ impl NodeMembership {
     async fn try_change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ChangeNodeError> {
         let mut was_sent = false;
         loop {
-            let leader = self
-                .router
-                .leader_of(SYSTEM_PARTITION)
-                .await
-                .map_err(|error| match was_sent {
+            let leader = self.router.leader_of(SYSTEM_PARTITION).await.map_err(|error| {
+                if was_sent {
                     // A node that responded with `NotLeader` may have appended the change before it
                     // was deposed.
-                    true => {
-                        ChangeNodeError::Unknown("the leader was lost and no new leader is known".to_owned())
-                    }
-                    false => ChangeNodeError::NoLeader(error.to_string()),
-                })?;
+                    ChangeNodeError::Unknown("the leader was lost and no new leader is known".to_owned())
+                } else {
+                    ChangeNodeError::NoLeader(error.to_string())
+                }
+            })?;
             was_sent = true;
             let changed = if leader == self.consensus.local_id.node {
                 self.change_node_as_leader(node, change).await
@@ -235,8 +235,12 @@ impl NodeMembership {
             let has_lease = self.groups.leads_group_by_lease(SYSTEM_PARTITION);
             return has_lease.then(|| self.consensus.lock().plan.members().clone());
         }
-        let others = self.consensus.configured.keys().copied();
-        let others = others.filter(|node| *node != self.consensus.local_id.node && Some(*node) != leader);
+        let others = self
+            .consensus
+            .configured
+            .keys()
+            .copied()
+            .filter(|node| *node != self.consensus.local_id.node && Some(*node) != leader);
         for node in leader.into_iter().chain(others) {
             let call = self
                 .client
@@ -390,8 +394,10 @@ impl NodeMembership {
         let now = self.consensus.now();
         let state = self.consensus.lock();
         let members = state.plan.members();
-        let found = members.iter().find(|(member, _)| member.node == node);
-        let found = found.map(|(member, role)| (*member, *role));
+        let found = members
+            .iter()
+            .find(|(member, _)| member.node == node)
+            .map(|(member, role)| (*member, *role));
         let (member, wanted) = match (change, found) {
             (NodeChange::Add, _) if !self.consensus.configured.contains_key(&node) => {
                 return Err(ChangeNodeError::NotConfigured(node));
@@ -477,7 +483,8 @@ fn changes_toward(members: &Members, wanted: &Members) -> Vec<(NodeId, NodeChang
         let roles = members.iter().map(|(member, role)| (member.node, *role));
         roles.filter(|(_, role)| *role != NodeRole::Leaving).collect()
     };
-    let (mut current, mut changes) = (staying(members), Vec::new());
+    let mut current = staying(members);
+    let mut changes = Vec::new();
     for (node, role) in staying(wanted) {
         match current.remove(&node) {
             Some(found) if found == role => {}

@@ -114,7 +114,8 @@ impl RaftParts {
     /// Creates the components without starting them. Each depends only on earlier components.
     #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
     pub fn build(self) -> GroupTasks {
-        let (identity, layout) = (self.identity, self.groups.layout());
+        let identity = self.identity;
+        let layout = self.groups.layout();
         let consensus = Arc::new(Consensus::new(
             &identity,
             Arc::clone(&self.clock),

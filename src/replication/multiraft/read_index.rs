@@ -91,8 +91,11 @@ impl ReadIndex {
     /// that concerns the partition, because other entries do not advance its applied index.
     pub(super) async fn read_index(&self, partition: PartitionId) -> Result<RaftIndex, GroupRpcError> {
         let is_serving = self.groups.leads_group(partition);
-        let group = self.running.of(partition).filter(|_| is_serving);
-        let group = group.ok_or_else(|| GroupRpcError("this node does not lead the partition".to_owned()))?;
+        let group = self
+            .running
+            .of(partition)
+            .filter(|_| is_serving)
+            .ok_or_else(|| GroupRpcError("this node does not lead the partition".to_owned()))?;
         // Read the index before checking the lease, so that the lease covers the read.
         let mut index = group.announced_commit_index();
         if !self.leases.holds_lease(partition) {

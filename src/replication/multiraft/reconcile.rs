@@ -41,10 +41,11 @@ impl Reconciler {
     pub(super) fn next_membership_steps(&self) -> Vec<(Group, MembershipStep)> {
         let (plan, led) = {
             let state = self.consensus.lock();
-            let led = state
+            let led: Vec<_> = state
                 .groups()
-                .filter(|group| group.is_active_leader() && state.may_reconfigure(group));
-            let led: Vec<_> = led.map(|group| group.members.clone()).collect();
+                .filter(|group| group.is_active_leader() && state.may_reconfigure(group))
+                .map(|group| group.members.clone())
+                .collect();
             (Arc::clone(&state.plan), led)
         };
         let mut pending = Vec::new();
@@ -71,8 +72,9 @@ impl Reconciler {
         let now = self.consensus.now();
         let mut state = self.consensus.lock();
         let others = state.groups().filter(|other| other.id() != group);
-        let catch_ups = others.filter_map(|other| other.leading.as_ref()?.catching_up_since);
-        let catch_ups = catch_ups.filter(|since| now.millis_since(*since) < CATCH_UP_PERMIT_MS);
+        let catch_ups = others
+            .filter_map(|other| other.leading.as_ref()?.catching_up_since)
+            .filter(|since| now.millis_since(*since) < CATCH_UP_PERMIT_MS);
         let has_permit = catch_ups.count() < CONCURRENT_CATCH_UPS_MAX;
         let (is_due, is_catching_up) = match step {
             MembershipStep::None => (false, false),

@@ -58,7 +58,8 @@ pub(super) struct RecoverySurveyor {
 impl RecoverySurveyor {
     /// Polls the other nodes for their Raft state until every group on this node has recovered.
     pub(super) async fn recover(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
-        let (mut pending, mut restarted) = (self.pending_groups(BTreeMap::new()), 0);
+        let mut pending = self.pending_groups(BTreeMap::new());
+        let mut restarted = 0;
         while !pending.is_empty() {
             tokio::time::sleep(SURVEY_INTERVAL).await;
             let mut reachable = BTreeSet::new();
@@ -97,7 +98,8 @@ impl RecoverySurveyor {
     /// Rejoining a recovered group could depose its leader and start a needless incarnation.
     fn pending_groups(&self, mut previous: BTreeMap<GroupId, Pending>) -> BTreeMap<GroupId, Pending> {
         let new = |group: &GroupState| {
-            let (survey, quorum_at) = (RecoverySurvey::new(self.consensus.local_id), None);
+            let survey = RecoverySurvey::new(self.consensus.local_id);
+            let quorum_at = None;
             let pending = previous.remove(&group.id());
             (group.id(), pending.unwrap_or(Pending { survey, quorum_at }))
         };
@@ -206,11 +208,13 @@ impl RecoverySurveyor {
         let now = self.consensus.now();
         let is_overdue = |since: &mut Tick| now.millis_since(*since) >= REQUIRED_LOG_TIMEOUT_MS;
         let mut state = self.consensus.lock();
-        let blocked = state.groups_mut().filter_map(|group| {
-            group.recovery.blocked_since.take_if(is_overdue)?;
-            Some(group.id())
-        });
-        let blocked: BTreeSet<GroupId> = blocked.collect();
+        let blocked: BTreeSet<GroupId> = state
+            .groups_mut()
+            .filter_map(|group| {
+                group.recovery.blocked_since.take_if(is_overdue)?;
+                Some(group.id())
+            })
+            .collect();
         drop(state);
         self.running.select(&blocked)
     }

@@ -118,7 +118,8 @@ async fn read_fails_over_to_new_leader_when_old_leader_hangs() {
 #[tokio::test(start_paused = true)]
 async fn call_to_holder_fails_when_it_becomes_unreachable() {
     let mut caller = CallingNode::start().await;
-    let (router, holder) = (Arc::clone(&caller.router), caller.router.reachable_peers()[0]);
+    let router = Arc::clone(&caller.router);
+    let holder = caller.router.reachable_peers()[0];
     let request = tokio::spawn(async move {
         let timeout = Duration::from_secs(3600);
         router
@@ -135,10 +136,13 @@ async fn call_to_holder_fails_when_it_becomes_unreachable() {
 async fn restarting_leader_reports_request_as_not_executed() {
     let mut caller = CallingNode::start().await;
     caller.set_leader("us-2", 1);
-    let (leader, handles) = (caller.router.reachable_peers()[0], &caller.node.handles);
-    let (clock, nodes) = (Arc::clone(&handles.clock), Arc::clone(&handles.nodes));
+    let leader = caller.router.reachable_peers()[0];
+    let handles = &caller.node.handles;
+    let clock = Arc::clone(&handles.clock);
+    let nodes = Arc::clone(&handles.nodes);
     let (starting, _queries) = RegionPeers::open(clock, nodes, handles.identity.partitions);
-    let (local, peer) = (introduction("us-1"), &mut caller.peers[0]);
+    let local = introduction("us-1");
+    let peer = &mut caller.peers[0];
     let responder = async {
         let CallRequest { id, body, .. } = next_request(peer).await;
         let result = Ok(starting.handle_call(local.node, P, body).await.unwrap());

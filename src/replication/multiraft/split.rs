@@ -115,7 +115,8 @@ impl Splitter {
         self.groups.set_layout(layout);
         drop(state);
         self.groups.counts.splits.increment();
-        let (region, groups) = (self.consensus.region, layout.groups().count());
+        let region = self.consensus.region;
+        let groups = layout.groups().count();
         tracing::info!(%region, groups, "split this node's Raft groups");
     }
 }

@@ -211,7 +211,8 @@ impl State {
         is_disk_unreliable: bool,
         latency_ms: u64,
     ) -> Vec<GroupId> {
-        let (local_id, suspected) = (self.local_id, self.liveness.suspected(now));
+        let local_id = self.local_id;
+        let suspected = self.liveness.suspected(now);
         let mut due = Vec::new();
         for group in &mut self.groups {
             if group.leading.is_some() || !self.liveness.is_leaderless(now, group.id(), &group.voters) {
@@ -315,7 +316,8 @@ mod tests {
 
     #[test]
     fn leader_that_does_not_split_delays_elections_only_briefly() {
-        let ((mut state, parent, child), now) = (before_split(), Tick::default());
+        let (mut state, parent, child) = before_split();
+        let now = Tick::default();
         assert!(state.covered_by(now, child).eq([parent]));
         state.split(now, plan(1));
         assert!(state.covered_by(now, child).eq([child]));

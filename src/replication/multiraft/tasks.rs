@@ -98,11 +98,13 @@ impl GroupTasks {
         );
         let ticker = self.ticker.clone();
         tree.spawn_worker(Spec::new("tick").critical(), TICK, move || ticker.clone());
-        let (spec, transport) = (Spec::new("commit-index"), Arc::clone(&self.transport));
+        let spec = Spec::new("commit-index");
+        let transport = Arc::clone(&self.transport);
         tree.spawn_task(spec, transport, RaftTransport::send_commit_notices);
         let pause_sync = self.pause_sync.clone();
         tree.spawn_worker(Spec::new("pauses"), PAUSES, move || pause_sync.clone());
-        let (spec, poller) = (Spec::new("node-health"), Arc::clone(&self.health_poller));
+        let spec = Spec::new("node-health");
+        let poller = Arc::clone(&self.health_poller);
         tree.spawn_periodic(spec, NODE_HEALTH, poller, HealthPoller::poll_peers);
         let probe = Arc::new(ProgressProbe {
             slow_probes: 0_u32.into(),
@@ -110,7 +112,8 @@ impl GroupTasks {
             health: Arc::clone(&self.health_poller.health),
         });
         tree.spawn_periodic(Spec::new("progress"), PROGRESS, probe, ProgressProbe::probe);
-        let (spec, dropper) = (Spec::new("surplus-replicas"), Arc::clone(&self.dropper));
+        let spec = Spec::new("surplus-replicas");
+        let dropper = Arc::clone(&self.dropper);
         tree.spawn_periodic(
             spec,
             SURPLUS_REPLICAS,

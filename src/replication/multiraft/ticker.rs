@@ -78,7 +78,8 @@ impl Worker for Ticker {
         self.heartbeats.renew_if_alone();
         self.leases.advance_closed_timestamps();
         for raft in self.elections.due_campaigns() {
-            let (elections, candidate) = (Arc::clone(&self.elections), raft.clone());
+            let elections = Arc::clone(&self.elections);
+            let candidate = raft.clone();
             spawn_step(activity, raft, async move { elections.campaign(candidate).await });
         }
         Ok(Next::Scheduled)

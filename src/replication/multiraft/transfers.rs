@@ -90,8 +90,11 @@ impl LeadershipTransfers {
         let now = self.consensus.now();
         let state = self.consensus.lock();
         let unhealthy = state.unhealthy_members(now, &self.health);
-        let led = state.groups().filter(|group| group.leading.is_some());
-        let led: Vec<_> = led.map(|group| (group.id(), group.order(&state.plan))).collect();
+        let led: Vec<_> = state
+            .groups()
+            .filter(|group| group.leading.is_some())
+            .map(|group| (group.id(), group.order(&state.plan)))
+            .collect();
         drop(state);
         led.into_iter()
             .filter_map(|(group, order)| {
@@ -134,7 +137,8 @@ impl LeadershipTransfers {
         let deadline = Instant::now() + ELECTION_TIMEOUT;
         while self.consensus.lock().group(group).and_then(GroupState::led_epoch) == Some(epoch) {
             if Instant::now() > deadline {
-                let (region, now) = (self.consensus.region, self.consensus.now());
+                let region = self.consensus.region;
+                let now = self.consensus.now();
                 self.consensus.lock().liveness.on_transfer_failed(now, next);
                 tracing::info!(%region, %group, next = %next.node, "leadership transfer timed out; falling back to a regular election");
                 // Step down, since this node can no longer hold a lease in this epoch.

@@ -161,7 +161,8 @@ impl RaftTransport {
     /// Runs one sender for each member that has queued commit indexes. Never returns. If a batch is
     /// lost in a restart, the stalled follower requests the commit index again.
     pub(super) async fn send_commit_notices(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
-        let (mut senders, mut active) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut senders = FuturesUnordered::new();
+        let mut active = BTreeSet::new();
         loop {
             for member in self.commit_indexes.members() {
                 if active.insert(member) {

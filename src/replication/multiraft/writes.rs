@@ -221,8 +221,9 @@ impl LeaderWrites {
     /// Waits for a partition's in-flight home region writes to finish, across all namespaces, and
     /// then returns the partition's version vector. This node must lead the partition.
     async fn drain_home(&self, partition: PartitionId) -> Result<VersionVector, RequestError> {
-        let epoch = self.serving_epoch(partition);
-        let epoch = epoch.ok_or_else(|| self.not_leader(partition))?;
+        let epoch = self
+            .serving_epoch(partition)
+            .ok_or_else(|| self.not_leader(partition))?;
         let vector = || self.table.read(partition, |view| view.vector.clone());
         if mutation::is_on(Mutation::HandOverWithoutDrain) {
             return Ok(vector());

@@ -47,9 +47,10 @@ pub async fn start(
         budget: Mutex::default(),
         writer: Arc::default(),
     };
-    let delay = match mutation::is_on(Mutation::RestartWithoutDrain) {
-        true => Duration::ZERO,
-        false => Duration::from_millis(limits::PARTITION_RESTART_DELAY_MS),
+    let delay = if mutation::is_on(Mutation::RestartWithoutDrain) {
+        Duration::ZERO
+    } else {
+        Duration::from_millis(limits::PARTITION_RESTART_DELAY_MS)
     };
     let spec = Spec::new("partition")
         .key(partition)
@@ -101,7 +102,8 @@ impl Actor for PartitionActor {
         myself: ActorRef<ActorMessage>,
         activity: Activity,
     ) -> Result<MailboxGuard, Failure> {
-        let (services, partition) = (&self.services, self.handle.partition());
+        let services = &self.services;
+        let partition = self.handle.partition();
         let is_restart = activity.is_restart();
         while !self.end_suspension() {
             tokio::time::sleep(Duration::from_millis(limits::PARTITION_RESTART_DELAY_MS)).await;
@@ -162,7 +164,8 @@ impl Supervised for PartitionActor {
     /// Publishes the failure. A panic message can contain user data, so `api/redact.rs` matches the
     /// words that precede `failure` to hide it from anonymous clients.
     fn on_failure(&self, phase: Phase, failure: &Failure) -> Directive {
-        let (services, partition) = (&self.services, self.handle.partition());
+        let services = &self.services;
+        let partition = self.handle.partition();
         let decision = match phase {
             // Loading is retried without limit, because the store may recover.
             Phase::Starting => RestartDecision::Restart,

@@ -35,7 +35,8 @@ async fn uncontended_write_bypasses_actor() {
     handle.send(PartitionMessage::Written(Ok(())));
     assert!(uncontended.try_recv().unwrap().is_ok());
 
-    let (mut first, mut second) = (send(), send());
+    let mut first = send();
+    let mut second = send();
     handle.send(PartitionMessage::Written(Ok(())));
     assert!(matches!(first.try_recv(), Err(TryRecvError::Empty)));
     run_all_tasks().await;

@@ -157,9 +157,10 @@ impl ApplyQueue {
                 state.floor = previous.cloned();
             }
             state.last = state.last.max(Some(entry.applied.index));
-            match state.overflow.is_empty() && state.memory_bytes < MEMORY_BYTES_MAX {
-                true => state.keep(Arc::clone(entry)),
-                false => state.overflow.push_back(entry.applied.index),
+            if state.overflow.is_empty() && state.memory_bytes < MEMORY_BYTES_MAX {
+                state.keep(Arc::clone(entry))
+            } else {
+                state.overflow.push_back(entry.applied.index)
             }
             Ok(was_empty)
         })
@@ -291,7 +292,8 @@ impl ApplyQueue {
     ) -> Result<Vec<CommittedEntry>, RaftApplyError> {
         // Every membership entry concerns every partition, so the stored membership is current.
         let mut applied = read_applied(store, self.partition).map_err(RaftApplyError::caused_by)?;
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for index in indexes {
             let key = RaftEntryKey { group, index }.encode();
             let stored =

@@ -66,7 +66,9 @@ fn read_backward(
     mut end: Vec<u8>,
     limit: usize,
 ) -> Result<RawConflictPage, RequestError> {
-    let (mut entries, mut bytes, mut window_micros) = (Vec::new(), 0, 1_000_u64);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    let mut window_micros = 1_000_u64;
     while let Some((last, _)) = store.last(Family::ConflictLog, &[], &end)? {
         let last = ConflictLogKey::decode(&last)?;
         let lost_at = WallTime::from_micros(last.lost_at.as_micros().saturating_sub(window_micros));

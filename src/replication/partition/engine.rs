@@ -214,9 +214,10 @@ impl PartitionEngine {
                 builder.record_loss(engine.services.local_replica.declared_loss());
                 let is_write_due = std::mem::take(&mut engine.is_write_due) && !engine.pending.is_empty();
                 let space = Space::measure(&engine.services, engine.partition);
-                let bytes = match is_write_due {
-                    true => 0,
-                    false => engine.take_commits(builder, &mut waiters, &space)?,
+                let bytes = if is_write_due {
+                    0
+                } else {
+                    engine.take_commits(builder, &mut waiters, &space)?
                 };
                 engine.take_writes(builder, &mut waiters, &space, bytes, now)
             }),
@@ -246,7 +247,8 @@ impl PartitionEngine {
         now: WallTime,
         populate: impl FnOnce(&mut Self, &mut EntryBuilder<'_>) -> Result<(), EntryError>,
     ) -> Result<BuiltEntry, EntryError> {
-        let (store, partition) = (Arc::clone(&self.services.database.store), self.partition);
+        let store = Arc::clone(&self.services.database.store);
+        let partition = self.partition;
         let store = store.as_ref();
         let rows = StoredRows { store, partition };
         let level = self.services.peers.levels.active();
@@ -278,7 +280,8 @@ impl PartitionEngine {
         digest: Option<DigestTree>,
     ) -> Result<BuiltEntry, EntryError> {
         if let Some(mut digest) = digest.filter(|_| !mutation::is_on(Mutation::PurgeOneReplica)) {
-            let (store, partition) = (self.services.database.store.as_ref(), self.partition);
+            let store = self.services.database.store.as_ref();
+            let partition = self.partition;
             let rows = StoredRows { store, partition };
             let mut builder = EntryBuilder::new(self.state.clone(), &rows);
             builder.apply_entry(built.entry.clone())?;
@@ -301,7 +304,8 @@ impl PartitionEngine {
         waiters: &mut Waiters,
         space: &Space,
     ) -> Result<usize, EntryError> {
-        let (mut changes, mut bytes) = (0, 0);
+        let mut changes = 0;
+        let mut bytes = 0;
         while changes < limits::COMMIT_CHANGES_MAX
             && bytes < limits::COMMIT_BYTES_MAX / 2
             && !builder.is_read_budget_spent()
@@ -346,8 +350,10 @@ impl PartitionEngine {
         commit_bytes: usize,
         now: WallTime,
     ) -> Result<(), EntryError> {
-        let (mut changes, mut bytes) = (0, commit_bytes);
-        let (dequeued_before, tick) = (self.dequeued_writes, self.services.clock.tick());
+        let mut changes = 0;
+        let mut bytes = commit_bytes;
+        let dequeued_before = self.dequeued_writes;
+        let tick = self.services.clock.tick();
         while self.services.local_replica.is_confirmed()
             && let Some(next) = self.pending.front()
         {
@@ -379,7 +385,8 @@ impl PartitionEngine {
         if waiters.writes.is_empty() {
             return Ok(());
         }
-        let (catalogs, store) = (&self.services.catalogs, self.services.database.store.as_ref());
+        let catalogs = &self.services.catalogs;
+        let store = self.services.database.store.as_ref();
         catalogs.enforce_quotas(builder, &waiters.writes);
         catalogs.limit_outcomes(store, self.partition, builder, &waiters.writes)?;
         self.services.partitions.mark_timestamps_pending(self.partition);
@@ -412,7 +419,8 @@ impl PartitionEngine {
     /// client's limit on bytes read.
     fn check_write(&self, write: &PendingWrite, space: &Space, now: Tick) -> Result<(), RequestError> {
         let region = self.services.identity.region;
-        let (list, writes) = (self.services.peers.list(), &write.transaction.writes);
+        let list = self.services.peers.list();
+        let writes = &write.transaction.writes;
         // A sealed region is still a voter, and its own removal may need its vote.
         let is_vote = || {
             writes

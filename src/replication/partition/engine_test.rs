@@ -79,7 +79,8 @@ pub fn pending_write(record: &RecordId, writes: usize) -> (PendingWrite, Respons
         content: content(),
         context: None,
     };
-    let (namespace, key) = (record.namespace.clone(), record.key.clone());
+    let namespace = record.namespace.clone();
+    let key = record.key.clone();
     let write = WriteRequest::new(namespace, key, Precondition::None, put);
     let (reply, response) = oneshot::channel();
     let write = PendingWrite {
@@ -105,7 +106,8 @@ fn submit(engine: &mut PartitionEngine, record: &RecordId, writes: usize) -> Res
 #[tokio::test]
 async fn entries_fit_one_message_and_remote_commits_do_not_starve_writes() {
     let services = test_services(&[("eu", 1)]).await;
-    let (now, tick) = (services.clock.now(), services.clock.tick());
+    let now = services.clock.now();
+    let tick = services.clock.tick();
     let mut engine = test_engine(&services);
     let record = test_record(&services);
     let commits = [(1, 1), (2, 4), (6, 4)].map(|(first_seq, changes)| commit(&record, first_seq, changes));
@@ -151,11 +153,9 @@ async fn partition_stops_only_when_two_regions_report_lost_changes() {
 async fn only_unknown_write_outcome_triggers_reference_rescan() {
     let services = test_services(&[]).await;
     let mut engine = test_engine(&services);
-    let (record, now, before) = (
-        test_record(&services),
-        services.clock.now(),
-        engine.digest.clone(),
-    );
+    let record = test_record(&services);
+    let now = services.clock.now();
+    let before = engine.digest.clone();
     // Consume the initial notification, as the chunk fetcher does for its first full scan.
     assert_eq!(
         services.chunks.new_references.next().await,
@@ -209,7 +209,8 @@ fn submit_operation(engine: &mut PartitionEngine, operation: Operation) -> Respo
 }
 
 fn submit_removal(engine: &mut PartitionEngine, fields: impl IntoIterator<Item = usize>) -> ResponseReceiver {
-    let (set, remove) = (Vec::new(), fields.into_iter().map(field).collect());
+    let set = Vec::new();
+    let remove = fields.into_iter().map(field).collect();
     submit_operation(engine, Operation::UpdateMap { set, remove })
 }
 
@@ -231,7 +232,8 @@ async fn engine_with_large_map() -> PartitionEngine {
     let mut engine = test_engine(&services);
     let value = bytes::Bytes::from(format!("\"{}\"", "x".repeat(limits::VALUE_BYTES_MAX - 2)));
     for number in 0..LARGE_FIELDS {
-        let (set, remove) = (vec![(field(number), value.clone())], Vec::new());
+        let set = vec![(field(number), value.clone())];
+        let remove = Vec::new();
         let _response = submit_operation(&mut engine, Operation::UpdateMap { set, remove });
         run_entry(&mut engine);
     }

@@ -205,7 +205,8 @@ impl PageBuilder<'_> {
     /// Returns a page of consecutive log entries, or none if `first` has just been truncated.
     fn entries_from(&self, first: LogIndex) -> Result<Vec<Bytes>, RequestError> {
         let range = LogKey::range(self.state.partition, first, self.state.applied_index.next());
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         scan(self.reader.store, Family::Log, &range, |key, commit| {
             if bytes >= limits::PAGE_BYTES || (entries.is_empty() && key != range.from) {
                 return Ok(ControlFlow::Break(()));
@@ -269,7 +270,8 @@ impl PageBuilder<'_> {
         index: usize,
         resolution: Option<Resolution>,
     ) -> Result<Option<Event>, RequestError> {
-        let (Change { record, delta }, meta) = (&commit.changes[index], commit.change_meta(index));
+        let Change { record, delta } = &commit.changes[index];
+        let meta = commit.change_meta(index);
         let sub_key = match record.record_type {
             RecordType::Object => delta.part().map(owning_version),
             _ => delta.part().cloned(),
@@ -304,7 +306,8 @@ impl PageBuilder<'_> {
             from: range.from.max(from.to_vec()),
             ..range
         };
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         scan(self.reader.store, Family::Rows, &range, |key, value| {
             if bytes >= limits::PAGE_BYTES {
                 self.page.next_key = Some(Bytes::copy_from_slice(key));

@@ -202,10 +202,12 @@ impl Fetcher {
         let regions: Vec<RegionId> = all.filter(|region| seen.insert(*region)).collect();
         regions.into_iter().flat_map(move |region| {
             let peer = self.peers.region(&region);
-            let connections = peer.map(|peer| {
-                peer.connections_with(self.clock.tick(), self.peers.timeout_ms(), partition, &wanted)
-            });
-            let connections = connections.unwrap_or_default().into_iter();
+            let connections = peer
+                .map(|peer| {
+                    peer.connections_with(self.clock.tick(), self.peers.timeout_ms(), partition, &wanted)
+                })
+                .unwrap_or_default()
+                .into_iter();
             connections.map(move |connection| (region, connection))
         })
     }
@@ -293,7 +295,8 @@ fn requested_commits(
         }
         for bytes in encoded {
             let sent = EncodedCommit::try_from(bytes)?;
-            let (first_seq, last_seq) = (sent.commit.first_seq, sent.commit.last_seq());
+            let first_seq = sent.commit.first_seq;
+            let last_seq = sent.commit.last_seq();
             // The range comes from version vectors, which never end in the middle of a commit.
             let is_missing = missing.first_seq <= first_seq && last_seq <= missing.last_seq;
             if sent.commit.origin != missing.replica || !is_missing {

@@ -213,8 +213,12 @@ impl PartitionEngine {
         let mut entry = match committed.local {
             Some(local) if !local.is_outdated => local,
             local => {
-                let entry = committed.entry.as_deref().map(decode_entry).transpose();
-                let entry = entry.map_err(|error| error_chain(&error))?;
+                let entry = committed
+                    .entry
+                    .as_deref()
+                    .map(decode_entry)
+                    .transpose()
+                    .map_err(|error| error_chain(&error))?;
                 let built = self.replay(entry, &mut to_apply);
                 let mut entry =
                     InFlight::new(built.map_err(|error| error_chain(&error))?, Waiters::default());
@@ -249,7 +253,8 @@ impl PartitionEngine {
             self.record_divergence(first.repairs.is_empty() && self.digest.root().short() != first.digest);
         }
         let can_batch = first.as_ref().is_some_and(Entry::has_only_commits);
-        let (store, partition) = (Arc::clone(&self.services.database.store), self.partition);
+        let store = Arc::clone(&self.services.database.store);
+        let partition = self.partition;
         let store = store.as_ref();
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
@@ -258,7 +263,8 @@ impl PartitionEngine {
             for commit in &entry.commits {
                 self.services.hybrid_clock.observe(commit.commit.last_hlc());
             }
-            let (at, index) = (entry.at, to_apply[to_apply.len() - 1].applied.index);
+            let at = entry.at;
+            let index = to_apply[to_apply.len() - 1].applied.index;
             builder.apply_entry(entry)?;
             let is_wanted = |next: &Entry| can_batch && builder.can_batch_with(next);
             let Some((next, following)) = self.member().next_batchable(index, is_wanted) else {
@@ -272,7 +278,8 @@ impl PartitionEngine {
     /// Records whether this replica has diverged from the leader, meaning that their digests differ
     /// at the same log position.
     fn record_divergence(&self, differs: bool) {
-        let (region, partition) = (self.services.identity.region, self.partition);
+        let region = self.services.identity.region;
+        let partition = self.partition;
         let partitions = &self.services.partitions;
         if differs != partitions.read(partition, |view| view.differs_from_leader) {
             partitions.update(partition, |view| view.differs_from_leader = differs);

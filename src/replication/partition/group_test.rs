@@ -24,7 +24,8 @@ use crate::test_kit::{P, commit, dot};
 
 /// Builds a committed entry proposed by another node at wall time `index` seconds.
 fn committed_entry(index: u64, entry: Entry) -> CommittedEntry {
-    let (term, leader) = (1, member("us-2"));
+    let term = 1;
+    let leader = member("us-2");
     let at = WallTime::from_micros(index * 1_000_000);
     let proposal = PartitionProposal {
         number: index,
@@ -135,7 +136,8 @@ async fn apply(batch_size: usize) -> (Vec<usize>, Vec<(Vec<u8>, Vec<u8>)>) {
 
 #[tokio::test]
 async fn batched_apply_equals_sequential_apply() {
-    let ((unbatched, expected), (batched, stored)) = (apply(1).await, apply(7).await);
+    let (unbatched, expected) = apply(1).await;
+    let (batched, stored) = apply(7).await;
     assert_eq!((unbatched, batched), (vec![1; 8], vec![3, 3, 2, 1, 1]));
     assert_eq!(stored, expected);
 }

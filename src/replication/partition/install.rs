@@ -42,7 +42,8 @@ impl PartitionEngine {
         self.joining = Some(entry.waiters);
         self.begin_install();
         let at = entry.built.entry.at;
-        let (store, partition) = (Arc::clone(&self.services.database.store), self.partition);
+        let store = Arc::clone(&self.services.database.store);
+        let partition = self.partition;
         let region = self.services.identity.region;
         PartitionCommand::Install(Box::new(move || {
             join_rows(

@@ -300,7 +300,8 @@ impl Lister<'_> {
         after: Option<&str>,
         entries: &mut Vec<ObjectEntry>,
     ) -> Result<(), ReadError> {
-        let (null, current) = (null_version(), rows.summary(record)?);
+        let null = null_version();
+        let current = rows.summary(record)?;
         let row = rows.row(&record.clone().sub_row(null.clone()))?;
         // The `null` version is ordered among the other versions by its timestamp.
         let mut unversioned = row.and_then(|row| ObjectSummary::from_row(&null, &row));
@@ -335,9 +336,10 @@ impl Lister<'_> {
                 let is_next = |version: &mut ObjectSummary| version.sort_key() < summary.sort_key();
                 is_full = unversioned.take_if(is_next).is_some_and(&mut push) || push(summary);
             }
-            Ok(match is_full {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            Ok(if is_full {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             })
         })?;
         if let Some(unversioned) = unversioned.filter(|_| !is_full) {

@@ -66,7 +66,8 @@ impl Node {
             region: written.region,
             incarnation: Incarnation::FIRST,
         };
-        let (transaction, now) = (Transaction::single(write), WallTime::default());
+        let transaction = Transaction::single(write);
+        let now = WallTime::default();
         let mut builder = EntryBuilder::new(state.clone(), &rows);
         builder
             .add_writes(replica, written.hlc, now, [&transaction])
@@ -82,7 +83,9 @@ impl Node {
     /// Performs one step of the search index in each partition, and publishes the new states.
     pub fn advance_index(&mut self, is_enabled: bool, table: &PartitionTable) {
         for (state, digest) in &mut self.partitions {
-            let (store, partition, now) = (&self.store, state.partition, WallTime::default());
+            let store = &self.store;
+            let partition = state.partition;
+            let now = WallTime::default();
             let rows = StoredRows { store, partition };
             let mut builder = EntryBuilder::new(state.clone(), &rows);
             builder.advance_search_index(&bucket(), is_enabled, now).unwrap();
@@ -123,7 +126,8 @@ impl Node {
     /// Collects all pages of a listing. If `is_split` is set, merges each page from two halves of
     /// the partitions.
     fn list(&self, listing: &ObjectListing, is_split: bool) -> Vec<ObjectEntry> {
-        let (mut listing, mut entries) = (listing.clone(), Vec::new());
+        let mut listing = listing.clone();
+        let mut entries = Vec::new();
         loop {
             let page = if is_split {
                 let [one, other] = [[0, 1], [2, 3]].map(|ids| {

@@ -30,7 +30,9 @@ pub(super) fn page<T>(
     limit: usize,
     mut decode: impl FnMut(&[u8], &[u8]) -> Result<Option<(T, usize)>, ReadError>,
 ) -> Result<(Vec<T>, bool), RequestError> {
-    let (mut found, mut bytes, mut is_truncated) = (Vec::new(), 0, false);
+    let mut found = Vec::new();
+    let mut bytes = 0;
+    let mut is_truncated = false;
     scan(store, family, range, |key, value| {
         let Some((next, size)) = decode(key, value)? else {
             return Ok(ControlFlow::Continue(()));
@@ -66,7 +68,8 @@ type Parts<T> = (Vec<(String, T)>, BTreeMap<String, WallTime>, Option<String>);
 
 impl LiveRowReader<'_> {
     fn stored(&self, id: &RowId) -> Result<Option<Row>, ReadError> {
-        let (store, partition) = (self.store, self.partition);
+        let store = self.store;
+        let partition = self.partition;
         StoredRows { store, partition }.row(id)
     }
 
@@ -133,8 +136,8 @@ impl LiveRowReader<'_> {
             .map(|(name, ..)| name.clone());
         let expirations = parts
             .iter()
-            .filter_map(|(name, _, at)| at.map(|at| (name.clone(), at)));
-        let expirations = expirations.collect();
+            .filter_map(|(name, _, at)| at.map(|at| (name.clone(), at)))
+            .collect();
         let parts = parts.into_iter().map(|(name, value, _)| (name, value));
         Ok((parts.collect(), expirations, next))
     }
@@ -172,7 +175,9 @@ impl LiveRowReader<'_> {
         }
         let range = RowKey::parts_range(self.partition, record, None);
         self.with_marker(record, |marker| {
-            let (mut size, mut unread, mut bytes) = (0, stored, 0);
+            let mut size = 0;
+            let mut unread = stored;
+            let mut bytes = 0;
             scan(self.store, Family::Rows, &range, |key, value| {
                 if size > 0 && marker.is_none() && bytes >= COUNTED_BYTES_MAX {
                     size += unread;
@@ -211,7 +216,8 @@ pub fn list(
     (now, count): (WallTime, PartitionCount),
     filter: Option<PartitionFilter>,
 ) -> Result<ListingPage, RequestError> {
-    let (mut keys, mut range) = (Vec::new(), NameKey::range(listing));
+    let mut keys = Vec::new();
+    let mut range = NameKey::range(listing);
     loop {
         let (entries, is_truncated) =
             page(store, Family::Names, &range, limit - keys.len(), |key, value| {

@@ -71,7 +71,8 @@ impl PartitionEngine {
 
     /// Loads and publishes the state, digest, usage and replica status.
     fn read(&mut self) -> Result<(), LoadError> {
-        let (services, partition) = (Arc::clone(&self.services), self.partition);
+        let services = Arc::clone(&self.services);
+        let partition = self.partition;
         let loaded = load(
             services.database.store.as_ref(),
             partition,
@@ -222,7 +223,8 @@ impl PartitionEngine {
 
     /// Publishes the partition's state to the partition table.
     pub(super) fn publish_state(&self) {
-        let (root, held) = (self.digest.root(), self.inbox.len());
+        let root = self.digest.root();
+        let held = self.inbox.len();
         // Other nodes' entries can be applied while this leader's proposal is outstanding. That
         // proposal keeps its timestamps, which are not published yet.
         let is_open = self.replication.has_pending_proposal();

@@ -51,9 +51,10 @@ impl PartitionEngine {
             EntryError::Apply(ApplyError::Source(ReadError::Store(cause)))
                 if !matches!(cause, StoreError::Corrupted { .. })
         );
-        let reason = match may_recover {
-            true => RewindReason::Storage,
-            false => RewindReason::Poison,
+        let reason = if may_recover {
+            RewindReason::Storage
+        } else {
+            RewindReason::Poison
         };
         let is_unreadable = matches!(error, EntryError::Apply(ApplyError::Source(_)));
         let rejection = if is_unreadable && self.replication.is_replicated() {

@@ -98,7 +98,8 @@ impl PartitionEngine {
                 .record(Violation::FarFuture, &source, &drift);
             return Err((RewindReason::Clock, drift.to_string()));
         }
-        let (local, count) = (self.replica(), self.services.identity.partitions);
+        let local = self.replica();
+        let count = self.services.identity.partitions;
         let checked = self.state.check_remote(local, count, &offered.commit);
         checked.map_err(poison)?;
         self.inbox.set_peers(self.services.peers.len());
@@ -145,7 +146,8 @@ impl PartitionEngine {
     /// Notifies the sending region that its commit was rejected. If this node fetched the commit
     /// itself, the rejection is only logged.
     fn reject_commit(&self, origin: &CommitOrigin, reason: RewindReason, detail: &str) {
-        let (region, partition) = (self.services.identity.region, self.partition);
+        let region = self.services.identity.region;
+        let partition = self.partition;
         match &origin.receipts {
             Some(receipts) => {
                 receipts.rewind(partition, self.state.vector.clone(), reason, detail.to_owned());
@@ -209,7 +211,8 @@ impl PartitionEngine {
     fn on_loss_reported(&mut self, holder: RegionId, last: Dot) {
         let vector = &self.state.vector;
         self.reported_lost.retain(|_, reported| !vector.covers(reported));
-        let (partition, applied) = (self.partition, vector.get(&last.replica));
+        let partition = self.partition;
+        let applied = vector.get(&last.replica);
         if self.reported_lost.insert(holder, last).is_none() {
             self.services.partitions.update(partition, |view| {
                 view.forked_from.insert(holder);
@@ -265,7 +268,8 @@ impl PartitionEngine {
     /// `status` shows the range until part of it is applied. The range is ignored if its changes
     /// arrived by another route during the fetch.
     pub(super) fn publish_missing(&self, missing: Option<MissingRange>) {
-        let (state, list) = (self.pending_state(), self.services.peers.list());
+        let state = self.pending_state();
+        let list = self.services.peers.list();
         // Only the leader reports the group's missing changes.
         let leads = self.services.groups.leads(self.partition);
         let missing = missing.filter(|missing| {

@@ -334,7 +334,8 @@ impl RaftMember {
 
     /// Determines the effect of a committed entry on this node.
     pub(super) fn classify_committed(&mut self, entry: &CommittedEntry) -> CommitEffect {
-        let (index, number) = (entry.applied.index, self.local_number(entry));
+        let index = entry.applied.index;
+        let number = self.local_number(entry);
         let proposal = self.apply_queue.proposal_in(entry);
         let mut committed = CommitEffect {
             is_applied: self.applied.is_some_and(|applied| index <= applied),

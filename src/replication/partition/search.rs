@@ -140,7 +140,8 @@ impl Searcher<'_> {
 
     /// Reads an object, unless it is absent or another node searches its partition.
     fn object(&self, key: &Key) -> Result<Option<FoundObject>, ReadError> {
-        let (store, bucket) = (self.store, &self.search.bucket);
+        let store = self.store;
+        let bucket = &self.search.bucket;
         let partition = partition_of(bucket, key, self.count);
         if self
             .filter
@@ -192,7 +193,8 @@ impl Searcher<'_> {
             prefix,
             ..
         } = self.search;
-        let (mut exact, mut ranges) = (Vec::new(), BTreeMap::<&Attribute, KeyRange>::new());
+        let mut exact = Vec::new();
+        let mut ranges = BTreeMap::<&Attribute, KeyRange>::new();
         for condition in conditions {
             if condition.comparison == Comparison::Equal {
                 exact.push(term_range(
@@ -212,7 +214,8 @@ impl Searcher<'_> {
             }
             ranges.insert(&condition.attribute, range);
         }
-        let (budget, mut all) = (bytes / (exact.len() + ranges.len()).max(1), Vec::new());
+        let budget = bytes / (exact.len() + ranges.len()).max(1);
+        let mut all = Vec::new();
         for range in &exact {
             all.push(self.read_keys(Family::Search, range, budget)?);
         }
@@ -232,7 +235,9 @@ impl Searcher<'_> {
 
     /// Reads object keys from about `budget` bytes of postings or listing entries.
     fn read_keys(&self, family: Family, range: &KeyRange, budget: usize) -> Result<Candidates, ReadError> {
-        let (mut keys, mut end, mut bytes) = (Vec::<Key>::new(), None, 0);
+        let mut keys = Vec::<Key>::new();
+        let mut end = None;
+        let mut bytes = 0;
         scan(self.store, family, range, |key, _| {
             if bytes > budget {
                 end = keys.last().cloned();

@@ -54,7 +54,8 @@ impl Fixture {
     /// Merges the pages of two nodes that each search half of the partitions.
     fn page(&self, search: &Search) -> SearchPage {
         let [even, odd] = [0, 1].map(|half| {
-            let (store, count) = (&self.node.store, count());
+            let store = &self.node.store;
+            let count = count();
             let partitions = count.ids().filter(|id| id.0 % 2 == half).collect();
             let filter = Some(PartitionFilter { partitions, count });
             Searcher {

@@ -49,7 +49,8 @@ pub(super) struct PartitionShell {
 /// actor. The entry must be small, and clients or a Raft group must be waiting for it. It must not
 /// change system records, because those would need reloading.
 fn can_complete_inline(entry: &InFlight) -> bool {
-    let (built, writes) = (&entry.built, entry.waiters.writes.len());
+    let built = &entry.built;
+    let writes = entry.waiters.writes.len();
     let commits = built.entry.commits.iter().take(INLINE_CHANGES_MAX + 1);
     let changes: usize = commits.map(|encoded| encoded.commit.changes.len()).sum();
     let is_awaited = writes > 0 || (!entry.committed.is_empty() && changes > 0);
@@ -120,7 +121,8 @@ impl PartitionShell {
 
     fn dispatch(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage) {
         let engine = &mut self.engine;
-        let (now, tick) = (engine.services.clock.now(), engine.services.clock.tick());
+        let now = engine.services.clock.now();
+        let tick = engine.services.clock.tick();
         match message {
             PartitionMessage::Write(write) => engine.pending.push_back(write),
             PartitionMessage::Offer {
@@ -183,7 +185,8 @@ impl PartitionShell {
 
     /// Executes an engine command and returns whether more work may be ready.
     fn execute(&self, mailbox: &Arc<Mailbox<Self>>, command: PartitionCommand) -> bool {
-        let (services, partition) = (&self.engine.services, self.engine.partition);
+        let services = &self.engine.services;
+        let partition = self.engine.partition;
         match command {
             PartitionCommand::Wait => return false,
             PartitionCommand::Continue => {}
@@ -209,12 +212,14 @@ impl PartitionShell {
                     .replication
                     .leadership()
                     .expect("only leaders propose");
-                let (epoch, boot_id) = (leadership.epoch, services.identity.boot_id);
+                let epoch = leadership.epoch;
+                let boot_id = services.identity.boot_id;
                 leadership.group.propose(epoch, boot_id, partition, proposal);
                 return false;
             }
             PartitionCommand::Install(install) => {
-                let (sender, blocking) = (Arc::clone(mailbox), services.database.blocking);
+                let sender = Arc::clone(mailbox);
+                let blocking = services.database.blocking;
                 let writer = Arc::clone(&self.writer);
                 let install = move || {
                     // Canceling the subtask does not stop work on the blocking pool.
@@ -301,7 +306,8 @@ impl PartitionShell {
     /// state.
     fn recover(&mut self, mailbox: &Arc<Mailbox<Self>>) {
         self.is_recovering = true;
-        let (sender, activity) = (Arc::clone(mailbox), self.activity.clone());
+        let sender = Arc::clone(mailbox);
+        let activity = self.activity.clone();
         let database = self.engine.services.database.clone();
         self.activity.spawn(async move {
             loop {
@@ -323,17 +329,20 @@ impl PartitionShell {
     fn on_fetch_ended(&mut self, missing: Option<MissingRange>, tick: Tick) {
         self.engine.publish_missing(missing);
         self.is_fetching = false;
-        let (timeout, longest) = (limits::GAP_TIMEOUT_MS, limits::FETCH_BACKOFF_MS_MAX);
+        let timeout = limits::GAP_TIMEOUT_MS;
+        let longest = limits::FETCH_BACKOFF_MS_MAX;
         let longer = self.fetch_backoff.max(Duration::from_millis(timeout)) * 2;
-        self.fetch_backoff = match self.engine.accepted_change_count() > self.changes_at_fetch_start {
-            true => Duration::ZERO,
-            false => longer.min(Duration::from_millis(longest)),
+        self.fetch_backoff = if self.engine.accepted_change_count() > self.changes_at_fetch_start {
+            Duration::ZERO
+        } else {
+            longer.min(Duration::from_millis(longest))
         };
         self.fetch_not_before = tick.plus(self.fetch_backoff);
     }
 
     fn fetch(&mut self, mailbox: &Arc<Mailbox<Self>>, mut missing: Vec<MissingRange>) {
-        let (services, partition) = (&self.engine.services, self.engine.partition);
+        let services = &self.engine.services;
+        let partition = self.engine.partition;
         // Request only changes that the origin is known to have made. A peer could otherwise forge
         // future changes, which would block the real changes.
         for missing in &mut missing {
@@ -359,7 +368,8 @@ impl PartitionShell {
         self.last_fetched = first_changes.collect();
         self.is_fetching = true;
         self.changes_at_fetch_start = self.engine.accepted_change_count();
-        let (sender, fetcher) = (Arc::clone(mailbox), Arc::clone(&self.fetcher));
+        let sender = Arc::clone(mailbox);
+        let fetcher = Arc::clone(&self.fetcher);
         self.activity.spawn(async move {
             let mut still_missing = None;
             for missing in missing {

@@ -81,7 +81,8 @@ impl Group {
     pub async fn leader_view(&self) -> Option<LedGroup> {
         let state = self.raft.with_raft_state(|state| {
             let members = &state.membership_state;
-            let (committed, effective) = (Arc::clone(members.committed()), Arc::clone(members.effective()));
+            let committed = Arc::clone(members.committed());
+            let effective = Arc::clone(members.effective());
             (*state.vote_ref(), committed, effective)
         });
         let (vote, committed, effective) = state.await.ok()?;

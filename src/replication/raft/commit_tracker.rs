@@ -90,7 +90,8 @@ mod tests {
     #[test]
     fn member_is_unacknowledged_until_it_confirms_latest_index() {
         let tracker = CommitTracker::default();
-        let (a, b) = (member("a"), member("b"));
+        let a = member("a");
+        let b = member("b");
         tracker.record_sent(a, Some(0));
         tracker.record_sent(b, Some(0));
         assert_eq!(tracker.unacknowledged(), [a, b].into());

@@ -57,7 +57,9 @@ impl CommittedEntry {
             }
         };
         applied.last = Some(id);
-        let (term, index, bytes) = (id.term.0, id.index, encode_applied(applied).into());
+        let term = id.term.0;
+        let index = id.index;
+        let bytes = encode_applied(applied).into();
         Ok(Self {
             applied: AppliedRecord { index, bytes },
             epoch: id.leader.member().map(|leader| LeaderEpoch { term, leader }),

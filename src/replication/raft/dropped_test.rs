@@ -276,10 +276,8 @@ fn append(indexes: Range<u64>, committed: Option<u64>) -> AppendEntriesRequest<G
 async fn former_leader_sends_nothing_on_stale_replication_streams() {
     let machine = Machine::in_memory(&MemoryStore::new());
     let mut log = log_on(GROUP, &machine.store, &machine.committer);
-    let (stub, vote) = (
-        Arc::<StubEnvironment>::default(),
-        OpenraftVote::new_committed(1, node("n4")),
-    );
+    let stub = Arc::<StubEnvironment>::default();
+    let vote = OpenraftVote::new_committed(1, node("n4"));
     log.save_vote(&vote).await.unwrap();
     let mut peers = parts(&machine, &stub).peers(&Arc::default(), &log);
     let mut stream = peers.new_client(node("n2"), &NodeRole::default()).await;

@@ -78,7 +78,8 @@ pub struct GroupParts {
 impl GroupParts {
     /// Opens the group's log for a start from `checkpoint`, and reports its vote to the policy.
     async fn open_log(&self, checkpoint: Option<LogId>, was_dropped: bool) -> Result<GroupLog, StorageError> {
-        let (store, committer) = (Arc::clone(&self.store), Arc::clone(&self.committer));
+        let store = Arc::clone(&self.store);
+        let committer = Arc::clone(&self.committer);
         let mut log = GroupLog::new(self.group, store, committer, self.blocking)
             .with_policy(self.local_id, Arc::clone(&self.policy));
         if checkpoint.is_none() && !self.initial_members.is_empty() && !was_dropped {
@@ -196,7 +197,8 @@ impl Group {
         let dropped = read_drop(parts.store.as_ref(), group.first).map_err(|error| failed(&error))?;
         let log = parts.open_log(applied.last.map(LogId::from), dropped.is_some());
         let log = log.await.map_err(|error| failed(&error))?;
-        let (commit_tracker, store) = (Arc::new(CommitTracker::default()), Arc::clone(&parts.store));
+        let commit_tracker = Arc::new(CommitTracker::default());
+        let store = Arc::clone(&parts.store);
         let peers = parts.peers(&commit_tracker, &log);
         let retention = Arc::clone(&peers.snapshot_sender.retention);
         let proposer = Proposer::new(group.partition_count());
@@ -314,8 +316,12 @@ impl Group {
         let last = self.raft.data_metrics().borrow().last_log;
         let last = last.map_or(0, |id| id.index);
         // Allow a lag of one append request, which is limited by count and by size.
-        let by_size = self.retention.sizes.last_over(limits::RAFT_READ_BYTES_MAX as u64);
-        let by_size = by_size.unwrap_or(0).min(last.saturating_sub(HEALTHY_LAG_ENTRIES));
+        let by_size = self
+            .retention
+            .sizes
+            .last_over(limits::RAFT_READ_BYTES_MAX as u64)
+            .unwrap_or(0)
+            .min(last.saturating_sub(HEALTHY_LAG_ENTRIES));
         let by_count = last.saturating_sub(APPEND_ENTRIES_MAX);
         self.has_replicated(member, RaftIndex(by_size.max(by_count)))
     }

@@ -105,7 +105,8 @@ impl GroupLogReader {
         bytes_max: usize,
     ) -> Result<Vec<OpenraftEntry>, ReadError> {
         let range = RaftEntryKey::range(self.group, first, end);
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         let mut corruption = None;
         self.store
             .scan(Family::Raft, &range.from, &range.to, &mut |key, value| {
@@ -269,7 +270,8 @@ impl GroupLog {
                 voters: vec![voters],
             }),
         };
-        let (group, index) = (self.reader.group, entry.id.index);
+        let group = self.reader.group;
+        let index = entry.id.index;
         let mut set = WriteSet::new();
         let key = RaftEntryKey { group, index }.encode();
         set.put(Family::Raft, &key, &encode_entry(&entry));
@@ -400,8 +402,10 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
     }
 
     async fn read_vote(&mut self) -> Result<Option<OpenraftVote>, StorageError> {
-        let vote = self.reader.vote();
-        let vote = vote.map_err(|error| StorageIoError::read_vote(AnyError::new(&error)))?;
+        let vote = self
+            .reader
+            .vote()
+            .map_err(|error| StorageIoError::read_vote(AnyError::new(&error)))?;
         // A restarted leader continues its candidacy.
         self.candidate = self.candidate.or_else(|| epoch_of(vote.as_ref()?));
         Ok(vote)
@@ -431,9 +435,10 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
             callback.log_io_completed(result.clone().map_err(std::io::Error::other));
             drop(done.send(result));
         });
-        let durability = match mutation::is_on(Mutation::AppendBeforeSync) {
-            true => Durability::Deferred,
-            false => Durability::Synced,
+        let durability = if mutation::is_on(Mutation::AppendBeforeSync) {
+            Durability::Deferred
+        } else {
+            Durability::Synced
         };
         self.committer.submit(set, durability, on_written);
         outcome(written).await.map_err(write_logs)?;

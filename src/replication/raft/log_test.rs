@@ -79,7 +79,8 @@ async fn entry_is_readable_after_write_and_acknowledged_after_sync() {
 #[tokio::test]
 async fn cache_serves_recent_entries_but_not_removed_ones() {
     let machine = Machine::in_memory(&MemoryStore::new());
-    let (mut log, mut other) = (machine.log(GROUP), machine.log(GROUP));
+    let mut log = machine.log(GROUP);
+    let mut other = machine.log(GROUP);
     log.blocking_append(entries(1, 0..6)).await.unwrap();
     let mut reader = log.get_log_reader().await;
     // Truncate through a second handle, which bypasses the first handle's cache.
@@ -192,7 +193,8 @@ async fn indeterminate_write_fails_without_affecting_other_groups() {
     for (outcome, remaining) in [(FailedWrite::Lost, 0), (FailedWrite::Landed, 2)] {
         let memory = MemoryStore::new();
         let machine = Machine::in_memory(&memory);
-        let (mut log, mut other) = (machine.log(GROUP), machine.log(GroupId::single(PartitionId(4))));
+        let mut log = machine.log(GROUP);
+        let mut other = machine.log(GroupId::single(PartitionId(4)));
         memory.fail_next_writes(1, outcome);
         let error = log.blocking_append(entries(1, 0..2)).await.unwrap_err();
         assert!(

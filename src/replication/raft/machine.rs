@@ -114,8 +114,8 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
     /// Updates the applied state. The snapshot data is durably installed before openraft is
     /// notified, so a crash cannot leave a gap between the applied state and the start of the log.
     async fn install_snapshot(&mut self, meta: &Meta, _: Box<SnapshotData>) -> Result<(), StorageError> {
-        let stored = read_checkpoint(self.store.as_ref(), self.group);
-        let stored = stored.map_err(|error| StorageIoError::read_state_machine(AnyError::new(&error)))?;
+        let stored = read_checkpoint(self.store.as_ref(), self.group)
+            .map_err(|error| StorageIoError::read_state_machine(AnyError::new(&error)))?;
         if stored.last.map(LogId::from) < meta.last_log_id {
             let error = AnyError::error("the snapshot data was not installed");
             return Err(StorageIoError::write_snapshot(None, error).into());

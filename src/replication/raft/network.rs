@@ -152,11 +152,13 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         if is_notified && rpc.entries.is_empty() {
             return Ok(AppendEntriesResponse::Success);
         }
-        let (committed, previous) = (rpc.leader_commit.filter(|_| !is_notified), rpc.prev_log_id);
+        let committed = rpc.leader_commit.filter(|_| !is_notified);
+        let previous = rpc.prev_log_id;
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
-        let timeout = match rpc.entries.is_empty() {
-            true => RESPONSE_TIMEOUT,
-            false => TRANSFER_TIMEOUT,
+        let timeout = if rpc.entries.is_empty() {
+            RESPONSE_TIMEOUT
+        } else {
+            TRANSFER_TIMEOUT
         };
         let request = GroupRequest::Append {
             group: self.group,
@@ -243,7 +245,8 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         _: RPCOption,
     ) -> Result<SnapshotResponse<RaftNodeId>, StreamingError<GroupTypes, Fatal<RaftNodeId>>> {
         let member = self.member()?;
-        let (node, group) = (member.node, self.group);
+        let node = member.node;
+        let group = self.group;
         let checkpoint = applied_of(&snapshot.meta);
         let send = async {
             match self.snapshot_sender.send(member, vote.into(), checkpoint).await {

@@ -107,8 +107,10 @@ impl State {
     }
 
     fn next_batch(&self) -> Option<ProposalBatch> {
-        let (epoch, boot_id) = (self.epoch?, self.boot_id);
-        let (mut proposals, mut bytes) = (Vec::with_capacity(self.queue.len()), 0);
+        let epoch = self.epoch?;
+        let boot_id = self.boot_id;
+        let mut proposals = Vec::with_capacity(self.queue.len());
+        let mut bytes = 0;
         for queued in self.queue.iter().filter(|queued| queued.epoch == epoch) {
             bytes += queued.size_bytes();
             if bytes > BATCH_BYTES_MAX && !proposals.is_empty() {

@@ -37,7 +37,8 @@ impl Fixture {
     }
 
     fn propose(&self, term: u64, partition: u16, bytes: usize) {
-        let (number, entry) = (bytes as u64, Some(vec![0; bytes].into()));
+        let number = bytes as u64;
+        let entry = Some(vec![0; bytes].into());
         self.proposer.propose(
             epoch(term),
             7,

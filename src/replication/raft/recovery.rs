@@ -47,7 +47,8 @@ impl Group {
         }
         let required_log = self.policy.required_log(self.id);
         let required_log = required_log.max(stored.map(|id| id.rank()));
-        let (dropped_log, metrics) = (self.dropped_last_log.map(position), self.raft.data_metrics());
+        let dropped_log = self.dropped_last_log.map(position);
+        let metrics = self.raft.data_metrics();
         let report = move |state: &RaftState<_, _, _>| {
             // Read the metrics on openraft's task. Until that task first runs, they show an empty
             // log, and quorum recovery would ignore this replica.
@@ -93,7 +94,8 @@ impl Group {
         let is_raised = response.is_ok_and(|response| rank(&response.vote) >= (term, candidate));
         if is_raised && candidate.member().is_none() {
             // Leaders of earlier terms must lose their leases, although the vote names no member.
-            let (term, leader) = (term.0.saturating_sub(1), self.local_id);
+            let term = term.0.saturating_sub(1);
+            let leader = self.local_id;
             self.policy.observe_epoch(self.id, LeaderEpoch { term, leader });
         }
         is_raised

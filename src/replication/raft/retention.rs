@@ -103,8 +103,11 @@ impl RaftLogRetention {
             let lag_max = bytes_max.max(limits::RAFT_LAGGING_BYTES_MAX);
             Some(spare(self.sizes.last_over(bytes_max / 2)?, slowest, lag_max))
         });
-        let erased = self.erased_before.load(Ordering::Relaxed).checked_sub(1);
-        let erased = erased.map(|index| log.matched.values().copied().fold(index, u64::min));
+        let erased = self
+            .erased_before
+            .load(Ordering::Relaxed)
+            .checked_sub(1)
+            .map(|index| log.matched.values().copied().fold(index, u64::min));
         let through = spare(
             by_count.max(by_size).max(erased)?,
             pinned,
@@ -137,7 +140,9 @@ impl Group {
             return;
         };
         if self.retention.sizes.has_unmeasured() {
-            let (sizes, store, group) = (self.retention.sizes.clone(), Arc::clone(&self.store), self.id);
+            let sizes = self.retention.sizes.clone();
+            let store = Arc::clone(&self.store);
+            let group = self.id;
             let _ = self
                 .blocking
                 .run(move || sizes.measure(store.as_ref(), group))
@@ -164,8 +169,11 @@ impl Group {
     fn log_progress(&self) -> Option<LogProgress> {
         let checkpoint = read_checkpoint(self.store.as_ref(), self.id).ok()?.last?;
         let metrics = self.raft.data_metrics().borrow().clone();
-        let matched = metrics.replication.unwrap_or_default().into_iter();
-        let matched = matched.filter_map(|(node, last)| Some((node.member()?, last.index().unwrap_or(0))));
+        let matched = metrics
+            .replication
+            .unwrap_or_default()
+            .into_iter()
+            .filter_map(|(node, last)| Some((node.member()?, last.index().unwrap_or(0))));
         Some(LogProgress {
             first: metrics.purged.next_index(),
             checkpoint: checkpoint.index.0.min(metrics.last_applied?.index),
@@ -237,7 +245,9 @@ mod tests {
 
     #[test]
     fn entries_from_before_a_restart_are_measured() {
-        let (store, mut set, group) = (MemoryStore::new(), WriteSet::new(), REGION_GROUP);
+        let store = MemoryStore::new();
+        let mut set = WriteSet::new();
+        let group = REGION_GROUP;
         for index in (0..10).map(RaftIndex) {
             set.put(Family::Raft, &RaftEntryKey { group, index }.encode(), &[0; 100]);
         }

@@ -44,7 +44,8 @@ impl EntrySizes {
         let range = RaftEntryKey::range(group, RaftIndex(start.min(end)), RaftIndex(end));
         let mut read = 0;
         scan(store, Family::Raft, &range, |key, value| {
-            let (index, mut sizes) = (RaftEntryKey::decode(key)?.index.0, self.0.lock());
+            let index = RaftEntryKey::decode(key)?.index.0;
+            let mut sizes = self.0.lock();
             // The entry may have been purged or replaced during the scan.
             if sizes.unmeasured.contains(&index) {
                 sizes.unmeasured.start = index + 1;
@@ -52,9 +53,10 @@ impl EntrySizes {
                 sizes.total += value.len() as u64;
             }
             read += value.len();
-            Ok(match read < MEASURE_BYTES {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+            Ok(if read < MEASURE_BYTES {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             })
         })
     }
@@ -83,7 +85,8 @@ impl EntrySizes {
     /// Returns the index through which the log must be purged to fit in `bytes_max`, or `None` if
     /// it already fits.
     pub(super) fn last_over(&self, bytes_max: u64) -> Option<u64> {
-        let (sizes, mut total) = (self.0.lock(), 0);
+        let sizes = self.0.lock();
+        let mut total = 0;
         if sizes.total <= bytes_max {
             return None;
         }

@@ -62,7 +62,8 @@ impl Group {
             GroupRequest::Install {
                 id, vote, position, ..
             } if self.id.contains(position.partition) => {
-                let (partition, upto) = (position.partition, position.last.map(|last| last.index));
+                let partition = position.partition;
+                let upto = position.last.map(|last| last.index);
                 if let Some(higher) = self.follow(vote, None, &[position]).await? {
                     return Ok(GroupResponse::SnapshotFinished(higher));
                 }

@@ -45,7 +45,8 @@ impl SnapshotSender {
         vote: StoredVote,
         checkpoint: StoredApplied,
     ) -> Result<StoredVote, GroupRpcError> {
-        let (store, group) = (Arc::clone(&self.store), self.group);
+        let store = Arc::clone(&self.store);
+        let group = self.group;
         let index = checkpoint.last.map_or(0, |id| id.index.0);
         let snapshot = self
             .blocking
@@ -92,14 +93,16 @@ impl SnapshotSender {
         checkpoint: u64,
     ) -> Result<bool, GroupRpcError> {
         let id = SnapshotId(self.entropy.next_u64());
-        let (store, group) = (Arc::clone(&self.store), self.group);
+        let store = Arc::clone(&self.store);
+        let group = self.group;
         let open = self
             .blocking
             .run(move || SnapshotSource::open_if_stable(store.as_ref(), partition, id));
         let Some(mut source) = open.await.map_err(rpc_error)?.map_err(rpc_error)? else {
             return Ok(false);
         };
-        let (last, vector) = (source.applied().last, source.vector().clone());
+        let last = source.applied().last;
+        let vector = source.vector().clone();
         self.commit_tracker.advance(last.map(|id| id.index.0));
         let mut chunk = Bytes::new();
         loop {
@@ -156,21 +159,23 @@ fn describe(
     // Reopening the store can lose unsynced rows, along with the checkpoint that covered them.
     let generation = store.generation();
     let stored = read_checkpoint(store, group).map_err(rpc_error)?;
-    let partitions = group
+    let partitions: Vec<_> = group
         .partitions()
-        .map(|partition| read_position(store, partition));
-    let partitions: Vec<_> = partitions.collect::<Result<_, _>>().map_err(rpc_error)?;
+        .map(|partition| read_position(store, partition))
+        .collect::<Result<_, _>>()
+        .map_err(rpc_error)?;
     let is_covered = stored.last.map(|id| id.index) >= checkpoint.last.map(|id| id.index)
         && partitions.iter().all(|position| position.last.is_some())
         && store.generation() == generation;
-    match is_covered {
-        true => Ok(GroupSnapshot {
+    if is_covered {
+        Ok(GroupSnapshot {
             checkpoint,
             partitions,
-        }),
-        false => Err(GroupRpcError(
+        })
+    } else {
+        Err(GroupRpcError(
             "a local partition is behind the checkpoint".to_owned(),
-        )),
+        ))
     }
 }
 

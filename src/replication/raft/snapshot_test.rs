@@ -55,7 +55,9 @@ fn snapshot(term: u64) -> GroupSnapshot {
 }
 
 async fn begin(member: &Group, term: u64) -> Result<GroupResponse, GroupRpcError> {
-    let (group, vote, snapshot) = (GROUP, leader(term), snapshot(term));
+    let group = GROUP;
+    let vote = leader(term);
+    let snapshot = snapshot(term);
     member
         .handle_request(GroupRequest::BeginSnapshot {
             group,
@@ -66,7 +68,9 @@ async fn begin(member: &Group, term: u64) -> Result<GroupResponse, GroupRpcError
 }
 
 async fn finish(member: &Group, term: u64) -> Result<GroupResponse, GroupRpcError> {
-    let (group, vote, snapshot) = (GROUP, leader(term), snapshot(term));
+    let group = GROUP;
+    let vote = leader(term);
+    let snapshot = snapshot(term);
     member
         .handle_request(GroupRequest::FinishSnapshot {
             group,

@@ -143,7 +143,8 @@ struct RequestSlot {
 
 impl Drop for RequestSlot {
     fn drop(&mut self) {
-        let (share, body_bytes) = (self.share.as_deref(), *self.body_bytes.get_mut());
+        let share = self.share.as_deref();
+        let body_bytes = *self.body_bytes.get_mut();
         self.state.release(share, Budget::BodyBytes, body_bytes);
         self.state.release(share, Budget::Requests, 1);
     }
@@ -384,8 +385,9 @@ mod tests {
     #[test]
     fn slots_are_released_and_rejections_counted_by_reason() {
         let admissions = Admissions::default();
-        let slots = (0..limits::ADMITTED_REQUESTS_MAX).map(|_| admissions.admit(0, None).unwrap());
-        let slots: Vec<_> = slots.collect();
+        let slots: Vec<_> = (0..limits::ADMITTED_REQUESTS_MAX)
+            .map(|_| admissions.admit(0, None).unwrap())
+            .collect();
         assert_eq!(admissions.in_flight(), limits::ADMITTED_REQUESTS_MAX);
         assert!(admissions.admit(0, None).is_err());
         let retained = slots[0].clone();
@@ -426,7 +428,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn rejected_requests_extend_quiet_wait() {
-        let (admissions, started) = (Admissions::default(), tokio::time::Instant::now());
+        let admissions = Admissions::default();
+        let started = tokio::time::Instant::now();
         admissions.stop();
         let requests = async {
             for _ in 0..5 {

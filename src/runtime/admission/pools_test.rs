@@ -38,7 +38,8 @@ fn exhaust<T>(unit: usize, take: impl Fn(&Admissions, Option<&Arc<PoolShare>>) -
     let admissions = Admissions::default();
     let share = |kind| Arc::new(PoolShare::new(kind));
     let take_all = |share| from_fn(|| take(&admissions, share)).collect::<Vec<_>>();
-    let (attacker, anonymous) = (share(ShareKind::Tenant), share(ShareKind::Anonymous));
+    let attacker = share(ShareKind::Tenant);
+    let anonymous = share(ShareKind::Anonymous);
     let held = [take_all(Some(&attacker)), take_all(Some(&anonymous))];
     assert!(take(&admissions, Some(&share(ShareKind::Tenant))).is_some());
     let total = take_all(None).len() + held[0].len() + held[1].len();
@@ -89,10 +90,8 @@ fn every_pool_has_the_documented_shares() {
 
 #[test]
 fn sole_request_may_exceed_its_share() {
-    let (node, share) = (
-        Admissions::default(),
-        Arc::new(PoolShare::new(ShareKind::Anonymous)),
-    );
+    let node = Admissions::default();
+    let share = Arc::new(PoolShare::new(ShareKind::Anonymous));
     let first = node.admit_to_share(Some(&share), 20 * MIB, None).unwrap();
     first.count_body(20 * MIB).unwrap();
     assert!(node.admit_to_share(Some(&share), 1, None).is_err());
@@ -102,7 +101,8 @@ fn sole_request_may_exceed_its_share() {
 
 #[test]
 fn spare_permits_leave_half_of_the_share_to_waiting_requests() {
-    let (node, share) = (Admissions::default(), Arc::new(PoolShare::new(ShareKind::Tenant)));
+    let node = Admissions::default();
+    let share = Arc::new(PoolShare::new(ShareKind::Tenant));
     let admission = node.admit_to_share(Some(&share), 0, None).unwrap();
     let spare: Vec<_> = from_fn(|| admission.try_acquire_spare(Queue::ReadChunks)).collect();
     assert_eq!(spare.len(), ShareKind::Tenant.of(limits::READ_CHUNKS_MAX) / 2);
@@ -110,9 +110,11 @@ fn spare_permits_leave_half_of_the_share_to_waiting_requests() {
 
 #[tokio::test]
 async fn throttled_requests_do_not_run_before_other_tasks() {
-    let (share, passed) = (Arc::new(PoolShare::default()), Arc::new(AtomicUsize::new(0)));
+    let share = Arc::new(PoolShare::default());
+    let passed = Arc::new(AtomicUsize::new(0));
     for _ in 0..1000 {
-        let (share, passed) = (Arc::clone(&share), Arc::clone(&passed));
+        let share = Arc::clone(&share);
+        let passed = Arc::clone(&passed);
         tokio::spawn(async move {
             share.throttle().await;
             passed.fetch_add(1, Ordering::Relaxed);

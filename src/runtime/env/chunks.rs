@@ -233,8 +233,11 @@ impl ChunkPins {
     /// call [`Self::end_removal`].
     pub fn begin_removal(&self, ids: &[ChunkId]) -> Vec<ChunkId> {
         let mut table = self.0.lock();
-        let unpinned = ids.iter().filter(|id| !table.pinned.contains_key(*id));
-        let unpinned: Vec<ChunkId> = unpinned.copied().collect();
+        let unpinned: Vec<ChunkId> = ids
+            .iter()
+            .filter(|id| !table.pinned.contains_key(*id))
+            .copied()
+            .collect();
         table.removing.extend(&unpinned);
         unpinned
     }
@@ -264,7 +267,8 @@ mod tests {
     fn chunk_is_removable_after_last_pin_drops() {
         let pins = Arc::new(ChunkPins::default());
         let [a, b] = [b"a", b"b"].map(|bytes| ChunkId::in_default_scope(bytes));
-        let (first, second) = (pins.pin(a), pins.pin(a));
+        let first = pins.pin(a);
+        let second = pins.pin(a);
         drop(first);
         assert_eq!(pins.begin_removal(&[a, b]), [b]);
         assert!(pins.is_being_removed(&b) && !pins.is_being_removed(&a));

@@ -188,7 +188,8 @@ impl ClusterClock {
         regions_ms: impl IntoIterator<Item = i64>,
     ) -> i64 {
         let mut steady = self.steady.lock();
-        let (time, tick) = (self.local.now(), self.local.tick());
+        let time = self.local.now();
+        let tick = self.local.tick();
         let local_ms = clock_offset_ms(time, tick);
         let nodes_ms: Vec<i64> = nodes_ms.into_iter().chain([local_ms]).collect();
         let regions_ms: Vec<i64> = regions_ms.into_iter().collect();
@@ -391,7 +392,8 @@ mod tests {
 
     #[test]
     fn ticks_track_elapsed_time() {
-        let (clock, started) = (SystemClock::default(), std::time::Instant::now());
+        let clock = SystemClock::default();
+        let started = std::time::Instant::now();
         let first = clock.tick();
         std::thread::sleep(Duration::from_millis(20));
         let passed = clock.tick().duration_since(first);

@@ -92,7 +92,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_stalled_transfers_fail_regardless_of_frame_size() {
-        let (slow, too_slow) = (limits::PROGRESS_BYTES_MIN / 8, limits::PROGRESS_BYTES_MIN / 12);
+        let slow = limits::PROGRESS_BYTES_MIN / 8;
+        let too_slow = limits::PROGRESS_BYTES_MIN / 12;
         for (rate, should_succeed) in [(slow, true), (too_slow, false), (0, false)] {
             for frame_bytes in [1, 1024 * 1024] {
                 let receiver = Box::new(Trickle {
@@ -100,7 +101,8 @@ mod tests {
                     frame_bytes,
                     partial_bytes: 0,
                 });
-                let (sender, started) = (memory_stream().0.sender, Instant::now());
+                let sender = memory_stream().0.sender;
+                let started = Instant::now();
                 let mut stream = detect_stall(Stream { sender, receiver }, PERIOD);
                 let mut received = Ok(None);
                 while received.is_ok() && started.elapsed() < PERIOD * 100 {

@@ -271,7 +271,8 @@ mod tests {
 
     #[test]
     fn trim_is_single_key_range_deletion() {
-        let (mut set, mut plain) = (WriteSet::new(), WriteSet::new());
+        let mut set = WriteSet::new();
+        let mut plain = WriteSet::new();
         set.trim(Family::Meta, b"k");
         plain.delete(Family::Meta, b"k");
         let range = Update::DeleteRange {
@@ -325,7 +326,8 @@ mod tests {
 
     #[test]
     fn append_preserves_order() {
-        let (mut set, mut other) = (WriteSet::new(), WriteSet::new());
+        let mut set = WriteSet::new();
+        let mut other = WriteSet::new();
         set.put(Family::Rows, b"k", b"v");
         other.put(Family::Meta, b"key", b"");
         other.delete(Family::Names, b"n");

@@ -129,7 +129,8 @@ impl Activity {
     /// Spawns a subtask that is canceled when this instance ends. A panic in the subtask fails the
     /// instance. Can be called from any thread.
     pub fn spawn(&self, subtask: impl Future<Output = ()> + Send + 'static) {
-        let (attempt, actor) = (Arc::clone(&self.attempt), self.actor.clone());
+        let attempt = Arc::clone(&self.attempt);
+        let actor = self.actor.clone();
         let guard = attempt.scope.guard();
         let subtask = AssertUnwindSafe(subtask.boxed()).catch_unwind();
         self.runtime.spawn(async move {

@@ -59,7 +59,8 @@ impl Supervised for Scripted {
 }
 
 async fn start(on_start: fn(usize) -> &'static str) -> (Supervisor, Events, Address<&'static str>) {
-    let (root, events) = (Supervisor::root("n"), Events::new());
+    let root = Supervisor::root("n");
+    let events = Events::new();
     let spec = Spec::new("a").backoff(Backoff::new(ms(100), ms(100)));
     let actor = Scripted {
         events: events.clone(),
@@ -148,7 +149,8 @@ async fn hung_restart_blocks_neither_siblings_nor_shutdown() {
 
 #[tokio::test(start_paused = true)]
 async fn first_start_failure_is_returned() {
-    let (root, events) = (Supervisor::root("n"), Events::new());
+    let root = Supervisor::root("n");
+    let events = Events::new();
     for expected in ["broken", "the supervisor has stopped"] {
         let actor = Scripted {
             events: events.clone(),

@@ -41,7 +41,8 @@ pub struct Supervisor {
 impl Supervisor {
     /// Creates an empty tree. `node` identifies the tree in log messages.
     pub fn root(node: impl Display) -> Self {
-        let (scope, registry) = (Scope::default(), Registry::default());
+        let scope = Scope::default();
+        let registry = Registry::default();
         let actor = spawn(SupervisorActor(registry.clone()), None);
         registry.register(&scope, None, actor.clone());
         Self {
@@ -64,7 +65,8 @@ impl Supervisor {
     }
 
     fn with_prefix(&self, prefix: String) -> Self {
-        let (scope, registry) = (self.scope.child(), self.registry.clone());
+        let scope = self.scope.child();
+        let registry = self.registry.clone();
         let actor = spawn(SupervisorActor(registry.clone()), Some(&self.actor));
         registry.register(&scope, None, actor.clone());
         Self {
@@ -229,7 +231,8 @@ impl Actor for SupervisorActor {
             && let Some(leaf) = self.0.leaf_of(&restarter)
         {
             leaf.record.lock().enter(ActivityState::Failed);
-            let (node, error) = (&leaf.node, error_chain(failure.as_ref()));
+            let node = &leaf.node;
+            let error = error_chain(failure.as_ref());
             tracing::error!(%node, worker = %leaf.path, %error, "worker failed permanently; restart the node");
         }
         Ok(())

@@ -9,7 +9,8 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn crash_loop_backs_off_and_escalates_without_affecting_siblings() {
-    let (root, events) = (Supervisor::root("n"), Events::new());
+    let root = Supervisor::root("n");
+    let events = Events::new();
     let spec = Spec::new("a").critical().backoff(Backoff::new(ms(100), ms(400)));
     root.spawn_task(spec, events.clone(), crash);
     root.spawn_task(Spec::new("b"), events.clone(), hang);
@@ -34,7 +35,8 @@ async fn crash_loop_backs_off_and_escalates_without_affecting_siblings() {
 
 #[tokio::test(start_paused = true)]
 async fn stable_instance_resets_health_and_backoff() {
-    let (root, events) = (Supervisor::root("n"), Events::new());
+    let root = Supervisor::root("n");
+    let events = Events::new();
     root.spawn_task(Spec::new("a"), events.clone(), |events, _| async move {
         assert!(events.push("start") > 3);
         pending().await
@@ -61,7 +63,8 @@ async fn external_failures_back_off_without_affecting_health() {
 
 #[tokio::test(start_paused = true)]
 async fn one_shot_task_is_retried_until_it_finishes() {
-    let (root, events) = (Supervisor::root("n"), Events::new());
+    let root = Supervisor::root("n");
+    let events = Events::new();
     root.spawn_task(Spec::new("a"), events.clone(), |events, activity| async move {
         assert_eq!(activity.is_restart(), events.push("start") > 1);
         activity.spawn(hold(events.clone()));
@@ -84,7 +87,8 @@ async fn one_shot_task_is_retried_until_it_finishes() {
 
 #[tokio::test(start_paused = true)]
 async fn subtask_panic_restarts_owner_and_cancels_other_subtasks() {
-    let (root, events) = (Supervisor::root("n"), Events::new());
+    let root = Supervisor::root("n");
+    let events = Events::new();
     root.spawn_task(Spec::new("a"), events.clone(), |events, activity| async move {
         activity.spawn(async {});
         activity.spawn(hold(events.on_drop("cancel")));
@@ -102,7 +106,9 @@ async fn subtask_panic_restarts_owner_and_cancels_other_subtasks() {
 async fn stop_releases_only_its_subtree_without_delay() {
     // Stop before the first poll, at each step of startup, and while running or backing off.
     for yields in 0..10 {
-        let (root, events, other) = (Supervisor::root("n"), Events::new(), Events::new());
+        let root = Supervisor::root("n");
+        let events = Events::new();
+        let other = Events::new();
         let outer = root.subtree("outer");
         let inner = outer.subtree("inner");
         root.spawn_task(Spec::new("other"), other.clone(), hang);
@@ -127,7 +133,8 @@ async fn stop_releases_only_its_subtree_without_delay() {
 
 #[tokio::test(start_paused = true)]
 async fn dropped_tree_cancels_newest_first_and_leaks_no_tasks() {
-    let (root, events) = (Supervisor::root("n"), Events::new());
+    let root = Supervisor::root("n");
+    let events = Events::new();
     let subtree = root.subtree("s");
     let keys: Vec<_> = (0..50).map(|key| key.to_string()).collect();
     for key in &keys {
@@ -175,16 +182,18 @@ async fn restart_and_stop_wait_for_slow_destructors() {
         }
     }
     for is_in_subtask in [false, true] {
-        let (root, events) = (Supervisor::root("n"), Events::new());
+        let root = Supervisor::root("n");
+        let events = Events::new();
         let spec = Spec::new("a").backoff(Backoff::new(ms(0), ms(0)));
         root.spawn_task(
             spec,
             (events.clone(), is_in_subtask),
             |(events, is_in_subtask), activity| async move {
                 events.push("start");
-                match is_in_subtask {
-                    true => activity.spawn(hold(SlowDrop(events))),
-                    false => hold(SlowDrop(events)).await,
+                if is_in_subtask {
+                    activity.spawn(hold(SlowDrop(events)))
+                } else {
+                    hold(SlowDrop(events)).await
                 }
                 pending().await
             },
@@ -204,7 +213,8 @@ async fn restart_and_stop_wait_for_slow_destructors() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn stop_that_races_with_restarts_releases_everything() {
-    let (root, events) = (Supervisor::root("n"), Events::new());
+    let root = Supervisor::root("n");
+    let events = Events::new();
     for round in 0..60 {
         let subtree = root.subtree("s");
         for key in 0..4 {

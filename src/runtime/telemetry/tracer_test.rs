@@ -22,7 +22,8 @@ fn tracer(sampled_per_million: u64) -> (Tracer, Arc<RecordingSink>) {
         sampled_per_million,
     };
     let local = ("us".parse().unwrap(), "us-1".parse().unwrap());
-    let (clock, entropy) = (Arc::new(SystemClock::default()), Arc::new(SeededEntropy::new(1)));
+    let clock = Arc::new(SystemClock::default());
+    let entropy = Arc::new(SeededEntropy::new(1));
     (Tracer::new(options, local, clock, entropy), recorded)
 }
 

@@ -130,9 +130,11 @@ impl AccessKeyAdmin {
         if let Some(admission) = admission {
             admission.throttle().await;
         }
-        let (now, timeout_ms) = (self.clock.tick(), self.peers.timeout_ms());
-        let peers = self.peers.iter();
-        let peers: Vec<_> = peers
+        let now = self.clock.tick();
+        let timeout_ms = self.peers.timeout_ms();
+        let peers: Vec<_> = self
+            .peers
+            .iter()
             .map(|peer| (peer, peer.watermark(SYSTEM_PARTITION)))
             .collect();
         let keys = self.access.keys(admin).into_iter();
@@ -172,7 +174,8 @@ impl AccessKeyAdmin {
         let auth_key = self.auth_key()?;
         let totals = self.access.key_totals(grant.tenant);
         check_key_limits(admin, totals.all, totals.active)?;
-        let (id, secret) = (new_key_id(), new_secret());
+        let id = new_key_id();
+        let secret = new_secret();
         let first = KeySecret {
             until: None,
             sealed: auth_key.seal(id, &secret),

@@ -44,7 +44,8 @@ impl AuditHeadPublisher {
             .replicas
             .catch_up_with_region(PartitionScope::Partition(partition))
             .await;
-        let (store, namespace) = (self.database.store.as_ref(), Namespace::iam());
+        let store = self.database.store.as_ref();
+        let namespace = Namespace::iam();
         let listing = Listing {
             namespace: &namespace,
             record_type: RecordType::Register,

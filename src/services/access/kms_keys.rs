@@ -166,7 +166,8 @@ impl KmsKeys {
         key: &StoredKey,
         read: impl FnOnce(&str) -> T,
     ) -> Result<T, RequestError> {
-        let (auth_key, identity) = (self.auth_key()?, identity(tenant, key.name, key.id));
+        let auth_key = self.auth_key()?;
+        let identity = identity(tenant, key.name, key.id);
         let sealed = key.secret.as_ref().ok_or_else(RequestError::unexpected)?;
         auth_key.reveal(identity, sealed, read).ok_or_else(|| {
             RequestError::unavailable(format!(
@@ -353,7 +354,8 @@ impl KmsKeys {
     /// Encrypts the keys of all tenants with the newest version of `auth.key`, and returns their
     /// number.
     pub async fn reseal(&self, admission: &Admission) -> Result<usize, RequestError> {
-        let (auth_key, mut count) = (self.auth_key()?, 0);
+        let auth_key = self.auth_key()?;
+        let mut count = 0;
         step(self.settings_store.catch_up()).await?;
         for tenant in self.database.run(kms_keys::tenants).await?? {
             for listed in self.list(tenant, None).await? {
@@ -421,7 +423,8 @@ impl KmsKeys {
         records: impl IntoIterator<Item = (KmsRecord, Option<Vec<u8>>)>,
         admission: &Admission,
     ) -> Result<(), RequestError> {
-        let (prefix, mut writes) = (self.namespaces.kms_prefix(tenant), Vec::new());
+        let prefix = self.namespaces.kms_prefix(tenant);
+        let mut writes = Vec::new();
         for (kind, payload) in records {
             let operation = match payload {
                 Some(payload) => Operation::PutRegister {

@@ -200,14 +200,19 @@ impl DepartureSurvey {
     /// Returns the next page of the chunks that the reachable nodes of this region store. Every
     /// uploaded chunk is on a majority of its partition's nodes, so a quorum misses none.
     pub async fn stored_chunks(&self, after: Option<ChunkId>) -> Result<ChunkPage, RequestError> {
-        let queries = self.other_nodes().into_iter();
-        let queries = queries.map(|node| self.call_node(node, DepartureRequest::Chunks(after)));
+        let queries = self
+            .other_nodes()
+            .into_iter()
+            .map(|node| self.call_node(node, DepartureRequest::Chunks(after)));
         let mut pages: Vec<(Vec<ChunkId>, Option<ChunkId>)> = try_join_all(queries).await?;
         pages.push(self.list_chunks(after).await?);
         // The merged page ends where the first node's page ends.
         let next = pages.iter().filter_map(|(_, next)| *next).min();
-        let ids = pages.into_iter().flat_map(|(ids, _)| ids);
-        let ids: BTreeSet<ChunkId> = ids.filter(|id| next.is_none_or(|next| *id <= next)).collect();
+        let ids: BTreeSet<ChunkId> = pages
+            .into_iter()
+            .flat_map(|(ids, _)| ids)
+            .filter(|id| next.is_none_or(|next| *id <= next))
+            .collect();
         let is_truncated = ids.len() > limits::CHUNK_PAGE_MAX;
         let ids: Vec<ChunkId> = ids.into_iter().take(limits::CHUNK_PAGE_MAX).collect();
         let next = if is_truncated { ids.last().copied() } else { next };
@@ -234,7 +239,8 @@ impl DepartureSurvey {
             return Ok(None);
         }
         let in_use = self.chunk_replicator.in_use_in_region(chunks).await?;
-        let (mut unshipped, mut behind) = (BTreeSet::new(), None);
+        let mut unshipped = BTreeSet::new();
+        let mut behind = None;
         for region in list.voters().filter(|region| *region != self.identity.region) {
             let missing = self.missing_in(region, in_use.iter().copied().collect()).await;
             if !missing.is_empty() {
@@ -361,12 +367,13 @@ impl DepartureSurvey {
             }
         }
         // Among truncated logs, the shortest gap leads to the earliest commit that still exists.
-        let best = ranges
-            .into_iter()
-            .min_by_key(|range| match range.commits.is_empty() {
-                false => (range.first, false, u64::MAX - range.last.seq),
-                true => (range.first, true, range.last.seq),
-            });
+        let best = ranges.into_iter().min_by_key(|range| {
+            if range.commits.is_empty() {
+                (range.first, true, range.last.seq)
+            } else {
+                (range.first, false, u64::MAX - range.last.seq)
+            }
+        });
         Ok((best, unreachable))
     }
 
@@ -419,7 +426,8 @@ impl DepartureSurvey {
         partition: PartitionId,
         after: Option<Dot>,
     ) -> Result<Option<UnshippedRange>, RequestError> {
-        let (changes, region) = (self.final_changes()?, self.identity.region);
+        let changes = self.final_changes()?;
+        let region = self.identity.region;
         if partition.0 >= self.identity.partitions.get() {
             return Err(RequestError::Invalid(format!(
                 "partition {partition} does not exist"
@@ -450,8 +458,10 @@ impl DepartureSurvey {
         request: DepartureRequest,
     ) -> Result<T, RequestError> {
         let raft = self.raft.as_ref().ok_or_else(RequestError::unexpected)?;
-        let connection = raft.client.connection(node);
-        let connection = connection.map_err(|error| RequestError::unavailable(error.reason))?;
+        let connection = raft
+            .client
+            .connection(node)
+            .map_err(|error| RequestError::unavailable(error.reason))?;
         call(connection.as_ref(), request, QUERY_TIMEOUT).await
     }
 }
@@ -474,7 +484,10 @@ fn read_range(
     first: Dot,
     last: Dot,
 ) -> Result<UnshippedRange, ReadError> {
-    let (mut encoded, mut bytes, mut last, mut next) = (Vec::new(), 0, last, first.seq);
+    let mut encoded = Vec::new();
+    let mut bytes = 0;
+    let mut last = last;
+    let mut next = first.seq;
     commits_from(store, partition, first, |entry| {
         if entry.header.first_seq != next {
             if encoded.is_empty() {
@@ -485,12 +498,15 @@ fn read_range(
         (last, next) = (entry.header.last(), entry.header.last().seq + 1);
         bytes += entry.commit.len();
         encoded.push(entry.commit);
-        match bytes < EXPORT_PAGE_BYTES {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        if bytes < EXPORT_PAGE_BYTES {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
     })?;
-    let commits = encoded.into_iter().map(EncodedCommit::try_from);
-    let commits = commits.collect::<Result<_, _>>()?;
+    let commits = encoded
+        .into_iter()
+        .map(EncodedCommit::try_from)
+        .collect::<Result<_, _>>()?;
     Ok(UnshippedRange { first, last, commits })
 }

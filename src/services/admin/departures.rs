@@ -130,9 +130,10 @@ impl Departures {
         deadline: Instant,
     ) -> Result<(), RequestError> {
         let transition = |list: &RegionList| list.cancel_decommission(region);
-        match is_forced {
-            true => self.membership.force_change(deadline, transition).await.map(drop),
-            false => self.membership.change(deadline, transition).await.map(drop),
+        if is_forced {
+            self.membership.force_change(deadline, transition).await.map(drop)
+        } else {
+            self.membership.change(deadline, transition).await.map(drop)
         }
     }
 
@@ -143,7 +144,8 @@ impl Departures {
         successor: Option<RegionId>,
         is_forced: bool,
     ) -> Result<(), RequestError> {
-        let (list, local) = (self.peers.list(), self.identity.region);
+        let list = self.peers.list();
+        let local = self.identity.region;
         if list.state(&region) == Some(MemberState::Evicting) {
             return Ok(());
         }
@@ -171,7 +173,8 @@ impl Departures {
             sleep(POLL_INTERVAL).await;
         }
         let is_available = |voter: &RegionId| self.membership.is_reachable(voter);
-        let (available, voters) = (list.voters().filter(is_available).count(), list.voters().count());
+        let available = list.voters().filter(is_available).count();
+        let voters = list.voters().count();
         if available < list.majority() {
             return Err(RequestError::Conflict(format!(
                 "only {available} of {voters} regions are reachable, which is not a majority: make \
@@ -199,9 +202,10 @@ impl Departures {
             }
             list.evict(region, self.successor(list, region, successor))
         };
-        match is_forced {
-            true => self.membership.force_change(deadline, transition).await.map(drop),
-            false => self.membership.change(deadline, transition).await.map(drop),
+        if is_forced {
+            self.membership.force_change(deadline, transition).await.map(drop)
+        } else {
+            self.membership.change(deadline, transition).await.map(drop)
         }
     }
 
@@ -225,16 +229,18 @@ impl Departures {
 
     /// Returns the state of `region`, including the progress of its departure.
     pub async fn view(&self, region: RegionId) -> Result<DepartureView, RequestError> {
-        let (list, local) = (self.peers.list(), self.identity.region);
+        let list = self.peers.list();
+        let local = self.identity.region;
         let state = list.state(&region).ok_or(RegionListError::Unknown(region))?;
         let successor = match state {
             MemberState::Joining | MemberState::Active => list.choose_successor(region, local),
             _ => list.successor(region),
         };
         // The catalog of a fenced node is no longer updated.
-        let homes = match list.is_fenced(&local) {
-            true => Vec::new(),
-            false => self.handovers.dependents(region),
+        let homes = if list.is_fenced(&local) {
+            Vec::new()
+        } else {
+            self.handovers.dependents(region)
         };
         let waiting_for = match state {
             _ if list.is_fenced(&local) => None,
@@ -248,7 +254,8 @@ impl Departures {
             }
             _ => None,
         };
-        let (peer, now) = (self.peers.region(&region), self.clock.tick());
+        let peer = self.peers.region(&region);
+        let now = self.clock.tick();
         let links = peer.into_iter().flat_map(|peer| peer.links());
         let last_contact = links.filter_map(|link| link.last_seen_at()).max();
         let lag = peer.map(|peer| peer.view(local, &self.partitions, now, self.peers.timeout_ms()));
@@ -283,9 +290,12 @@ impl Departures {
     /// Commits a step that was prepared under `list`. A later list invalidates the preparation,
     /// because the set of remaining regions may have changed.
     async fn commit(&self, list: &RegionList, next: RegionList) -> Result<(), RequestError> {
-        let transition = |current: &RegionList| match current.epoch() == list.epoch() {
-            true => Ok(next.clone()),
-            false => Err(RegionListError::Superseded),
+        let transition = |current: &RegionList| {
+            if current.epoch() == list.epoch() {
+                Ok(next.clone())
+            } else {
+                Err(RegionListError::Superseded)
+            }
         };
         let deadline = Instant::now() + COMMIT_TIMEOUT;
         self.membership.change(deadline, transition).await.map(drop)
@@ -314,7 +324,8 @@ impl Departures {
     /// Moves this region's homes to `successor`.
     async fn hand_over(&self, successor: RegionId, activity: &Activity) -> Result<(), RequestError> {
         let homes = self.handovers.dependents(self.identity.region);
-        let (mut done, mut result) = (0, Ok(()));
+        let mut done = 0;
+        let mut result = Ok(());
         for batch in homes.chunks(HANDOVERS_MAX) {
             activity.set_progress(done, Some(homes.len() as u64));
             let moves = batch.iter().map(|namespace| {
@@ -407,7 +418,8 @@ struct DepartureWorker {
 impl Worker for DepartureWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let departures = Arc::clone(&self.departures);
-        let (list, local) = (departures.peers.list(), departures.identity.region);
+        let list = departures.peers.list();
+        let local = departures.identity.region;
         let mut results = Vec::new();
         if list.is_voter(&local) && departures.groups.leads(SYSTEM_PARTITION) {
             for entry in list.changing() {
@@ -438,12 +450,14 @@ impl Worker for DepartureWorker {
             }
         }
         // Waiting for another region is not a failure of the worker.
-        let obstacles = results.into_iter();
-        let obstacles = obstacles.filter_map(|(region, result)| Some((region, result.err()?.to_string())));
-        let obstacles: BTreeMap<_, _> = obstacles.collect();
-        let next = match obstacles.is_empty() {
-            true => Next::Scheduled,
-            false => Next::After(RETRY_DELAY),
+        let obstacles: BTreeMap<_, _> = results
+            .into_iter()
+            .filter_map(|(region, result)| Some((region, result.err()?.to_string())))
+            .collect();
+        let next = if obstacles.is_empty() {
+            Next::Scheduled
+        } else {
+            Next::After(RETRY_DELAY)
         };
         *departures.departure_survey.obstacles.lock() = obstacles;
         Ok(next)
@@ -495,7 +509,8 @@ impl DepartureWorker {
 
     /// Checks that every other voter has the chunks that are in use in this region.
     async fn wait_for_chunks(&mut self, list: &RegionList, activity: &Activity) -> Result<(), RequestError> {
-        let (survey, scan) = (&self.departures.departure_survey, &mut self.chunks);
+        let survey = &self.departures.departure_survey;
+        let scan = &mut self.chunks;
         if scan.epoch != Some(list.epoch()) {
             *scan = ChunkScan {
                 epoch: Some(list.epoch()),

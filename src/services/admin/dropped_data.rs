@@ -147,10 +147,8 @@ impl DroppedData {
                 let Some(marker) = DropMarker::from_row(row) else {
                     continue;
                 };
-                let (parts, last) = (
-                    RowKey::parts_range(partition, &id.record, None),
-                    marker.finish_sweep(id),
-                );
+                let parts = RowKey::parts_range(partition, &id.record, None);
+                let last = marker.finish_sweep(id);
                 self.rewrite(partition, parts, move |id, row| marker.sweep(id, row))
                     .await?;
                 self.commit(partition, vec![last]).await?;
@@ -166,7 +164,8 @@ impl DroppedData {
         plan: impl Fn(RowId, &Row) -> Option<WriteRequest> + Clone + Send + Sync + 'static,
     ) -> Result<(), RequestError> {
         loop {
-            let (started, plan) = (Instant::now(), plan.clone());
+            let started = Instant::now();
+            let plan = plan.clone();
             let batch = self.read(move |store| next_batch(store, &range, plan)).await?;
             if !batch.writes.is_empty() {
                 self.commit(partition, batch.writes).await?;
@@ -227,7 +226,8 @@ impl DroppedData {
         if !self.namespaces.bindings.is_used() || !self.may_write(SYSTEM_PARTITION) {
             return Ok(());
         }
-        let (admission, bindings) = (self.admitter.admit_unlimited()?, &self.executor.settings.bindings);
+        let admission = self.admitter.admit_unlimited()?;
+        let bindings = &self.executor.settings.bindings;
         Box::pin(bindings.roll_back_abandoned(self.executor.subrequests(&admission))).await
     }
 
@@ -256,7 +256,8 @@ impl Worker for DroppedDataWorker {
 
 impl DroppedDataWorker {
     async fn sweep_collections(&mut self) -> Result<(), RequestError> {
-        let (data, mut result) = (&self.data, Ok(()));
+        let data = &self.data;
+        let mut result = Ok(());
         for partition in data.led_partitions() {
             let digest = data.partitions.read(partition, |view| view.digest_root);
             if self.swept.get(&partition) != Some(&digest) {
@@ -272,12 +273,14 @@ impl DroppedDataWorker {
     async fn delete_namespaces(&mut self, activity: &Activity) -> Result<(), RequestError> {
         let data = &self.data;
         data.record_inferred().await?;
-        let (mut result, led) = (data.delete_settings().await, data.led_partitions());
+        let mut result = data.delete_settings().await;
+        let led = data.led_partitions();
         if !data.namespaces.has_dropped_rows.swap(false, Ordering::AcqRel) && led == self.cleaned {
             return result;
         }
         self.cleaned.clear();
-        let (dropped, mut done) = (data.quotas.dropped(), 0_u64);
+        let dropped = data.quotas.dropped();
+        let mut done = 0_u64;
         self.remaining
             .retain(|(stored, _), _| dropped.contains_key(stored));
         let total = dropped
@@ -285,7 +288,8 @@ impl DroppedDataWorker {
             .fold(0, |total, usage| usage.records.saturating_add(total));
         for stored in dropped.keys() {
             for partition in led.iter().copied() {
-                let (usage, key) = (data.usage(stored, partition), (stored.clone(), partition));
+                let usage = data.usage(stored, partition);
+                let key = (stored.clone(), partition);
                 // Object tags and delete markers can increase the footprint without being data.
                 let remaining = self.remaining.get(&key).copied().unwrap_or(0);
                 if usage.has_data() || usage.footprint > remaining {
@@ -319,11 +323,15 @@ fn next_batch(
     range: &KeyRange,
     plan: impl Fn(RowId, &Row) -> Option<WriteRequest>,
 ) -> Result<Batch, ReadError> {
-    let (mut writes, mut unread, mut rows, mut bytes) = (Vec::new(), None, 0, 0);
+    let mut writes = Vec::new();
+    let mut unread = None;
+    let mut rows = 0;
+    let mut bytes = 0;
     scan(store, Family::Rows, range, |key, value| {
         bytes += key.len() + value.len();
         if rows == BATCH_ROWS_MAX || (rows > 0 && bytes > BATCH_BYTES_MAX) {
-            let (from, to) = (key.to_vec(), range.to.clone());
+            let from = key.to_vec();
+            let to = range.to.clone();
             unread = Some(KeyRange { from, to });
             return Ok(ControlFlow::Break(()));
         }

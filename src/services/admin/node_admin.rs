@@ -84,7 +84,8 @@ impl NodeAdmin {
         if let Some(raft) = &self.raft {
             return raft.membership.nodes_view().await;
         }
-        let (identity, local_replica) = (&self.identity, &self.local_replica);
+        let identity = &self.identity;
+        let local_replica = &self.local_replica;
         let partitions = identity.partitions.get();
         NodesView {
             region: identity.region,
@@ -144,7 +145,8 @@ impl NodeAdmin {
             Err(RecoverError::HasQuorum) => None,
             result => Some(result.map_err(|error| recovery_error(&error))?),
         };
-        let (mut placements, mut failures) = (Vec::new(), Vec::new());
+        let mut placements = Vec::new();
+        let mut failures = Vec::new();
         for (placement, engine) in self.engines.expected(&self.peers, self.identity.region) {
             let name = placement.id.name;
             let Some(engine @ Self { raft: Some(raft), .. }) = engine.as_deref() else {
@@ -222,9 +224,10 @@ async fn recover_engine(
     lost: &BTreeSet<NodeId>,
     is_dry_run: bool,
 ) -> Result<RecoveryPlan, RecoverError> {
-    match is_dry_run {
-        true => Box::pin(raft.recovery.plan(lost)).await,
-        false => Box::pin(raft.recovery.recover(lost)).await,
+    if is_dry_run {
+        Box::pin(raft.recovery.plan(lost)).await
+    } else {
+        Box::pin(raft.recovery.recover(lost)).await
     }
 }
 

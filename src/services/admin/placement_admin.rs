@@ -228,7 +228,8 @@ impl PlacementAdmin {
     /// this node.
     async fn wait_until_ready(&self, id: PlacementId, region: RegionId) {
         while region != self.identity.region || !self.placement_listeners.is_ready(id) {
-            let (connections, mut queries) = (self.peers.connections(&region), Vec::new());
+            let connections = self.peers.connections(&region);
+            let mut queries = Vec::new();
             for connection in connections {
                 queries.push(async move { query_readiness(connection.as_ref(), id).await.unwrap_or(false) });
             }

@@ -161,9 +161,10 @@ impl RegionAdmin {
         if self.peers.list().secondary(&region) == secondary {
             return Ok(());
         }
-        let changed = match is_forced {
-            true => self.membership.force_change(deadline, transition).await,
-            false => self.membership.change(deadline, transition).await,
+        let changed = if is_forced {
+            self.membership.force_change(deadline, transition).await
+        } else {
+            self.membership.change(deadline, transition).await
         };
         changed.map(drop).map_err(|error| match error {
             RequestError::Unavailable {

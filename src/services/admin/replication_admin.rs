@@ -84,8 +84,7 @@ impl ReplicationAdmin {
         if self.peers.region(peer).is_some() {
             return Ok(());
         }
-        let peers = self.peers.iter().map(|peer| peer.region().to_string());
-        let peers: Vec<String> = peers.collect();
+        let peers: Vec<String> = self.peers.iter().map(|peer| peer.region().to_string()).collect();
         Err(RequestError::NotFound(format!(
             "there is no link to {peer}; this region's peers are {}",
             peers.join(", ")

@@ -149,12 +149,13 @@ impl Upgrades {
         };
         for id in members {
             let state = reports.remove(&id).flatten().map(|report| report.state);
-            let release = match id == local {
-                true => Some(Release {
+            let release = if id == local {
+                Some(Release {
                     version: env!("CARGO_PKG_VERSION").to_owned(),
                     supported: self.levels.supported,
-                }),
-                false => self.levels.release_of(&id),
+                })
+            } else {
+                self.levels.release_of(&id)
             };
             if let (Some(state), Some(release)) = (state, &release) {
                 survey.state = survey.state.merge(state);

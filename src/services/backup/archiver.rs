@@ -73,7 +73,8 @@ impl Archiver {
         backups: &BackupService,
         config: &BackupConfig,
     ) -> Result<(Target, Option<Manifest>), BackupError> {
-        let (log, location) = (&backups.log, &config.target.location);
+        let log = &backups.log;
+        let location = &config.target.location;
         if let BackupLocation::Directory(path) = location {
             tokio::fs::create_dir_all(path)
                 .await
@@ -169,7 +170,8 @@ impl Archiver {
     }
 
     async fn first_manifest(backups: &BackupService, config: &BackupConfig) -> Result<Manifest, BackupError> {
-        let (log, now) = (&backups.log, backups.log.clock.now());
+        let log = &backups.log;
+        let now = backups.log.clock.now();
         tracing::warn!(backup = %config.name, target = %config.target.location, "the target is empty; starting a new backup");
         let cursor = Cursor {
             position: log.frontier().await?.position,
@@ -218,7 +220,8 @@ impl Archiver {
     ) -> Result<(), BackupError> {
         self.writer.reserve_space().await?;
         self.archive_log(progress).await?;
-        let (mut due, mut archived_at) = (self.writer.manifest.header.needs_snapshot.clone(), Instant::now());
+        let mut due = self.writer.manifest.header.needs_snapshot.clone();
+        let mut archived_at = Instant::now();
         due.extend(
             self.snapshot_times()
                 .into_iter()
@@ -280,7 +283,8 @@ impl Archiver {
 
     /// Archives the logs up to the current frontier, and extends the restorable range.
     async fn archive_log(&mut self, progress: &JobProgressTracker) -> Result<(), BackupError> {
-        let (log, snapshot_times) = (Arc::clone(&self.backups.log), self.snapshot_times());
+        let log = Arc::clone(&self.backups.log);
+        let snapshot_times = self.snapshot_times();
         let started_at = self.round_time();
         let frontier = log.frontier().await?;
         let mut position = self.writer.manifest.header.cursor.position.clone();
@@ -326,10 +330,8 @@ impl Archiver {
         self.commit_log(copy, &position, Some((started_at, &frontier)), progress)
             .await?;
         if std::mem::take(&mut self.is_consumer_stale) {
-            let (id, cursor) = (
-                ConsumerId::Backup(self.config.name),
-                self.writer.manifest.header.cursor.clone(),
-            );
+            let id = ConsumerId::Backup(self.config.name);
+            let cursor = self.writer.manifest.header.cursor.clone();
             self.backups
                 .jobs
                 .iam
@@ -385,13 +387,12 @@ impl Archiver {
         if let Some((started_at, frontier)) = round.filter(|_| header.needs_snapshot.is_empty()) {
             self.add_restore_point(started_at, frontier);
         }
-        match batch.is_empty() {
-            true => self.writer.commit().await,
-            false => {
-                self.writer
-                    .commit_batch(batch.finish(BatchKind::Log { from }).await?)
-                    .await
-            }
+        if batch.is_empty() {
+            self.writer.commit().await
+        } else {
+            self.writer
+                .commit_batch(batch.finish(BatchKind::Log { from }).await?)
+                .await
         }
     }
 
@@ -494,7 +495,9 @@ impl Archiver {
     }
 
     async fn read_local(&self, copy: &mut SnapshotCopy<'_>, generation: u64) -> Result<(), BackupError> {
-        let (log, partition, id) = (&self.backups.log, copy.parser.state.partition, SnapshotId(0));
+        let log = &self.backups.log;
+        let partition = copy.parser.state.partition;
+        let id = SnapshotId(0);
         log.replicas
             .catch_up_with_region(PartitionScope::Partition(partition))
             .await?;
@@ -502,8 +505,8 @@ impl Archiver {
             .database
             .run(move |store| SnapshotSource::open_if_stable(store, partition, id))
             .await??;
-        let source = source.filter(|_| log.usable_replica(partition) == Some(generation));
         let source = source
+            .filter(|_| log.usable_replica(partition) == Some(generation))
             .ok_or_else(|| RequestError::unavailable(format!("partition {partition} is being replaced")))?;
         // The validator checks the rows against their digest, so corruption is not backed up.
         let validator = IncomingRows::new(

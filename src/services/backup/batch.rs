@@ -178,17 +178,14 @@ impl BatchWriter {
     }
 
     async fn write_pack(&mut self) -> Result<(), BackupError> {
-        let (pack, blobs, target) = (
-            self.packs,
-            std::mem::take(&mut self.buffered),
-            self.target.clone(),
-        );
-        let (path, capacity) = (
-            self.path(&pack_name(pack)),
-            std::mem::take(&mut self.buffered_bytes) + 256 * blobs.len(),
-        );
+        let pack = self.packs;
+        let blobs = std::mem::take(&mut self.buffered);
+        let target = self.target.clone();
+        let path = self.path(&pack_name(pack));
+        let capacity = std::mem::take(&mut self.buffered_bytes) + 256 * blobs.len();
         let sealing = BlockingWork::Threads.run_background(move || {
-            let (mut file, mut index) = (Vec::with_capacity(capacity), Vec::new());
+            let mut file = Vec::with_capacity(capacity);
+            let mut index = Vec::new();
             for (kind, plain) in blobs {
                 let start = file.len() as u64;
                 target.append_blob(&path, &plain, &mut file);
@@ -283,7 +280,8 @@ impl BatchReader {
         blobs: &[Blob],
     ) -> impl Stream<Item = Result<(Blob, Bytes), BackupError>> + Send + Unpin + use<> {
         let reads = blobs.chunk_by(|one, next| one.pack == next.pack).map(|blobs| {
-            let (reader, blobs) = (self.clone(), blobs.to_vec());
+            let reader = self.clone();
+            let blobs = blobs.to_vec();
             async move {
                 let range = blobs[0].range.start..blobs[blobs.len() - 1].range.end;
                 let stored = reader
@@ -308,7 +306,8 @@ impl BatchReader {
     ) -> Result<Vec<(Blob, Bytes)>, BackupError> {
         let reader = self.clone();
         let open = move |blob: Blob| {
-            let (target, path) = (&reader.target, reader.path(&pack_name(blob.pack)));
+            let target = &reader.target;
+            let path = reader.path(&pack_name(blob.pack));
             let [start, end] =
                 [blob.range.start, blob.range.end].map(|at| at.saturating_sub(offset) as usize);
             let sealed = stored

@@ -70,7 +70,8 @@ pub(super) struct StoredChunks(pub(super) HashSet<ChunkHash>);
 
 impl StoredChunks {
     pub(super) async fn load(target: &Target, manifest: &mut Manifest) -> Result<Self, BackupError> {
-        let (mut stored, mut indexes) = (Self::default(), indexes(target, manifest));
+        let mut stored = Self::default();
+        let mut indexes = indexes(target, manifest);
         while let Some((id, index)) = indexes.next().await {
             match index {
                 Err(error) if error.is_corruption() => manifest.on_damage(id, &error),
@@ -90,7 +91,9 @@ impl StoredChunks {
         mut references: Vec<Reference>,
         progress: &JobProgressTracker,
     ) -> Result<Vec<ChunkHash>, BackupError> {
-        let (mut hashes, mut failed, mut batch) = (HashSet::new(), HashSet::new(), writer.start_batch()?);
+        let mut hashes = HashSet::new();
+        let mut failed = HashSet::new();
+        let mut batch = writer.start_batch()?;
         let mut archived: Option<ChunkReader> = None;
         while !references.is_empty() {
             let mut needed = std::mem::take(&mut references);

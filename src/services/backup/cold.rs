@@ -62,9 +62,11 @@ impl S3ColdStore {
 #[async_trait]
 impl ColdStore for S3ColdStore {
     async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError> {
-        let (target, name) = (self.0.clone(), path.to_owned());
+        let target = self.0.clone();
+        let name = path.to_owned();
         let sealing = spawn_blocking(move || {
-            let (mut file, mut ranges) = (Vec::new(), Vec::new());
+            let mut file = Vec::new();
+            let mut ranges = Vec::new();
             for (id, bytes) in chunks {
                 file.extend([0; LENGTH_BYTES]);
                 let start = file.len();
@@ -85,7 +87,8 @@ impl ColdStore for S3ColdStore {
             .0
             .get(path, Some(range.start.into()..range.end.into()))
             .await?;
-        let (target, name) = (self.0.clone(), path.to_owned());
+        let target = self.0.clone();
+        let name = path.to_owned();
         let opening = spawn_blocking(move || target.open_blob(&name, range.start.into(), &stored));
         let record = opening.await.map_err(unavailable)??;
         Ok(record.slice(ChunkId::BYTES.min(record.len())..))

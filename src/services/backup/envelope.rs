@@ -175,7 +175,8 @@ mod tests {
 
     #[test]
     fn tampering_is_detected_despite_a_valid_checksum() {
-        let (envelope, mut stored) = (BlobCipher::encrypting(b"key"), Vec::new());
+        let envelope = BlobCipher::encrypting(b"key");
+        let mut stored = Vec::new();
         envelope.seal("here", b"secret", &mut stored);
         stored.truncate(stored.len() - 8);
         stored.extend(checksum("there", &stored));

@@ -225,7 +225,8 @@ impl Jobs {
         region: RegionId,
         kind: JobKind,
     ) -> Result<BackupJobRecord, RequestError> {
-        let (pending, requested_at) = (self.pending()?, self.log.clock.now());
+        let pending = self.pending()?;
+        let requested_at = self.log.clock.now();
         for other in &pending {
             match (&other.kind, &kind) {
                 (JobKind::Verify, JobKind::Verify) if other.backup == backup => return Ok(other.clone()),
@@ -267,10 +268,8 @@ impl Jobs {
     }
 
     async fn store(&self, job: &BackupJobRecord) -> Result<(), RequestError> {
-        let (pending, expires_at) = (
-            format!("{PENDING}{}", job.id),
-            Some(self.log.clock.latest_time().plus(RESULT_RETENTION)),
-        );
+        let pending = format!("{PENDING}{}", job.id);
+        let expires_at = Some(self.log.clock.latest_time().plus(RESULT_RETENTION));
         // A report that races with a cancellation in another region must not outlive the result.
         let writes = match job.state {
             JobState::Running => vec![

@@ -438,9 +438,10 @@ impl ManifestWriter {
         if !is_unchanged || !self.is_owner().await? {
             return Err(BackupError::Superseded(self.target.location.to_string()));
         }
-        match self.groups.leads_by_lease(SYSTEM_PARTITION) {
-            true => Ok(()),
-            false => Err(RequestError::NotLeader { leader: None }.into()),
+        if self.groups.leads_by_lease(SYSTEM_PARTITION) {
+            Ok(())
+        } else {
+            Err(RequestError::NotLeader { leader: None }.into())
         }
     }
 

@@ -55,8 +55,11 @@ impl OwnedColdStore {
 #[async_trait]
 impl ColdStore for OwnedColdStore {
     async fn prove(&self) -> Result<Tenure, ColdError> {
-        let claim = self.claim.get().and_then(Weak::upgrade);
-        let claim = claim.ok_or_else(|| ColdError::Unavailable("the node is not running".to_owned()))?;
+        let claim = self
+            .claim
+            .get()
+            .and_then(Weak::upgrade)
+            .ok_or_else(|| ColdError::Unavailable("the node is not running".to_owned()))?;
         let proved = claim.tenure(&self.inner.0).await;
         proved.map_err(|error| ColdError::Unavailable(error.to_string()))
     }

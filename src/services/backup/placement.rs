@@ -57,9 +57,12 @@ pub(super) fn check_destination(
 /// Makes this engine the location of a destination. Returns `false` if a restore of the whole backup
 /// must skip the namespace, because it is empty in the backup and has moved to another engine.
 pub(super) async fn claim(reconciler: &Reconciler<'_>) -> Result<bool, BackupError> {
-    let (restore, destination) = (reconciler.restore, &reconciler.destination);
-    let (backups, source) = (restore.backups, reconciler.source.namespace.without_generation());
-    let (engine, catalog) = (backups.scope.name(), &backups.scope.global_namespaces);
+    let restore = reconciler.restore;
+    let destination = &reconciler.destination;
+    let backups = restore.backups;
+    let source = reconciler.source.namespace.without_generation();
+    let engine = backups.scope.name();
+    let catalog = &backups.scope.global_namespaces;
     let current = catalog.bindings.read(destination, |state| state.current.clone());
     if destination.is_whole_tenant() || (engine.is_none() && current.location().is_none()) {
         return Ok(engine.is_none());

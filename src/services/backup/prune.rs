@@ -38,7 +38,8 @@ pub(super) async fn prune(
     let Some(referenced) = referenced_chunks(writer, progress).await? else {
         return writer.commit().await;
     };
-    let (mut unused, mut sparse) = (Vec::new(), Vec::new());
+    let mut unused = Vec::new();
+    let mut sparse = Vec::new();
     let mut indexes = indexes(&writer.target, &writer.manifest);
     while let Some((id, index)) = indexes.next().await {
         // An operator may still recover a damaged batch.
@@ -171,7 +172,8 @@ async fn repack(
 ) -> Result<(), BackupError> {
     progress.start("rewriting object data", sparse.len() as u64);
     while !sparse.is_empty() {
-        let (mut batch, mut replaced) = (writer.start_batch()?, Vec::new());
+        let mut batch = writer.start_batch()?;
+        let mut replaced = Vec::new();
         while !batch.is_full()
             && let Some((id, live)) = sparse.pop()
         {

@@ -235,7 +235,8 @@ impl Reconciler<'_> {
 
     pub(super) async fn run(&self) -> Result<(), BackupError> {
         // Deleting first makes room under a quota.
-        let (mut pages, mut had_objects) = (self.live_pages(None), false);
+        let mut pages = self.live_pages(None);
+        let mut had_objects = false;
         while let Some(page) = pages.try_next().await? {
             had_objects |= page
                 .iter()
@@ -258,7 +259,8 @@ impl Reconciler<'_> {
                 .as_ref()
                 .is_some_and(|bucket| bucket.versioning != Versioning::Off)
         });
-        let (mut pages, mut previous) = (self.live_pages(Some(RecordType::Object)), None);
+        let mut pages = self.live_pages(Some(RecordType::Object));
+        let mut previous = None;
         while has_versions
             && (had_objects || !self.restore.request.is_whole_cluster())
             && let Some(mut page) = pages.try_next().await?
@@ -285,9 +287,12 @@ impl Reconciler<'_> {
 
     /// Reads the visible rows of the image. Values that have expired by now are omitted.
     pub(super) fn wanted_pages(&self) -> Pages<'static> {
-        let (image, selector, now) = (Arc::clone(&self.restore.image), self.source.clone(), self.now());
+        let image = Arc::clone(&self.restore.image);
+        let selector = self.source.clone();
+        let now = self.now();
         pages(image.partitions, move |partition, from| {
-            let (image, request) = (Arc::clone(&image), LogRequest::Scan(selector.clone(), from));
+            let image = Arc::clone(&image);
+            let request = LogRequest::Scan(selector.clone(), from);
             async move {
                 image
                     .run(move |image| {
@@ -326,7 +331,8 @@ impl Reconciler<'_> {
     }
 
     async fn compare(&self, live: Vec<Event>) -> Result<Comparison, BackupError> {
-        let (source, now) = (self.source.namespace.clone(), self.now());
+        let source = self.source.namespace.clone();
+        let now = self.now();
         let comparing = self.restore.image.run(move |image| {
             let mut comparison = Comparison::default();
             for mut event in live {
@@ -462,16 +468,19 @@ impl Reconciler<'_> {
         if let Some(Value::Object(object)) = &event.value {
             // Caches compare modification times, so the time of a live object must not decrease.
             let keeps_time = self.restore.request.is_whole_cluster() || is_versioned(&event.row);
-            let writing = self.write_object(key, object, |version| match keeps_time {
-                true => Operation::RestoreObject {
-                    id: object.id.clone(),
-                    hlc: object.written.hlc,
-                    version,
-                },
-                false => Operation::PutObject {
-                    version,
-                    keeps_versions: false,
-                },
+            let writing = self.write_object(key, object, |version| {
+                if keeps_time {
+                    Operation::RestoreObject {
+                        id: object.id.clone(),
+                        hlc: object.written.hlc,
+                        version,
+                    }
+                } else {
+                    Operation::PutObject {
+                        version,
+                        keeps_versions: false,
+                    }
+                }
             });
             return Box::pin(writing).await;
         }
@@ -502,14 +511,12 @@ impl Reconciler<'_> {
         for write in &mut writes {
             write.notifications = self.notifications(write).unwrap_or_default();
         }
-        let (record, transaction) = (
-            writes[0].record(),
-            Transaction {
-                writes,
-                idempotency: None,
-                bucket: None,
-            },
-        );
+        let record = writes[0].record();
+        let transaction = Transaction {
+            writes,
+            idempotency: None,
+            bucket: None,
+        };
         match self
             .restore
             .execute(&self.destination, Action::Write(transaction))
@@ -565,7 +572,8 @@ impl Reconciler<'_> {
             }
             return Ok(());
         }
-        let (bucket, admission) = (&self.destination, backups.admitter.admit_unlimited()?);
+        let bucket = &self.destination;
+        let admission = backups.admitter.admit_unlimited()?;
         let kind = UploadKind::Restore {
             keeps_versions: object.id.as_str() != NULL_VERSION,
         };
@@ -595,14 +603,13 @@ impl Reconciler<'_> {
     /// Makes the object that was current at the restore point current again. Later delete markers are
     /// removed, and later versions are superseded by a copy or by a delete marker.
     async fn restore_current_version(&self, key: &Key) -> Result<(), BackupError> {
-        let (record, now) = (
-            RecordId::new(self.source.namespace.clone(), RecordType::Object, key.clone()),
-            self.now(),
-        );
+        let record = RecordId::new(self.source.namespace.clone(), RecordType::Object, key.clone());
+        let now = self.now();
         if self.restore.image.is_uncertain(&record) {
             return Ok(());
         }
-        let (request, counted) = (self.restore.request, record.clone());
+        let request = self.restore.request;
+        let counted = record.clone();
         let wanted = self
             .restore
             .image

@@ -302,9 +302,10 @@ impl<'a> Restore<'a> {
         }
         Box::pin(restore.check_and_apply(job)).await?;
         let point = cut.description;
-        let summary = match request.is_dry_run {
-            true => format!("nothing was changed; compared with the state at {point}"),
-            false => format!("restored the state at {point}"),
+        let summary = if request.is_dry_run {
+            format!("nothing was changed; compared with the state at {point}")
+        } else {
+            format!("restored the state at {point}")
         };
         request.conclude(progress, summary)
     }
@@ -470,10 +471,8 @@ impl<'a> Restore<'a> {
         keys: Vec<Event>,
         placements: &PlacementPlan,
     ) -> Result<(), BackupError> {
-        let (iam, closes_cluster) = (
-            &self.backups.jobs.iam,
-            self.request.is_whole_cluster() && !self.request.is_dry_run,
-        );
+        let iam = &self.backups.jobs.iam;
+        let closes_cluster = self.request.is_whole_cluster() && !self.request.is_dry_run;
         if closes_cluster {
             // Clients may have written since the request.
             self.request.check_destination(self.backups).await?;

@@ -106,7 +106,8 @@ impl BackupService {
                 self.publish(config.name, None);
             }
             if is_own(config) && config.region == Some(self.log.identity.region) {
-                let (backups, config) = (Arc::clone(self), config.clone());
+                let backups = Arc::clone(self);
+                let config = config.clone();
                 supervisor.spawn_worker(Spec::new("archive").key(config.name), schedule, move || {
                     ArchiveWorker::new(&backups, &config)
                 });
@@ -115,10 +116,8 @@ impl BackupService {
     }
 
     pub fn config(&self, name: BackupName) -> Result<&BackupConfig, RequestError> {
-        let (found, node) = (
-            self.configs.iter().find(|config| config.name == name),
-            self.log.identity.node,
-        );
+        let found = self.configs.iter().find(|config| config.name == name);
+        let node = self.log.identity.node;
         let config = found.ok_or_else(|| {
             RequestError::NotFound(format!(
                 "the regions.toml of {node} has no backup {name}: see `atoll backup list`"
@@ -268,10 +267,8 @@ impl BackupService {
 
     /// Updates the metrics and the health conditions of a backup. `None` means that this node does not write it.
     pub(super) fn publish(&self, name: BackupName, manifest: Option<&Manifest>) {
-        let (counts, header) = (
-            self.counters.backups.get(name),
-            manifest.map(|manifest| &manifest.header),
-        );
+        let counts = self.counters.backups.get(name);
+        let header = manifest.map(|manifest| &manifest.header);
         let conditions = manifest
             .map(|manifest| manifest.conditions(name))
             .unwrap_or_default();

@@ -127,7 +127,8 @@ impl Restore<'_> {
         {
             return Ok(Vec::new());
         }
-        let (mut keys, mut pages) = (Vec::new(), self.system_reconciler().wanted_pages());
+        let mut keys = Vec::new();
+        let mut pages = self.system_reconciler().wanted_pages();
         while let Some(page) = pages.try_next().await? {
             keys.extend(
                 page.into_iter().filter(|event| {
@@ -218,9 +219,10 @@ impl Restore<'_> {
     /// Restores the missing KMS keys of the restored tenants. Keys are never copied to another
     /// tenant, because their owner could not destroy the copies.
     pub(super) async fn restore_kms_keys(&self, reconcilers: &[Reconciler<'_>]) -> Result<(), BackupError> {
-        let tenants = reconcilers.iter();
-        let tenants = tenants.map(|one| (one.source.namespace.tenant(), one.destination.tenant()));
-        let mut tenants: BTreeSet<_> = tenants.collect();
+        let mut tenants: BTreeSet<_> = reconcilers
+            .iter()
+            .map(|one| (one.source.namespace.tenant(), one.destination.tenant()))
+            .collect();
         if self.request.is_whole_cluster() {
             // A tenant may have keys but only placed buckets, which are in another backup.
             let all = self
@@ -276,7 +278,8 @@ impl Restore<'_> {
         let Some(&MergeHandler::Module(name)) = change.merge_handler.as_deref() else {
             return Ok(());
         };
-        let (source, destination) = (&reconciler.source.namespace, &reconciler.destination);
+        let source = &reconciler.source.namespace;
+        let destination = &reconciler.destination;
         let live = self.backups.merge_handlers.list(destination.tenant()).await?;
         if live.iter().all(|stored| stored.name != name)
             && !self
@@ -305,10 +308,8 @@ impl Restore<'_> {
             return Ok(false);
         };
         if !self.request.is_dry_run {
-            let (handlers, admission) = (
-                &self.backups.merge_handlers,
-                self.backups.admitter.admit_unlimited()?,
-            );
+            let handlers = &self.backups.merge_handlers;
+            let admission = self.backups.admitter.admit_unlimited()?;
             handlers.write(to, name, Some(module), &admission).await?;
         }
         Ok(true)

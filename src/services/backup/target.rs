@@ -45,7 +45,8 @@ pub struct Target {
 impl Target {
     /// Reads the key and the credentials. Does not contact an S3 service yet.
     pub async fn open(config: &BackupTarget) -> Result<Self, BackupError> {
-        let (location, mut envelope) = (&config.location, BlobCipher::default());
+        let location = &config.location;
+        let mut envelope = BlobCipher::default();
         if let Some(path) = &config.key_file {
             let secret = read_secret(path).await?;
             if secret.len() < KEY_BYTES_MIN {

@@ -29,7 +29,9 @@ pub async fn verify(
 ) -> Result<String, BackupError> {
     let manifest = Manifest::load(target).await?;
     progress.start("verifying", manifest.size_bytes());
-    let (mut corrupt, mut stored, mut referenced) = (Vec::new(), HashSet::new(), HashSet::new());
+    let mut corrupt = Vec::new();
+    let mut stored = HashSet::new();
+    let mut referenced = HashSet::new();
     for batch in &manifest.batches {
         let reader = BatchReader::new(target, batch.id);
         match verify_batch(&reader, batch, scratch.0, progress).await {
@@ -108,7 +110,9 @@ async fn verify_batch(
     scratch: &Path,
     progress: &JobProgressTracker,
 ) -> Result<Vec<Blob>, BackupError> {
-    let (target, directory, index) = (&reader.target, batch::directory(batch.id), reader.index().await?);
+    let target = &reader.target;
+    let directory = batch::directory(batch.id);
+    let index = reader.index().await?;
     let local = target.local_path(&directory);
     let local_copy = local
         .is_none()

@@ -370,8 +370,10 @@ impl ArchiveWorker {
     fn remarks(&self) -> String {
         let conditions = self
             .manifest()
-            .map(|manifest| manifest.conditions(self.config.name));
-        let conditions = conditions.into_iter().flatten().flatten();
+            .map(|manifest| manifest.conditions(self.config.name))
+            .into_iter()
+            .flatten()
+            .flatten();
         conditions
             .flat_map(|condition| ["; ".to_owned(), condition.summary])
             .collect()

@@ -121,9 +121,10 @@ impl RegionLog {
             )
         });
         let page = reading.await?;
-        match self.usable_replica(partition) == Some(generation) {
-            true => page,
-            false => Err(unavailable(partition)),
+        if self.usable_replica(partition) == Some(generation) {
+            page
+        } else {
+            Err(unavailable(partition))
         }
     }
 
@@ -136,7 +137,8 @@ impl RegionLog {
 
     /// Collects the end of every log from its leader.
     pub async fn frontier(&self) -> Result<RegionLogEnds, RequestError> {
-        let (deadline, mut ends) = (Instant::now() + TIMEOUT, BTreeMap::new());
+        let deadline = Instant::now() + TIMEOUT;
+        let mut ends = BTreeMap::new();
         let missing = |ends: &BTreeMap<_, _>| {
             self.partitions
                 .ids()
@@ -185,7 +187,9 @@ impl RegionLog {
     /// A closed timestamp advances only when its region writes. For an idle region, the resolved
     /// timestamp instead relies on the bound on clock drift.
     pub async fn log_ends(&self) -> Vec<(PartitionId, LogEnd)> {
-        let (now, tick, list) = (self.clock.earlier_time(), self.clock.tick(), self.peers.list());
+        let now = self.clock.earlier_time();
+        let tick = self.clock.tick();
+        let list = self.peers.list();
         let led = self.confirm_led_partitions().await;
         let before =
             |idle_at: Tick| Hlc::from_wall(now.minus(tick.duration_since(idle_at) + self.max_clock_drift));
@@ -195,9 +199,10 @@ impl RegionLog {
             .filter(|entry| !matches!(entry.state, MemberState::Joining | MemberState::Removed));
         let end_of = |view: &PartitionView| {
             let resolved = writers.clone().map(|entry| {
-                let idle_at = match entry.id == self.identity.region {
-                    true => (!view.has_pending_timestamps).then_some(tick),
-                    false => view.coverage.idle_as_of(entry.id),
+                let idle_at = if entry.id == self.identity.region {
+                    (!view.has_pending_timestamps).then_some(tick)
+                } else {
+                    view.coverage.idle_as_of(entry.id)
                 };
                 view.applied_through(entry.id)
                     .max(idle_at.map(before).unwrap_or_default())

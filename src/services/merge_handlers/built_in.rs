@@ -44,7 +44,8 @@ fn merge_objects(objects: &[&[u8]], depth: usize, merged: &mut Vec<u8>) -> Resul
     let mut fields: BTreeMap<String, Vec<&[u8]>> = BTreeMap::new();
     for object in objects {
         for (name, value) in parse::<Object<'_>>(object, "object")? {
-            let (candidates, value) = (fields.entry(name).or_default(), value.get().as_bytes());
+            let candidates = fields.entry(name).or_default();
+            let value = value.get().as_bytes();
             candidates.retain(|older| older.starts_with(b"{") && value.starts_with(b"{"));
             if candidates.last() != Some(&value) {
                 candidates.push(value);

@@ -24,7 +24,8 @@ fn compile(module: &[u8]) -> Program {
 fn built_in_handlers_merge_or_reject_siblings() {
     let nested = |leaf: &str| r#"{"a":"#.repeat(1000) + leaf + &"}".repeat(1000);
     let large = |name: &str| format!(r#"{{"{name}":"{}"}}"#, "x".repeat(900_000));
-    let (deep, large) = (["1", "2"].map(nested), ["a", "b"].map(large));
+    let deep = ["1", "2"].map(nested);
+    let large = ["a", "b"].map(large);
     for (name, values, expected) in [
         (
             "json-merge",
@@ -197,10 +198,8 @@ fn results_depend_on_neither_earlier_merges_nor_the_cpu() {
 #[test]
 fn cache_evicts_the_least_recently_used_module_within_a_tenants_share() {
     let module = |number: usize| assemble("", &format!("i64.const {number}"));
-    let (cache, [acme, other]) = (
-        ModuleCache::default(),
-        ["acme", "other"].map(|name| name.parse().ok()),
-    );
+    let cache = ModuleCache::default();
+    let [acme, other] = ["acme", "other"].map(|name| name.parse().ok());
     cache.compile(other, CART).unwrap();
     for tenant in [acme, None] {
         for number in 0..=limits::COMPILED_HANDLERS_BYTES_MAX / limits::COMPILED_HANDLER_BYTES_MIN {

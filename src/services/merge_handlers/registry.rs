@@ -90,7 +90,8 @@ impl MergeHandlers {
         deadline: Instant,
         work: impl FnOnce(&Program) -> T + Send + 'static,
     ) -> Result<Result<T, MergeError>, RequestError> {
-        let (store, compiled) = (Arc::clone(&self.database.store), Arc::clone(&self.compiled));
+        let store = Arc::clone(&self.database.store);
+        let compiled = Arc::clone(&self.compiled);
         let prefix = self.namespaces.handler_prefix(tenant);
         let load_and_run = move || {
             let program = match handler {
@@ -138,7 +139,8 @@ impl MergeHandlers {
         module: Bytes,
         admission: &Admission,
     ) -> Result<(), RequestError> {
-        let (bytes, deadline) = (module.clone(), Instant::now() + STEP_TIMEOUT);
+        let bytes = module.clone();
+        let deadline = Instant::now() + STEP_TIMEOUT;
         let compiled = self
             .offload(admission, deadline, move || Module::compile(&bytes).map(drop))
             .await?;
@@ -182,10 +184,8 @@ impl MergeHandlers {
 
     /// Returns the namespaces of all engines that use a module.
     async fn users(&self, tenant: Option<Tenant>, name: HandlerName) -> Result<Vec<Namespace>, RequestError> {
-        let (mut users, placements) = (
-            self.namespaces.using_handler(tenant, name),
-            &self.executor.placements,
-        );
+        let mut users = self.namespaces.using_handler(tenant, name);
+        let placements = &self.executor.placements;
         for (placement, result) in placements.survey(tenant, Query::Summaries(tenant)).await {
             let summaries = match result {
                 Some(QueryResult::Summaries(summaries)) => summaries,

@@ -131,7 +131,8 @@ impl Module {
         if result < 0 {
             return Err(InvalidInput.because(format!("the module rejected the siblings with code {result}")));
         }
-        let (address, length) = ((result >> 32) as usize, result as u32 as usize);
+        let address = (result >> 32) as usize;
+        let length = result as u32 as usize;
         let merged = memory
             .data(&store)
             .get(address..)
@@ -185,7 +186,8 @@ impl ModuleCache {
     /// Compiles a module and caches it. Evicts the least recently used modules that exceed the
     /// tenant's share or the size of the cache.
     pub fn compile(&self, tenant: Option<Tenant>, bytes: &[u8]) -> Result<Module, MergeError> {
-        let (digest, module) = (digest(bytes), Module::compile(bytes)?);
+        let digest = digest(bytes);
+        let module = Module::compile(bytes)?;
         let mut entries = self.0.lock();
         entries.retain(|cached| cached.tenant != tenant || cached.digest != digest);
         entries.push_front(CachedModule {
@@ -194,7 +196,8 @@ impl ModuleCache {
             charged_bytes: bytes.len().max(limits::COMPILED_HANDLER_BYTES_MIN),
             module: module.clone(),
         });
-        let (mut share, mut total) = (0, 0);
+        let mut share = 0;
+        let mut total = 0;
         entries.retain(|cached| {
             if tenant.is_some() && cached.tenant == tenant {
                 share += cached.charged_bytes;

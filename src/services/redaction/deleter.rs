@@ -37,7 +37,8 @@ impl Deleter {
     async fn advance(&self, erasure: &PendingErasure, activity: &Activity) -> Result<(), Failure> {
         let node = self.records.identity.node;
         let recorded = erasure.deletions.get(&node).cloned().unwrap_or_default();
-        let (mut deletions, mut result) = (recorded.clone(), Ok(()));
+        let mut deletions = recorded.clone();
+        let mut result = Ok(());
         for (done, &partition) in erasure.partitions.iter().enumerate() {
             if !self.groups.leads(partition) {
                 continue;
@@ -68,9 +69,11 @@ impl Deleter {
         erasure: &PendingErasure,
         partition: PartitionId,
     ) -> Result<Option<Deletion>, Failure> {
-        let (database, generation) = (&self.records.database, self.groups.replica_generation(partition));
+        let database = &self.records.database;
+        let generation = self.groups.replica_generation(partition);
         let applied = || read_position(database.store.as_ref(), partition).map(|position| position.vector);
-        let (done, scope) = (erasure.deletion(partition), &erasure.job.scope);
+        let done = erasure.deletion(partition);
+        let scope = &erasure.job.scope;
         if done.is_final || generation.is_none() {
             return Ok(None);
         }
@@ -101,9 +104,12 @@ impl Deleter {
         scope: &ErasureScope,
         cutoff: &VersionVector,
     ) -> Result<u64, Failure> {
-        let (mut rest, mut deleted) = (Some(RowKey::partition_range(partition)), 0);
+        let mut rest = Some(RowKey::partition_range(partition));
+        let mut deleted = 0;
         while let Some(range) = rest.take().filter(|_| !cutoff.is_empty()) {
-            let (started, scope, covered) = (Instant::now(), scope.clone(), cutoff.clone());
+            let started = Instant::now();
+            let scope = scope.clone();
+            let covered = cutoff.clone();
             let is_erased = move |id: &RowId, row: &Row| row.erasure(id.sub_key.as_ref(), &covered).is_some();
             let find = move |store: &dyn Store| erasable_rows(store, &range, &scope, is_erased);
             let rows;
@@ -151,7 +157,8 @@ pub(super) struct DeleteWorker {
 
 impl Worker for DeleteWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        let (records, mut result) = (&self.deleter.records, Ok(()));
+        let records = &self.deleter.records;
+        let mut result = Ok(());
         let pending = records.pending().map_err(external)?;
         for erasure in &pending.erasures {
             if erasure.executor(&records.regions()) == Some(records.identity.region) {

@@ -116,19 +116,20 @@ impl ErasureService {
         if !namespace.is_whole_tenant() {
             return self.engine.check_read(namespace);
         }
-        match self
+        if self
             .engine
             .global_namespaces
             .bindings
             .placed(namespace.as_tenant())
             .is_empty()
         {
-            true => Ok(()),
-            false => Err(RequestError::Conflict(
+            Ok(())
+        } else {
+            Err(RequestError::Conflict(
                 "a key or prefix cannot be erased across a tenant that has placed namespaces, so \
                  nothing was changed: erase it in each namespace"
                     .to_owned(),
-            )),
+            ))
         }
     }
 
@@ -138,7 +139,8 @@ impl ErasureService {
         scope: ErasureScope,
         vectors: ErasureVectors,
     ) -> Result<ErasureView, RequestError> {
-        let (identity, now) = (&self.records.identity, self.clock.now());
+        let identity = &self.records.identity;
+        let now = self.clock.now();
         let job = ErasureJob {
             scope,
             origin: identity.region,
@@ -197,7 +199,8 @@ impl ErasureService {
         let pending = pending
             .iter()
             .filter(|erasure| Some(erasure.id) > after && erasure.job.is_visible_to(admin));
-        let (records, grant) = (Arc::clone(&self.records), admin.clone());
+        let records = Arc::clone(&self.records);
+        let grant = admin.clone();
         let receipts = self
             .records
             .database
@@ -235,7 +238,8 @@ impl ErasureService {
         let (Some(placement), Some(global)) = (self.engine.placement, &self.global_records) else {
             return Ok(());
         };
-        let (local, members) = (self.records.identity.region, self.records.writers());
+        let local = self.records.identity.region;
+        let members = self.records.writers();
         for erasure in global.pending()?.erasures {
             let id = erasure.id;
             if !erasure.awaits(placement) || erasure.executor(&members) != Some(local) {
@@ -262,7 +266,8 @@ impl ErasureService {
     fn view(&self, erasure: &PendingErasure) -> ErasureView {
         let mut regions = erasure.status(&self.records.regions());
         for placement in self.awaited_placements(erasure) {
-            let (name, id) = (placement.id.name, erasure.id);
+            let name = placement.id.name;
+            let id = erasure.id;
             for status in regions
                 .iter_mut()
                 .filter(|status| placement.is_linked(&status.region))
@@ -295,7 +300,8 @@ impl ErasureService {
 
     /// Writes the records that this region owes for an erasure.
     async fn advance(&self, erasure: &PendingErasure) -> Result<(), RequestError> {
-        let (local, members) = (self.records.identity.region, self.records.regions());
+        let local = self.records.identity.region;
+        let members = self.records.regions();
         let is_executor = erasure.executor(&members) == Some(local);
         // A placement that this node has not received yet must not be mistaken for a deleted one.
         let epoch = self.records.peers.list().epoch();
@@ -321,13 +327,15 @@ impl ErasureService {
             let vectors = self.writer.settled_vectors().await?;
             parts.push(ErasurePart::Cutoff(region, erasure.cutoff_from(region, vectors)));
         }
-        let (recorded, progress) = (erasure.regions.get(&local), self.progress(erasure));
+        let recorded = erasure.regions.get(&local);
+        let progress = self.progress(erasure);
         if recorded.is_none_or(|recorded| recorded.completed_at.is_none() && *recorded != progress) {
             parts.push(ErasurePart::Region(local, progress));
         }
-        match parts.is_empty() {
-            true => Ok(()),
-            false => self.records.write(erasure.id, &parts, &[]).await,
+        if parts.is_empty() {
+            Ok(())
+        } else {
+            self.records.write(erasure.id, &parts, &[]).await
         }
     }
 

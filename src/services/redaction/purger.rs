@@ -384,7 +384,8 @@ impl ErasurePurger {
     /// Requests the removal of idempotency records that hold erased values, and returns whether none
     /// remain. A record does not name its key, so this applies only if all keys are erased.
     async fn clear_outcomes(&self, erasure: &PendingErasure) -> Result<bool, Failure> {
-        let (job, mut is_clear) = (&erasure.job, true);
+        let job = &erasure.job;
+        let mut is_clear = true;
         let confirmed = erasure.regions.get(&self.records.identity.region);
         let confirmed_at = confirmed.map_or(job.requested_at, |region| region.confirmed_at);
         let until = self.records.repeated_until(job).await?.unwrap_or(confirmed_at);
@@ -407,7 +408,8 @@ impl ErasurePurger {
 
     async fn clear_conflicts(&self, job: &ErasureJob) -> Result<(), Failure> {
         let until = self.records.repeated_until(job).await?;
-        let (database, mut rest) = (&self.records.database, Some(ConflictLogKey::full_range()));
+        let database = &self.records.database;
+        let mut rest = Some(ConflictLogKey::full_range());
         while let Some(range) = rest.take() {
             let scope = job.scope.clone();
             let find = move |store: &dyn Store| erasable_conflicts(store, &range, &scope, until);
@@ -475,7 +477,8 @@ impl ErasurePurger {
 
     /// Records this node's progress if it has changed.
     async fn report(&self, erasure: &PendingErasure, stage: Stage, detail: &str) -> Result<(), Failure> {
-        let (node, detail) = (self.records.identity.node, detail.to_owned());
+        let node = self.records.identity.node;
+        let detail = detail.to_owned();
         let progress = NodeProgress { stage, detail };
         if erasure.nodes.get(&node) != Some(&progress) {
             let parts = [ErasurePart::Node(node, progress)];
@@ -514,9 +517,11 @@ impl PurgeWorker {
 
 impl Worker for PurgeWorker {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
-        let (purger, mut rounds) = (&self.purger, std::mem::take(&mut self.rounds));
+        let purger = &self.purger;
+        let mut rounds = std::mem::take(&mut self.rounds);
         let pending = purger.records.pending().map_err(external)?;
-        let (mut ready, mut result) = (Vec::new(), Ok(()));
+        let mut ready = Vec::new();
+        let mut result = Ok(());
         for erasure in &pending.erasures {
             let key = (erasure.id, erasure.stage(purger.records.identity.node));
             if key.1 == Stage::Compacted {

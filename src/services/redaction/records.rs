@@ -160,7 +160,8 @@ impl ErasureRecords {
     ) -> Result<bool, Failure> {
         let mut rest = Some(RowKey::partition_range(partition));
         while let Some(range) = rest.take() {
-            let (scope, filter) = (scope.clone(), filter.clone());
+            let scope = scope.clone();
+            let filter = filter.clone();
             let find = move |store: &dyn Store| erasable_rows(store, &range, &scope, filter);
             let rows;
             (rows, rest) = self.database.run(find).await??;

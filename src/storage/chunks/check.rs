@@ -44,8 +44,10 @@ pub fn check_chunks(
             *bytes += u64::from(location.size.stored_len);
         }
     }
-    let recorded = reader.index.segments().into_iter();
-    let recorded: BTreeMap<_, _> = recorded
+    let recorded: BTreeMap<_, _> = reader
+        .index
+        .segments()
+        .into_iter()
         .map(|(number, used)| (number, (used.chunks, used.bytes)))
         .collect();
     let numbers: BTreeSet<_> = found.keys().chain(recorded.keys()).collect();
@@ -53,7 +55,8 @@ pub fn check_chunks(
     for number in numbers {
         let counts_in =
             |counts: &BTreeMap<SegmentNumber, (u64, u64)>| counts.get(number).copied().unwrap_or_default();
-        let (found, recorded) = (counts_in(&found), counts_in(&recorded));
+        let found = counts_in(&found);
+        let recorded = counts_in(&recorded);
         if found != recorded {
             findings.push(format!(
                 "segment {}: found {} chunks of {} bytes, but {} chunks of {} bytes are recorded",

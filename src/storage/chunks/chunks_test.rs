@@ -77,10 +77,8 @@ impl FileHarness {
     }
 
     fn open(&mut self) {
-        let (store, clock) = (
-            Arc::new(self.store.clone()),
-            Arc::<ManualClock>::clone(&self.clock),
-        );
+        let store = Arc::new(self.store.clone());
+        let clock = Arc::<ManualClock>::clone(&self.clock);
         let opened =
             FileChunks::open_with(Disks::new(self.data.path(), 0), store, None, clock, SEGMENT_BYTES);
         self.chunks = Some(Arc::new(opened.unwrap()));
@@ -119,7 +117,8 @@ async fn file_chunk_store_passes_conformance_suite() {
 #[tokio::test]
 async fn unpolled_reads_do_not_hold_permits() {
     let harness = FileHarness::new();
-    let (chunks, bytes) = (harness.chunks(), sample_bytes(1, 100));
+    let chunks = harness.chunks();
+    let bytes = sample_bytes(1, 100);
     let id = chunks.put(bytes.clone().into()).await.unwrap();
     let mut unpolled: Vec<_> = (0..limits::CHUNK_READS_MAX).map(|_| chunks.get(id)).collect();
     for read in &mut unpolled {
@@ -134,7 +133,8 @@ async fn unpolled_reads_do_not_hold_permits() {
 
 #[tokio::test]
 async fn truncated_segment_keeps_all_complete_chunks() {
-    let (data, store) = (tempfile::tempdir().unwrap(), MemoryStore::new());
+    let data = tempfile::tempdir().unwrap();
+    let store = MemoryStore::new();
     let chunks = open(data.path(), &store);
     let all = [0, 1, 2].map(|number| sample_bytes(number, 20));
     let mut ends = Vec::new();
@@ -147,7 +147,8 @@ async fn truncated_segment_keeps_all_complete_chunks() {
     assert_eq!(written.len(), ends[2].1);
     for len in 0..=written.len() {
         // The index is lost too, so it is rebuilt from the file.
-        let (data, store) = (tempfile::tempdir().unwrap(), MemoryStore::new());
+        let data = tempfile::tempdir().unwrap();
+        let store = MemoryStore::new();
         fs::create_dir(data.path().join(CHUNKS_DIRECTORY)).unwrap();
         fs::write(segment_path(data.path(), SegmentNumber(1)), &written[..len]).unwrap();
         let chunks = open(data.path(), &store);
@@ -244,11 +245,11 @@ async fn run_workload(
         for bytes in &all {
             expected.insert(chunks.put(bytes.clone().into()).await?, bytes.clone());
         }
-        let removed = all
+        let removed: Vec<ChunkId> = all
             .iter()
             .step_by(2)
-            .map(|bytes| ChunkId::in_default_scope(bytes));
-        let removed: Vec<ChunkId> = removed.collect();
+            .map(|bytes| ChunkId::in_default_scope(bytes))
+            .collect();
         expected.retain(|id, _| !removed.contains(id));
         chunks.remove(&removed, Duration::ZERO, unused()).await?;
         chunks.compact().await?;
@@ -260,7 +261,8 @@ async fn run_workload(
 async fn chunks_survive_crash_at_any_index_write() {
     for lost in [0, 1, usize::MAX] {
         for writes in 0.. {
-            let (data, inner) = (tempfile::tempdir().unwrap(), MemoryStore::new());
+            let data = tempfile::tempdir().unwrap();
+            let inner = MemoryStore::new();
             let store = StoppingStore::after(writes, Arc::new(inner.clone()));
             let clock = Arc::new(ManualClock::default());
             let chunks =
@@ -299,10 +301,10 @@ async fn compaction_reclaims_space_and_moves_live_chunks() {
     let before = chunks.usage();
     assert_eq!(chunks.compact().await.unwrap(), 0, "everything is in use");
     let retained: Vec<(ChunkId, &Bytes)> = ids.iter().copied().zip(&all).step_by(6).collect();
-    let removed = ids
+    let removed: Vec<ChunkId> = ids
         .into_iter()
-        .filter(|id| retained.iter().all(|(retained, _)| retained != id));
-    let removed: Vec<ChunkId> = removed.collect();
+        .filter(|id| retained.iter().all(|(retained, _)| retained != id))
+        .collect();
     assert_eq!(
         chunks.remove(&removed, Duration::ZERO, unused()).await.unwrap(),
         50
@@ -327,7 +329,8 @@ async fn compaction_reclaims_space_and_moves_live_chunks() {
 #[tokio::test]
 async fn active_segment_is_compacted_above_garbage_threshold() {
     let mut harness = FileHarness::new();
-    let (chunks, retained) = (harness.chunks(), sample_bytes(0, 10));
+    let chunks = harness.chunks();
+    let retained = sample_bytes(0, 10);
     let id = chunks.put(retained.clone().into()).await.unwrap();
     for (len, is_freed) in [(200, false), (5000, true)] {
         let removed = chunks.put(sample_bytes(1, len).into()).await.unwrap();
@@ -343,7 +346,8 @@ async fn active_segment_is_compacted_above_garbage_threshold() {
 #[tokio::test]
 async fn corrupt_segments_do_not_block_compaction() {
     let harness = FileHarness::new();
-    let (chunks, lost) = (harness.chunks(), limits::CHUNK_COMPACTION_SEGMENTS_MAX);
+    let chunks = harness.chunks();
+    let lost = limits::CHUNK_COMPACTION_SEGMENTS_MAX;
     let mut ids = Vec::new();
     // Four chunks fill a segment.
     for number in 0..4 * (u32::try_from(lost).unwrap() + 3) {
@@ -409,10 +413,12 @@ async fn full_disk_rejects_puts_but_allows_removal_and_compaction() {
     let data = tempfile::tempdir().unwrap();
     let (store, _) = test_kit::open(data.path());
     let store = Arc::new(store);
-    let (shared, clock) = (Arc::<RocksStore>::clone(&store), Arc::new(ManualClock::default()));
+    let shared = Arc::<RocksStore>::clone(&store);
+    let clock = Arc::new(ManualClock::default());
     let chunks =
         FileChunks::open_with(Disks::new(data.path(), 0), shared, None, clock, SEGMENT_BYTES).unwrap();
-    let (mut retained, mut removed) = (Vec::new(), Vec::new());
+    let mut retained = Vec::new();
+    let mut removed = Vec::new();
     for number in 0..30 {
         let id = chunks.put(sample_bytes(number, 1000).into()).await.unwrap();
         let ids = if number % 5 == 0 {
@@ -447,7 +453,8 @@ async fn recovers_from_full_disk_mid_chunk() {
     };
     let ballast = volume.path().join("ballast");
     fs::write(&ballast, vec![1; 4 * 1024 * 1024]).unwrap();
-    let (data, store) = (volume.path().join("data"), MemoryStore::new());
+    let data = volume.path().join("data");
+    let store = MemoryStore::new();
     let chunks = open(&data, &store);
     let mut stored = Vec::new();
     let error = loop {
@@ -486,10 +493,12 @@ async fn canceled_read_leaves_the_queue() {
 
 #[tokio::test]
 async fn old_segments_are_encrypted_and_modified_chunks_are_rejected() {
-    let (data, store) = (tempfile::tempdir().unwrap(), MemoryStore::new());
+    let data = tempfile::tempdir().unwrap();
+    let store = MemoryStore::new();
     let content = |number: u8| Bytes::from([&b"classified".repeat(300)[..], &[number]].concat());
     let open_encrypted = || {
-        let (cipher, clock) = (Arc::new(Cipher::new(&[1; 32])), Arc::new(ManualClock::default()));
+        let cipher = Arc::new(Cipher::new(&[1; 32]));
+        let clock = Arc::new(ManualClock::default());
         FileChunks::open_with(
             Disks::new(data.path(), 0),
             Arc::new(store.clone()),
@@ -499,7 +508,8 @@ async fn old_segments_are_encrypted_and_modified_chunks_are_rejected() {
         )
         .unwrap()
     };
-    let (mut chunks, mut ids) = (open(data.path(), &store), Vec::new());
+    let mut chunks = open(data.path(), &store);
+    let mut ids = Vec::new();
     for number in 0..10 {
         if number == 6 {
             chunks.close();

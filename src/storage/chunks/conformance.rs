@@ -127,7 +127,9 @@ async fn remove_skips_pinned_and_referenced_chunks(harness: &mut dyn ChunkStoreH
     for bytes in [b"a", b"b", b"c"] {
         ids.push(chunks.put(Bytes::from_static(bytes).into()).await.unwrap());
     }
-    let (pinned, used, free) = (ids[0], ids[1], ids[2]);
+    let pinned = ids[0];
+    let used = ids[1];
+    let free = ids[2];
     let is_used: IsUsed = Arc::new(move |id| Ok(*id == used));
     let pins = (chunks.pin(pinned), chunks.pin(pinned));
     let removed = chunks.remove(&ids, Duration::ZERO, Arc::clone(&is_used)).await;
@@ -159,7 +161,8 @@ async fn pagination_covers_all_chunks(harness: &mut dyn ChunkStoreHarness) {
     let count = u32::try_from(limits::CHUNK_PAGE_MAX).unwrap() + 100;
     let puts = (0..count).map(|number| chunks.put(sample_bytes(number, 10).into()));
     let ids: BTreeSet<ChunkId> = join_all(puts).await.into_iter().map(Result::unwrap).collect();
-    let (mut listed, mut after) = (Vec::new(), None);
+    let mut listed = Vec::new();
+    let mut after = None;
     loop {
         let page = chunks.list(after).await.unwrap();
         listed.extend(page.ids);
@@ -187,7 +190,8 @@ async fn pagination_covers_all_chunks(harness: &mut dyn ChunkStoreHarness) {
 
 async fn corruption_is_detected_and_repaired_by_put(harness: &mut dyn ChunkStoreHarness) {
     let chunks = harness.chunks();
-    let (good, bad) = (sample_bytes(1, 1000), sample_bytes(2, 1000));
+    let good = sample_bytes(1, 1000);
+    let bad = sample_bytes(2, 1000);
     let ids = [
         chunks.put(good.clone().into()).await.unwrap(),
         chunks.put(bad.clone().into()).await.unwrap(),

@@ -279,7 +279,8 @@ impl IndexBatch<'_> {
     ) -> Result<(), StoreError> {
         let usage = self.segment(segment);
         usage.end = offset + record.record_bytes(usage.is_encrypted);
-        let (before, put_at) = (self.location(&record.id)?, record.put_at);
+        let before = self.location(&record.id)?;
+        let put_at = record.put_at;
         let location = match record.size {
             Some(size) => Some(ChunkLocation {
                 segment,

@@ -137,7 +137,8 @@ impl ChunkStore for MemoryChunks {
     async fn put(&self, chunk: Chunk) -> Result<ChunkId, ChunkError> {
         // Yield, as real disk I/O would.
         tokio::task::yield_now().await;
-        let (id, bytes) = (chunk.id(), chunk.bytes().clone());
+        let id = chunk.id();
+        let bytes = chunk.bytes().clone();
         let mut state = self.memory.0.lock();
         if let Some(error) = &state.put_error {
             return Err(ChunkError::Store(error.clone()));
@@ -225,7 +226,8 @@ impl ChunkStore for MemoryChunks {
         let state = self.memory.0.lock();
         let describe = |stored: &Stored| {
             let len = stored.bytes.len() as u32;
-            let (size, age) = (ChunkSize { len, stored_len: len }, self.clock.age(stored.put_at));
+            let size = ChunkSize { len, stored_len: len };
+            let age = self.clock.age(stored.put_at);
             ChunkInfo { size, age }
         };
         Ok(ids.iter().map(|id| state.chunks.get(id).map(describe)).collect())
@@ -237,7 +239,9 @@ impl ChunkStore for MemoryChunks {
             .page(after)
             .map(|(id, stored)| (*id, stored.bytes.len() as u64))
             .collect();
-        let (mut ids, mut next, mut bytes) = (Vec::new(), None, 0);
+        let mut ids = Vec::new();
+        let mut next = None;
+        let mut bytes = 0;
         for (id, len) in page {
             if state.read(id).is_err() {
                 ids.push(id);

@@ -110,12 +110,14 @@ impl FileChunks {
         clock: Arc<dyn Clock>,
         segment_bytes: u64,
     ) -> Result<Self, StoreError> {
-        let (dir, clock) = (disks.data_root(), PutClock::new(clock));
+        let dir = disks.data_root();
+        let clock = PutClock::new(clock);
         // Read the generation before the index, so that any later reopen is detected.
         let generation = store.generation();
         let opened = recovery::open(disks, store, cipher)?;
         let reader = Arc::new(SegmentReader::new(opened.index));
-        let (queue, pins) = (Arc::new(ChunkWriteQueue::new()), Arc::<ChunkPins>::default());
+        let queue = Arc::new(ChunkWriteQueue::new());
+        let pins = Arc::<ChunkPins>::default();
         let operations = Arc::<DiskOperations>::default();
         let mut writer = SegmentWriter {
             operations: Arc::clone(&operations),
@@ -176,8 +178,13 @@ impl FileChunks {
     /// # Errors
     /// Returns [`ChunkError::Store`] if a read or write fails.
     pub async fn encrypt_some(&self) -> Result<(), ChunkError> {
-        let segments = self.reader.index.awaiting_encryption().into_iter();
-        let segments = segments.map(|(number, _)| number).collect();
+        let segments = self
+            .reader
+            .index
+            .awaiting_encryption()
+            .into_iter()
+            .map(|(number, _)| number)
+            .collect();
         self.rewrite_some(segments, REWRITTEN_SEGMENTS_MAX)
             .await
             .map(drop)
@@ -234,7 +241,8 @@ impl FileChunks {
         &self,
         work: impl FnOnce(&SegmentReader) -> Result<T, ChunkError> + Send + 'static,
     ) -> Result<T, ChunkError> {
-        let (reads, reader) = (Arc::clone(&self.reads), Arc::clone(&self.reader));
+        let reads = Arc::clone(&self.reads);
+        let reader = Arc::clone(&self.reader);
         let (_caller, canceled) = oneshot::channel::<()>();
         let reading = tokio::spawn(async move {
             // A canceled request has released its pool permits, so its read must leave the queue.
@@ -265,13 +273,12 @@ impl FileChunks {
             bytes.len() <= limits::CHUNK_BYTES_MAX,
             "the chunk exceeds the maximum size"
         );
-        let (len, level) = (
-            u32::try_from(bytes.len()).expect("checked above"),
-            self.compression_level,
-        );
-        let bytes = match is_compressible(&bytes, level) {
-            true => self.read(move |_| Ok(compress(&bytes, level))).await?,
-            false => bytes,
+        let len = u32::try_from(bytes.len()).expect("checked above");
+        let level = self.compression_level;
+        let bytes = if is_compressible(&bytes, level) {
+            self.read(move |_| Ok(compress(&bytes, level))).await?
+        } else {
+            bytes
         };
         let permits = bytes.len().max(limits::CHUNK_QUEUE_BYTES_MIN);
         let permits = u32::try_from(permits).expect("a chunk is at most one megabyte");
@@ -306,7 +313,8 @@ impl FileChunks {
         &self,
         segments: &[SegmentNumber],
     ) -> Result<BTreeMap<SegmentNumber, Vec<Located>>, ChunkError> {
-        let (mut after, mut moves) = (None, BTreeMap::<_, Vec<_>>::new());
+        let mut after = None;
+        let mut moves = BTreeMap::<_, Vec<_>>::new();
         let usage = self.reader.index.segments();
         let mut has_more = segments
             .iter()
@@ -421,7 +429,8 @@ impl ChunkStore for FileChunks {
     }
 
     async fn has(&self, ids: &[ChunkId]) -> Result<Vec<bool>, ChunkError> {
-        let (ids, pins) = (ids.to_vec(), Arc::clone(&self.pins));
+        let ids = ids.to_vec();
+        let pins = Arc::clone(&self.pins);
         self.read(move |reader| {
             // Check for a removal first. A removal that starts later observes the caller's pin.
             let has = |id: &ChunkId| -> Result<bool, ChunkError> {
@@ -458,7 +467,8 @@ impl ChunkStore for FileChunks {
     async fn remove(&self, ids: &[ChunkId], idle: Duration, is_used: IsUsed) -> Result<u64, ChunkError> {
         let mut removed = 0;
         for ids in ids.chunks(limits::CHUNK_REMOVALS_MAX) {
-            let (ids, is_used) = (ids.to_vec(), Arc::clone(&is_used));
+            let ids = ids.to_vec();
+            let is_used = Arc::clone(&is_used);
             removed += self
                 .run(move |writer| writer.remove(&ids, idle, &is_used))
                 .await?;
@@ -514,7 +524,8 @@ impl ChunkStore for FileChunks {
     }
 
     async fn describe(&self, ids: &[ChunkId]) -> Result<Vec<Option<ChunkInfo>>, ChunkError> {
-        let (ids, clock) = (ids.to_vec(), self.clock.clone());
+        let ids = ids.to_vec();
+        let clock = self.clock.clone();
         self.read(move |reader| {
             let describe = |id| {
                 Ok(reader.index.location(id)?.map(|location| ChunkInfo {

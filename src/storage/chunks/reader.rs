@@ -60,7 +60,9 @@ impl SegmentReader {
     /// Verifies the chunks whose IDs sort after `after`, and returns the IDs of corrupt chunks.
     /// Stops after reading about `bytes_max` bytes.
     pub(super) fn verify(&self, after: Option<ChunkId>, bytes_max: u64) -> Result<ChunkPage, ChunkError> {
-        let (mut ids, mut next, mut bytes) = (Vec::new(), None, 0);
+        let mut ids = Vec::new();
+        let mut next = None;
+        let mut bytes = 0;
         for (id, location) in self.index.page(after.as_ref())? {
             match self.read(&id) {
                 Err(ChunkError::Corrupt { .. }) => ids.push(id),
@@ -128,7 +130,8 @@ impl SegmentReader {
     }
 
     fn record_corruption(&self, id: &ChunkId, location: &ChunkLocation, cause: &str) -> ChunkError {
-        let (path, mut corrupt) = (self.index.path(location.segment), self.corrupt.lock());
+        let path = self.index.path(location.segment);
+        let mut corrupt = self.corrupt.lock();
         // The chunks of a lost segment are intact again if its disk returns.
         if path.is_some() && corrupt.len() < limits::CORRUPT_CHUNKS_MAX {
             corrupt.insert((location.segment, location.offset));

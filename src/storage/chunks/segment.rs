@@ -122,7 +122,8 @@ impl OpenSegment {
             self.file.set_len(self.end)?;
         }
         self.is_torn = true;
-        let (mut at, mut copied) = (self.end, Vec::new());
+        let mut at = self.end;
+        let mut copied = Vec::new();
         for (header, bytes) in records {
             if let Some(cipher) = cipher {
                 cipher.seal(HEADER_CONTEXT, &header.encode(), &mut copied);

@@ -91,9 +91,13 @@ impl SegmentWriter {
     }
 
     fn put(&mut self, puts: Vec<Put>) {
-        let (started, count) = (Instant::now(), puts.len());
-        let new_bytes = puts.iter().filter(|put| put.moved_from.is_none());
-        let new_bytes = new_bytes.map(|put| put.bytes.len() as u64).sum();
+        let started = Instant::now();
+        let count = puts.len();
+        let new_bytes = puts
+            .iter()
+            .filter(|put| put.moved_from.is_none())
+            .map(|put| put.bytes.len() as u64)
+            .sum();
         let ready = self.recover();
         let space_check = ready.clone().and_then(|()| self.check_space(new_bytes));
         // Moves are accepted even on a full disk, because compaction frees space.
@@ -141,8 +145,10 @@ impl SegmentWriter {
         self.start_segment_if_full()?;
         let now = self.clock.now();
         let segment = self.segment.as_mut().expect("a segment was opened above");
-        let (mut changes, mut records) = (self.reader.index.batch(), Vec::new());
-        let (mut end, cipher) = (segment.end(), self.reader.index.cipher.as_deref());
+        let mut changes = self.reader.index.batch();
+        let mut records = Vec::new();
+        let mut end = segment.end();
+        let cipher = self.reader.index.cipher.as_deref();
         for put in puts {
             let Some(header) = header_for(put, &changes, &self.reader, now)? else {
                 continue;
@@ -157,9 +163,10 @@ impl SegmentWriter {
         }
         if let Err(error) = segment.append(&records, cipher) {
             let is_deleted = error.kind() == ErrorKind::NotFound;
-            let error = match is_deleted {
-                true => store_error(&segment.disk.path, &error),
-                false => segment.disk.on_write_error(&error),
+            let error = if is_deleted {
+                store_error(&segment.disk.path, &error)
+            } else {
+                segment.disk.on_write_error(&error)
             };
             self.segment
                 .take_if(|segment| is_deleted || !segment.disk.is_writable());
@@ -247,12 +254,16 @@ impl SegmentWriter {
     pub(super) fn rescan(&mut self) -> Result<bool, StoreError> {
         let reader = Arc::clone(&self.reader);
         let index = &reader.index;
-        let directories = index.disks.readable().into_iter().map(|disk| {
-            let directory = index.directory(&disk);
-            let modified = fs::metadata(&directory).and_then(|found| found.modified());
-            (directory, modified.ok())
-        });
-        let directories: Vec<_> = directories.collect();
+        let directories: Vec<_> = index
+            .disks
+            .readable()
+            .into_iter()
+            .map(|disk| {
+                let directory = index.directory(&disk);
+                let modified = fs::metadata(&directory).and_then(|found| found.modified());
+                (directory, modified.ok())
+            })
+            .collect();
         if directories == self.scanned {
             return Ok(false);
         }
@@ -280,8 +291,8 @@ impl SegmentWriter {
         {
             number.0 += 1;
         }
-        let segment = OpenSegment::create(Arc::clone(&disk), &index.directory(&disk), number);
-        let segment = segment.map_err(|error| disk.on_write_error(&error))?;
+        let segment = OpenSegment::create(Arc::clone(&disk), &index.directory(&disk), number)
+            .map_err(|error| disk.on_write_error(&error))?;
         index.set_disk(number, disk);
         let mut changes = self.reader.index.batch();
         changes.segment(number).end = segment.end();
@@ -307,7 +318,8 @@ impl SegmentWriter {
     }
 
     fn remove_candidates(&self, idle: Duration, is_used: &IsUsed) -> Result<u64, StoreError> {
-        let (mut changes, mut removed) = (self.reader.index.batch(), 0);
+        let mut changes = self.reader.index.batch();
+        let mut removed = 0;
         for id in &self.removing {
             let Some(location) = changes.location(id)? else {
                 continue;

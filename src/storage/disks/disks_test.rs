@@ -39,7 +39,8 @@ fn states(disks: &Disks) -> Vec<DiskState> {
 #[tokio::test]
 async fn empty_mount_point_is_not_used_until_it_is_adopted() {
     let data = TempDir::new().unwrap();
-    let (disks, path) = (disks_in(&data, &["a", "b"]), data.path().join("a"));
+    let disks = disks_in(&data, &["a", "b"]);
+    let path = data.path().join("a");
     fs::remove_file(path.join("atoll-disk")).unwrap();
     disks.check().await;
     for disks in [&disks, &disks_in(&data, &["a", "b"])] {
@@ -54,8 +55,10 @@ async fn empty_mount_point_is_not_used_until_it_is_adopted() {
 
 #[test]
 fn unusable_disks_are_rejected() {
-    let (data, other) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let (disks, _other) = (disks_in(&data, &["a"]), disks_in(&other, &["a"]));
+    let data = TempDir::new().unwrap();
+    let other = TempDir::new().unwrap();
+    let disks = disks_in(&data, &["a"]);
+    let _other = disks_in(&other, &["a"]);
     symlink(data.path().join("a"), data.path().join("alias")).unwrap();
     for (path, expected) in [
         (data.path().join("alias"), "list each directory once"),
@@ -98,7 +101,8 @@ async fn corrupt_and_undecodable_segments_leave_a_draining_disk() {
 #[tokio::test]
 async fn replicas_follow_added_drained_and_lost_disks() {
     let data = TempDir::new().unwrap();
-    let (disks, store) = (disks_in(&data, &[]), Arc::new(MemoryStore::new()));
+    let disks = disks_in(&data, &[]);
+    let store = Arc::new(MemoryStore::new());
     let chunks = FileChunks::open(disks.clone(), store, None, Arc::new(SystemClock::default()));
     let chunks = chunks.unwrap().with_compression(1);
     let bytes = Bytes::from("GET /index.html 200\n".repeat(10_000));

@@ -299,7 +299,8 @@ impl DiskRegistry {
     }
 
     fn marker(&self, disk: &Path) -> (PathBuf, Marker) {
-        let (owner, volume) = (self.id.clone(), self.disks.get(disk).cloned().flatten());
+        let owner = self.id.clone();
+        let volume = self.disks.get(disk).cloned().flatten();
         let marker = Marker {
             owner,
             volume,

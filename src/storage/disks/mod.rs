@@ -470,7 +470,8 @@ impl Disks {
     /// Selects a disk with room for `bytes`. Prefers the disks of `tier`, but uses any other disk
     /// rather than fail.
     pub(super) fn select(&self, tier: Tier, bytes: u64, key: u64) -> Result<Arc<DataDisk>, StoreError> {
-        let (mut disks, mut full) = (self.ranked(key), None);
+        let mut disks = self.ranked(key);
+        let mut full = None;
         disks.sort_by_key(|disk| disk.class() != tier);
         for disk in disks.into_iter().filter(|disk| disk.is_writable()) {
             match disk.check_space(bytes) {

@@ -121,9 +121,12 @@ const SURVIVING_WRITES: [fn(usize) -> usize; 3] = [|_| 0, |all| all / 2, |all| a
 
 #[test]
 fn drop_is_atomic_across_crashes() {
-    let (old, leader) = (sample_replica(), vote(4, "n2", true));
-    let (before, unrelated_before) = (dump_store(old.as_ref()), unrelated_keys(old.as_ref()));
-    let (mut writes, mut is_done) = (0, false);
+    let old = sample_replica();
+    let leader = vote(4, "n2", true);
+    let before = dump_store(old.as_ref());
+    let unrelated_before = unrelated_keys(old.as_ref());
+    let mut writes = 0;
+    let mut is_done = false;
     while !is_done {
         for surviving in SURVIVING_WRITES {
             let memory = clone_store(old.as_ref());
@@ -185,8 +188,10 @@ fn drop_preserves_highest_vote_and_log_id() {
 
 #[test]
 fn first_write_drops_every_partition_of_the_group() {
-    let (store, count) = (sample_replica(), test_partition().count);
-    let (first, last) = (PartitionId(0), PartitionId(count.get() - 1));
+    let store = sample_replica();
+    let count = test_partition().count;
+    let first = PartitionId(0);
+    let last = PartitionId(count.get() - 1);
     let group = GroupId { first, last };
     let mut set = WriteSet::new();
     set.put(Family::Raft, &raft::purged(group), &encode_log_id(&id(3, 5)));
@@ -215,9 +220,12 @@ fn drop_finishes_on_a_full_disk() {
 
 #[test]
 fn drop_of_the_largest_group_starts_on_a_full_disk() {
-    let (store, mut set) = (MemoryStore::new(), WriteSet::new());
-    let (first, last) = (PartitionId(1), PartitionId(341));
-    let (group, mut purged) = (GroupId { first, last }, id(1 << 60, 1 << 40));
+    let store = MemoryStore::new();
+    let mut set = WriteSet::new();
+    let first = PartitionId(1);
+    let last = PartitionId(341);
+    let group = GroupId { first, last };
+    let mut purged = id(1 << 60, 1 << 40);
     purged.leader = node(&"n".repeat(limits::LABEL_BYTES_MAX));
     set.put(Family::Raft, &raft::purged(group), &encode_log_id(&purged));
     store.write(&[set], Durability::Synced).unwrap();

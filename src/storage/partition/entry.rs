@@ -340,10 +340,12 @@ impl<'a> EntryBuilder<'a> {
                 pin_to,
             } = keyed;
             if let Some(first) = self.outcomes.get(scope)? {
-                let (outcome, is_repeat) = (first.outcome, true);
-                return Ok(match first.fingerprint == *fingerprint {
-                    true => Ok(WriteResult { outcome, is_repeat }),
-                    false => Err(TransactionRejection::Reused(scope.key.clone())),
+                let outcome = first.outcome;
+                let is_repeat = true;
+                return Ok(if first.fingerprint == *fingerprint {
+                    Ok(WriteResult { outcome, is_repeat })
+                } else {
+                    Err(TransactionRejection::Reused(scope.key.clone()))
                 });
             }
             match self.outcome_shortage(transaction, keyed)? {
@@ -354,7 +356,8 @@ impl<'a> EntryBuilder<'a> {
             }
         }
         if let Some(rejection) = self.early_rejection(transaction)? {
-            let (outcome, is_repeat) = (Err(rejection), false);
+            let outcome = Err(rejection);
+            let is_repeat = false;
             return Ok(Ok(WriteResult { outcome, is_repeat }));
         }
         let outcome = match self.execute(preparation, transaction)? {
@@ -409,7 +412,8 @@ impl<'a> EntryBuilder<'a> {
             .as_ref()
             .and_then(|keyed| keyed.pin_to.as_deref())
         {
-            let (position, rejection) = (0, WriteRejection::Pinned(*region));
+            let position = 0;
+            let rejection = WriteRejection::Pinned(*region);
             return Ok(Ok(Err(BatchRejection { position, rejection })));
         }
         if !mutation::is_on(Mutation::SplitBatch) {
@@ -436,8 +440,10 @@ impl<'a> EntryBuilder<'a> {
     ) -> Result<Result<Outcome, QuotaExceeded>, EntryError> {
         let writes = transaction.record_writes();
         let namespace = writes.first().map(|write| &write.namespace);
-        let exhausted_quotas = namespace.and_then(|namespace| self.exhausted_quotas.get(namespace));
-        let mut exhausted_quotas = exhausted_quotas.cloned().unwrap_or_default();
+        let mut exhausted_quotas = namespace
+            .and_then(|namespace| self.exhausted_quotas.get(namespace))
+            .cloned()
+            .unwrap_or_default();
         let mut usages = Vec::new();
         for (holder, (usage, quota)) in &mut self.tracked {
             if namespace.is_some_and(|namespace| holder.covers(namespace)) {
@@ -648,7 +654,8 @@ impl<'a> EntryBuilder<'a> {
         is_enabled: bool,
         now: WallTime,
     ) -> Result<(), EntryError> {
-        let (writes, indexes) = (&mut self.index_writes, &mut self.state.search_indexes);
+        let writes = &mut self.index_writes;
+        let indexes = &mut self.state.search_indexes;
         Ok(SearchIndex(self.rows).advance(writes, indexes, (bucket, is_enabled), now)?)
     }
 

@@ -288,11 +288,13 @@ fn run_step(leader: &mut Node, other: &mut Node, now: &mut u64, step: Step) -> B
 
 #[test]
 fn log_truncations_delete_disjoint_ranges() {
-    let (mut node, now) = (Node::new("us"), WallTime::from_micros(HOUR));
+    let mut node = Node::new("us");
+    let now = WallTime::from_micros(HOUR);
     let mut ranges: Vec<(Family, Vec<u8>, Vec<u8>)> = Vec::new();
     for _ in 0..3 {
         for _ in 0..2 {
-            let (namespace, key) = ("shop".parse().unwrap(), Key::new("k").unwrap());
+            let namespace = "shop".parse().unwrap();
+            let key = Key::new("k").unwrap();
             let add = Operation::AddCounter { amount: 1 };
             let write = WriteRequest::new(namespace, key, Precondition::None, add);
             node.write(now, Vec::new(), &[Transaction::single(write)]);
@@ -336,7 +338,8 @@ fn removing_chunk_reference_records_its_release() {
         keeps_versions: false,
     };
     let mut write = |operation| {
-        let (namespace, key) = ("shop".parse().unwrap(), Key::new("k").unwrap());
+        let namespace = "shop".parse().unwrap();
+        let key = Key::new("k").unwrap();
         let write = WriteRequest::new(namespace, key, Precondition::None, operation);
         let now = WallTime::from_micros(HOUR);
         node.write(now, Vec::new(), &[Transaction::single(write)]);

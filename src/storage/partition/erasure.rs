@@ -43,7 +43,10 @@ pub fn erasable_rows(
     scope: &ErasureScope,
     filter: impl Fn(&RowId, &Row) -> bool,
 ) -> Result<(Vec<RowId>, Option<KeyRange>), ReadError> {
-    let (mut found, mut keys, mut bytes, mut next) = (Vec::<RowId>::new(), 0, 0, None);
+    let mut found = Vec::<RowId>::new();
+    let mut keys = 0;
+    let mut bytes = 0;
+    let mut next = None;
     scan(store, Family::Rows, range, |key, value| {
         let RowKey { partition, row } = RowKey::decode(key)?;
         let namespace = &row.record.namespace;
@@ -82,7 +85,10 @@ pub fn erasable_conflicts(
     scope: &ErasureScope,
     until: Option<WallTime>,
 ) -> Result<(WriteSet, Option<KeyRange>), ReadError> {
-    let (mut set, mut keys, mut deletions, mut next) = (WriteSet::new(), 0, 0, None);
+    let mut set = WriteSet::new();
+    let mut keys = 0;
+    let mut deletions = 0;
+    let mut next = None;
     scan(store, Family::ConflictLog, range, |key, value| {
         if keys >= STEP_KEYS_MAX || deletions >= STEP_DELETIONS_MAX {
             next = Some(key.to_vec());
@@ -123,9 +129,10 @@ pub fn erasable_outcomes(
                     found.push((record.at, scope));
                 }
             }
-            Ok(match found.len() < limits::IDEMPOTENCY_SWEEP_MAX {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+            Ok(if found.len() < limits::IDEMPOTENCY_SWEEP_MAX {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             })
         },
     )?;

@@ -92,7 +92,8 @@ impl IncomingRows {
     pub fn receive(&mut self, bytes: &[u8]) -> Result<bool, SnapshotError> {
         let chunk = decode_chunk(bytes)?;
         if !self.received.is_next(&chunk)? {
-            let (found, expected) = (chunk.number, chunk.number + 1);
+            let found = chunk.number;
+            let expected = chunk.number + 1;
             return Err(SnapshotError::OutOfOrder { found, expected });
         }
         self.received.record(&chunk);
@@ -218,7 +219,8 @@ fn join_staged(
     partition: PartitionId,
     join: &PendingRowMerge,
 ) -> Result<(), SnapshotError> {
-    let (hasher, rows) = (RowHasher::default(), StoredRows { store, partition });
+    let hasher = RowHasher::default();
+    let rows = StoredRows { store, partition };
     let mut state = read_state(store, partition)?;
     state.releases = read_releases(store, partition)?;
     state.search_indexes = SearchIndex(&rows).read_states()?;
@@ -244,7 +246,9 @@ fn join_staged(
         source: &source.vector,
     };
     loop {
-        let (mut builder, mut bytes, mut is_end) = (EntryBuilder::new(state, &rows), 0, false);
+        let mut builder = EntryBuilder::new(state, &rows);
+        let mut bytes = 0;
+        let mut is_end = false;
         // `<`: the batch ends as soon as it reaches the limit.
         while !is_end && bytes < limits::SNAPSHOT_CHUNK_BYTES {
             let Some((key, stored, remote)) = pairs.next()? else {

@@ -70,9 +70,13 @@ struct Regions {
 
 fn regions(shared: &[Write], source_writes: &[Write], target_writes: &[Write]) -> Regions {
     let new = || -> Arc<dyn Store> { Arc::new(MemoryStore::new()) };
-    let (source, target, both) = (new(), new(), new());
+    let source = new();
+    let target = new();
+    let both = new();
     let writer = |store: &Arc<dyn Store>, region| Writer::new(Arc::clone(store), PARTITION, region);
-    let (mut us, mut eu, mut ap) = (writer(&source, "us"), writer(&target, "eu"), writer(&both, "ap"));
+    let mut us = writer(&source, "us");
+    let mut eu = writer(&target, "eu");
+    let mut ap = writer(&both, "ap");
     let mut commits = us.write(shared);
     eu.apply(&commits);
     eu.build_search_indexes();

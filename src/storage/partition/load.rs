@@ -84,14 +84,16 @@ fn replay_batch(
     hasher: &RowHasher,
     now: WallTime,
 ) -> Result<bool, LoadError> {
-    let (partition, first) = (loaded.state.partition, loaded.state.applied_index.next());
+    let partition = loaded.state.partition;
+    let first = loaded.state.applied_index.next();
     let range = LogKey::range(partition, first, LogIndex(u64::MAX));
     let mut commits = Vec::new();
     scan(store, Family::Log, &range, |_, commit| {
         commits.push(Bytes::copy_from_slice(commit));
-        Ok(match commits.len() < REPLAY_ENTRIES_MAX {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        Ok(if commits.len() < REPLAY_ENTRIES_MAX {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         })
     })?;
     if commits.is_empty() {

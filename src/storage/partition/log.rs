@@ -47,9 +47,10 @@ pub fn marks_from(
             last_hlc: header.hlc.plus(header.changes - 1),
             size_bytes: value.len() as u64,
         };
-        Ok(match visit(mark) {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        Ok(if visit(mark) {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         })
     })
 }
@@ -99,7 +100,8 @@ pub fn commits_from(
     };
     let mut next = first;
     loop {
-        let (mut lookups, mut scan_from) = (0, None);
+        let mut lookups = 0;
+        let mut scan_from = None;
         let range = LogSeqKey::range(partition, next.replica, next.seq, Seq::MAX);
         scan(store, Family::LogSeqs, &range, |_, index| {
             let index = decode_log_index(index)?;
@@ -123,9 +125,10 @@ pub fn commits_from(
             let header = values::peek_commit(commit)?;
             if header.origin != next.replica {
                 skipped += 1;
-                return Ok(match skipped < SKIPPED_ENTRIES_MAX {
-                    true => ControlFlow::Continue(()),
-                    false => ControlFlow::Break(()),
+                return Ok(if skipped < SKIPPED_ENTRIES_MAX {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
                 });
             }
             skipped = 0;
@@ -185,9 +188,10 @@ mod tests {
                 let mut found = Vec::new();
                 let visit = |entry: LogEntry| {
                     found.push(entry.header.last());
-                    match found.len() < limit {
-                        true => ControlFlow::Continue(()),
-                        false => ControlFlow::Break(()),
+                    if found.len() < limit {
+                        ControlFlow::Continue(())
+                    } else {
+                        ControlFlow::Break(())
                     }
                 };
                 commits_from(store.as_ref(), PARTITION, *first, visit).unwrap();

@@ -115,7 +115,9 @@ impl LogTail<'_> {
     ) -> Result<VersionVector, ReadError> {
         let mut position = VersionVector::new();
         for Dot { replica, seq } in self.applied.iter() {
-            let (mut low, mut high, mut covered) = (1, seq + 1, seq);
+            let mut low = 1;
+            let mut high = seq + 1;
+            let mut covered = seq;
             while low < high {
                 let middle = low.midpoint(high);
                 match self.commit_from(replica, middle)? {
@@ -131,7 +133,8 @@ impl LogTail<'_> {
 
     /// Returns the first logged commit of `replica` that starts at or after `seq`.
     fn commit_from(&self, replica: ReplicaId, seq: Seq) -> Result<Option<(Seq, LogIndex)>, ReadError> {
-        let (range, mut found) = (LogSeqKey::range(self.partition, replica, seq, Seq::MAX), None);
+        let range = LogSeqKey::range(self.partition, replica, seq, Seq::MAX);
+        let mut found = None;
         scan(self.store, Family::LogSeqs, &range, |key, index| {
             found = Some((LogSeqKey::decode(key)?.first_seq, decode_log_index(index)?));
             Ok(ControlFlow::Break(()))

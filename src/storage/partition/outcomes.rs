@@ -190,9 +190,10 @@ impl<'a> Outcomes<'a> {
         let changed = self.tallies.iter().filter(|(_, (before, after))| before != after);
         for (holder, (_, after)) in changed {
             let key = tally(self.rows.partition, holder.as_ref());
-            match *after == IdempotencyTally::default() {
-                true => writes.delete(Family::Idempotency, &key),
-                false => writes.put(Family::Idempotency, &key, &stored::encode_tally(*after)),
+            if *after == IdempotencyTally::default() {
+                writes.delete(Family::Idempotency, &key)
+            } else {
+                writes.put(Family::Idempotency, &key, &stored::encode_tally(*after))
             }
         }
         self.decided
@@ -200,7 +201,8 @@ impl<'a> Outcomes<'a> {
 
     /// Returns a record's primary key and its time index key.
     fn keys(&self, scope: &IdempotencyScope, at: WallTime) -> (Vec<u8>, Vec<u8>) {
-        let (partition, scope) = (self.rows.partition, scope.clone());
+        let partition = self.rows.partition;
+        let scope = scope.clone();
         let time_key = OutcomeTimeKey {
             partition,
             at,

@@ -240,7 +240,8 @@ fn exhausted_share_rejects_only_that_holders_new_keys() {
         records: limits::IDEMPOTENCY_RECORDS_MAX / 2,
         bytes: 5,
     };
-    let (mut set, shop) = (WriteSet::new(), scope("a").holder());
+    let mut set = WriteSet::new();
+    let shop = scope("a").holder();
     for holder in [None, Some(&shop)] {
         let key = tally(PARTITION, holder);
         set.put(Family::Idempotency, &key, &stored::encode_tally(half));

@@ -103,7 +103,8 @@ impl PurgeScan {
 
     /// Returns as many rows as one entry can read and commit, or `None` if no rows are left.
     pub fn next_batch(&mut self, store: &dyn Store) -> Result<Option<PurgeBatch>, ReadError> {
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         while let Some(range) = self.ranges.front_mut() {
             let mut unread = None;
             scan(store, Family::Meta, range, |key, value| {

@@ -63,7 +63,9 @@ impl<'a> RowWriter<'a> {
         hasher: &RowHasher,
     ) -> (Vec<RecordId>, Vec<ChunkId>) {
         let partition = self.partition;
-        let (mut leaves, mut system_records, mut chunks) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let mut leaves = BTreeMap::new();
+        let mut system_records = Vec::new();
+        let mut chunks = Vec::new();
         for (id, OverlayEntry { before, after }) in rows {
             let is_repaired = repairs.rows.contains(id);
             if before == after && !is_repaired {
@@ -143,7 +145,8 @@ impl<'a> RowWriter<'a> {
                 self.writes.delete(Family::Names, &key);
             }
             if let Some(after) = after {
-                let (key, after) = (NameKey::encode_for(record, after), values::encode_summary(after));
+                let key = NameKey::encode_for(record, after);
+                let after = values::encode_summary(after);
                 self.writes.put(Family::Names, &key, &after);
             }
         }

@@ -124,7 +124,8 @@ pub fn rows_changed(
 ) -> Result<Option<BTreeSet<Bytes>>, ReadError> {
     let mut keys = BTreeSet::new();
     for last in upto.iter() {
-        let (replica, mut seq) = (last.replica, since.get(&last.replica) + 1);
+        let replica = last.replica;
+        let mut seq = since.get(&last.replica) + 1;
         let mut failure = None;
         // `<=`: the range includes the last change.
         if seq <= last.seq {
@@ -141,9 +142,10 @@ pub fn rows_changed(
                         return ControlFlow::Break(());
                     }
                 }
-                match seq <= last.seq {
-                    true => ControlFlow::Continue(()),
-                    false => ControlFlow::Break(()),
+                if seq <= last.seq {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
                 }
             })?;
         }

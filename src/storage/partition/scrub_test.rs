@@ -74,7 +74,9 @@ fn altered_missing_and_unreadable_rows_are_repaired() {
     assert_eq!((baseline.rows, baseline.mismatches()), (20, Vec::new()));
     let rows = all_rows(&baseline);
     let mut keys = rows.keys();
-    let (first, second, third) = (keys.next().unwrap(), keys.next().unwrap(), keys.next().unwrap());
+    let first = keys.next().unwrap();
+    let second = keys.next().unwrap();
+    let third = keys.next().unwrap();
     write(corrupt.as_ref(), first, rows.get(second).map(|row| &row[..]));
     write(corrupt.as_ref(), second, None);
     write(corrupt.as_ref(), third, Some(b"no row"));
@@ -160,17 +162,20 @@ fn large_partition(has_divergent_row: bool) -> Arc<dyn Store> {
     let (key, row) = all_rows(&first).pop_first().unwrap();
     let mut id = RowKey::decode(&key).unwrap().row;
     let tag = hashed_part(id.record.key.as_str()).to_owned();
-    let (mut digest, mut set) = (first.digest, WriteSet::new());
+    let mut digest = first.digest;
+    let mut set = WriteSet::new();
     for number in 0..1_000_000 / 64 {
         id.record.key = Key::new(&format!("{{{tag}}}{number:010}")).unwrap();
-        let (key, mut row) = (RowKey::encode(PARTITION, &id), row.to_vec());
+        let key = RowKey::encode(PARTITION, &id);
+        let mut row = row.to_vec();
         row[200] ^= u8::from(has_divergent_row && number == 0);
         let exchange = DigestUpdate {
             key: &key,
             before: None,
             after: Some(&row),
         };
-        let (partition, (leaf, sum)) = (PARTITION, digest.update(&RowHasher::default(), &exchange));
+        let partition = PARTITION;
+        let (leaf, sum) = digest.update(&RowHasher::default(), &exchange);
         set.put(Family::Rows, &key, &row);
         set.put(
             Family::Meta,
@@ -184,10 +189,12 @@ fn large_partition(has_divergent_row: bool) -> Arc<dyn Store> {
 
 #[test]
 fn one_divergent_row_in_a_million_costs_three_round_trips_and_2_kib() {
-    let (local_store, remote_store) = (large_partition(true), large_partition(false));
+    let local_store = large_partition(true);
+    let remote_store = large_partition(false);
     let [local, remote] = [&local_store, &remote_store]
         .map(|store| PartitionScrubber::open(store.as_ref(), PARTITION).unwrap());
-    let (partition, mut bytes) = (PARTITION, 0);
+    let partition = PARTITION;
+    let mut bytes = 0;
     let mut leaves: BTreeSet<LeafId> = (0..1024).map(LeafId).collect();
     for has_differed in [false, true] {
         let sums = local.digest.sums(|leaf| leaves.contains(&leaf));
@@ -263,7 +270,8 @@ fn incremented_corrupt_counter_converges_but_is_flagged() {
     eu.apply(&us.write(&[add(1)]));
 
     let found = scrub(stores[0].as_ref());
-    let (local, remote) = (all_rows(&found), all_rows(&scrub(stores[1].as_ref())));
+    let local = all_rows(&found);
+    let remote = all_rows(&scrub(stores[1].as_ref()));
     assert_eq!(counter(&remote).1.value(), 106);
     let corruption = found.mismatches()[0];
     assert_eq!(repair(corruption, &local, &remote), Some(Repair::Sum(corruption)));

@@ -29,7 +29,8 @@ pub struct SearchIndex<'a>(pub &'a StoredRows<'a>);
 
 impl SearchIndex<'_> {
     pub(super) fn read_states(&self) -> Result<SearchIndexes, ReadError> {
-        let (mut indexes, range) = (SearchIndexes::default(), search::state_range(self.0.partition));
+        let mut indexes = SearchIndexes::default();
+        let range = search::state_range(self.0.partition);
         scan(self.0.store, Family::Search, &range, |key, value| {
             let (bucket, state) = search::decode_state(key, value)?;
             indexes.set(&bucket, Some(state));
@@ -115,7 +116,8 @@ impl SearchIndex<'_> {
         from: &[u8],
         now: WallTime,
     ) -> Result<IndexState, ReadError> {
-        let (range, mut objects) = (RowKey::objects_range(self.0.partition, bucket), BTreeSet::new());
+        let range = RowKey::objects_range(self.0.partition, bucket);
+        let mut objects = BTreeSet::new();
         let rest = self.step(Family::Rows, range, from, |key, _| {
             objects.insert(RowKey::decode(key)?.row.record);
             Ok(())
@@ -171,7 +173,9 @@ impl SearchIndex<'_> {
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), ReadError>,
     ) -> Result<Option<Vec<u8>>, ReadError> {
         range.from = range.from.max(from.to_vec());
-        let (mut keys, mut bytes, mut rest) = (0, 0, None);
+        let mut keys = 0;
+        let mut bytes = 0;
+        let mut rest = None;
         scan(self.0.store, family, &range, |key, value| {
             if keys == STEP_KEYS_MAX || bytes >= STEP_BYTES {
                 rest = Some(key.to_vec());
@@ -200,8 +204,8 @@ impl SearchIndex<'_> {
         // results, because a search checks every candidate against the rows.
         let before = stored
             .as_ref()
-            .and_then(|bytes| search::decode_document(bytes).ok());
-        let before = before.unwrap_or_default();
+            .and_then(|bytes| search::decode_document(bytes).ok())
+            .unwrap_or_default();
         let posting = |term: &[u8]| search::posting_key(&object.namespace, term, object.key.as_str());
         for term in before.difference(terms) {
             writes.delete(Family::Search, &posting(term));
@@ -220,14 +224,18 @@ impl SearchIndex<'_> {
     /// Compares the indexes with the rows, and calls `report` for each object whose entries are
     /// wrong or missing. Returns the number of postings that the partition should have.
     pub fn verify(&self, mut report: impl FnMut(&RecordId)) -> Result<usize, ReadError> {
-        let (store, partition) = (self.0.store, self.0.partition);
-        let (indexes, overlay, mut postings) = (self.read_states()?, Overlay::default(), 0);
+        let store = self.0.store;
+        let partition = self.0.partition;
+        let indexes = self.read_states()?;
+        let overlay = Overlay::default();
+        let mut postings = 0;
         scan(
             store,
             Family::Search,
             &search::document_range(partition, None),
             |key, value| {
-                let (object, terms) = (search::decode_document_key(key)?, search::decode_document(value)?);
+                let object = search::decode_document_key(key)?;
+                let terms = search::decode_document(value)?;
                 let mut is_correct = indexes.get(&object.namespace).is_some()
                     && terms == self.derive_terms(&object, &overlay)?;
                 for term in &terms {

@@ -27,7 +27,8 @@ fn contents(store: &dyn Store, family: Family) -> Keys {
 }
 
 fn findings(store: &dyn Store) -> usize {
-    let (partition, mut findings) = (PARTITION, 0);
+    let partition = PARTITION;
+    let mut findings = 0;
     SearchIndex(&StoredRows { store, partition })
         .verify(|_| findings += 1)
         .unwrap();
@@ -103,7 +104,8 @@ fn verification_detects_any_missing_entry() {
     writer.build_search_indexes();
     writer.write(&[object(1), object(2)]);
     for (family, key) in contents(&*store, Family::Search).into_keys() {
-        let (corrupt, mut loss) = (clone_store(&*store), WriteSet::new());
+        let corrupt = clone_store(&*store);
+        let mut loss = WriteSet::new();
         loss.delete(family, &key);
         corrupt.write(&[loss], Durability::Synced).unwrap();
         assert_eq!(findings(&corrupt), 1, "{key:?}");

@@ -107,7 +107,8 @@ impl SnapshotReceiver {
             let expected = self.received.next;
             return Err(SnapshotError::Incomplete { expected });
         };
-        let (store, partition) = (self.store.as_ref(), self.placement.partition);
+        let store = self.store.as_ref();
+        let partition = self.placement.partition;
         let mut set = WriteSet::new();
         if let Err(inconsistency) = self.validate(&end)? {
             remove_staged(&mut set, partition, Staged::Snapshot);

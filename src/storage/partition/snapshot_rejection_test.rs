@@ -17,7 +17,9 @@ use crate::partition::{SnapshotError, SnapshotInconsistency, SnapshotSource};
 /// Applies `change` to a partition's snapshot records and re-encodes them as chunks with a valid
 /// hash chain.
 fn forged(store: &dyn Store, change: impl FnOnce(&mut Vec<SnapshotRecord>, &mut SnapshotEnd)) -> Vec<Bytes> {
-    let (mut reader, mut records, mut end) = (SnapshotRecordReader::default(), Vec::new(), None);
+    let mut reader = SnapshotRecordReader::default();
+    let mut records = Vec::new();
+    let mut end = None;
     for chunk in snapshot_chunks(store) {
         match decode_chunk(&chunk).unwrap().content {
             ChunkContent::Records(piece) => reader.feed(&piece),
@@ -80,7 +82,8 @@ fn rejection_for(change: impl FnOnce(&mut Vec<SnapshotRecord>, &mut SnapshotEnd)
 
 #[test]
 fn unmodified_reencoded_snapshot_is_accepted() {
-    let (source, target) = (sample_store("n1", &[100, 200]), sample_store("n2", &[10]));
+    let source = sample_store("n1", &[100, 200]);
+    let target = sample_store("n2", &[10]);
     install_on(&target, &forged(source.as_ref(), |_, _| {})).unwrap();
 }
 
@@ -161,7 +164,8 @@ fn foreign_partition_keys_are_rejected_in_every_section() {
     let neighbor = sample_store("n1", &[100, 200]);
     let foreign = {
         let mut source = SnapshotSource::open(neighbor.as_ref(), NEIGHBORS[0], SNAPSHOT).unwrap();
-        let (mut reader, mut records) = (SnapshotRecordReader::default(), Vec::new());
+        let mut reader = SnapshotRecordReader::default();
+        let mut records = Vec::new();
         for chunk in all_chunks(&mut source) {
             if let ChunkContent::Records(piece) = decode_chunk(&chunk).unwrap().content {
                 reader.feed(&piece);

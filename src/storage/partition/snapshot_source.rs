@@ -160,8 +160,12 @@ impl SnapshotSource {
         let view = store.view()?;
         let vector = view_state(view.as_ref(), partition)?.vector;
         let applied = view.get_all(Family::Raft, vec![raft::applied(partition).to_vec()])?;
-        let applied = applied.into_iter().flatten().next();
-        let applied = applied.map(|bytes| decode_applied(&bytes)).transpose()?;
+        let applied = applied
+            .into_iter()
+            .flatten()
+            .next()
+            .map(|bytes| decode_applied(&bytes))
+            .transpose()?;
         Ok(Self {
             view,
             partition,
@@ -235,9 +239,10 @@ impl SnapshotSource {
     /// Reads at most one page from the store. Returns the next chunk if it is ready, or `None` if
     /// another call is needed. The caller can yield between calls.
     pub fn advance(&mut self) -> Result<Option<SentChunk>, SourceError> {
-        match self.read_ahead()? {
-            true => Ok(None),
-            false => self.chunk(self.progress.number).map(Some),
+        if self.read_ahead()? {
+            Ok(None)
+        } else {
+            self.chunk(self.progress.number).map(Some)
         }
     }
 
@@ -350,7 +355,8 @@ impl SnapshotSource {
     /// the record's listing entry.
     fn push_rows(&mut self, page: &[(Bytes, Bytes)]) -> Result<(), ReadError> {
         // For each row, the number of candidate keys for its listing entry.
-        let (mut key_counts, mut name_keys) = (Vec::with_capacity(page.len()), Vec::new());
+        let mut key_counts = Vec::with_capacity(page.len());
+        let mut name_keys = Vec::new();
         for (key, _) in page {
             let RowKey { row, .. } = RowKey::decode(key)?;
             let before = name_keys.len();

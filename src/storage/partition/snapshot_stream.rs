@@ -200,11 +200,13 @@ impl SnapshotValidator {
     }
 
     pub(super) fn finish(&self, end: &SnapshotEnd) -> Result<(), SnapshotInconsistency> {
-        let (found, expected) = (self.records, end.records);
+        let found = self.records;
+        let expected = end.records;
         if found != expected {
             return Err(SnapshotInconsistency::Count { found, expected });
         }
-        let (found, declared) = (self.computed.root(), self.declared.root());
+        let found = self.computed.root();
+        let declared = self.declared.root();
         // Compare every leaf, because forged or miscomputed sums could still add up to the same
         // root.
         if self.computed == self.declared && found == end.root() {

@@ -35,7 +35,8 @@ fn check_installed(source: &dyn Store, target: &dyn Store, rest_before: &Keys) {
     let (found, rest) = split_by_partition(target);
     assert!(found == expected, "the partition differs from the source");
     assert!(rest == *rest_before, "unrelated keys changed");
-    let (one, other) = (loaded(source), loaded(target));
+    let one = loaded(source);
+    let other = loaded(target);
     assert_eq!(one.state, other.state);
     assert!(one.digest == other.digest);
 }
@@ -265,13 +266,13 @@ const SURVIVING_WRITES: [fn(usize) -> usize; 3] = [|_| 0, |all| all / 2, |all| a
 
 #[test]
 fn install_is_atomic_across_crashes() {
-    let (source, old) = (
-        sample_store("n1", &[300_000; 6]),
-        sample_store("n2", &[200_000; 8]),
-    );
+    let source = sample_store("n1", &[300_000; 6]);
+    let old = sample_store("n2", &[200_000; 8]);
     let chunks = snapshot_chunks(source.as_ref());
     let (old_partition, rest) = split_by_partition(old.as_ref());
-    let (mut writes, mut is_done, mut stopped_installs) = (0, false, 0);
+    let mut writes = 0;
+    let mut is_done = false;
+    let mut stopped_installs = 0;
     while !is_done {
         for surviving in SURVIVING_WRITES {
             let memory = clone_store(old.as_ref());
@@ -307,10 +308,8 @@ fn assert_load_is_read_only(store: &dyn Store) {
 
 #[test]
 fn repeatedly_interrupted_install_completes_on_load() {
-    let (source, old) = (
-        sample_store("n1", &[300_000; 6]),
-        sample_store("n2", &[200_000; 8]),
-    );
+    let source = sample_store("n1", &[300_000; 6]);
+    let old = sample_store("n2", &[200_000; 8]);
     let chunks = snapshot_chunks(source.as_ref());
     let (_, rest) = split_by_partition(old.as_ref());
     let target: Arc<dyn Store> = Arc::new(clone_store(old.as_ref()));
@@ -346,7 +345,8 @@ fn repeatedly_interrupted_install_completes_on_load() {
 
 #[test]
 fn new_snapshot_first_completes_pending_install() {
-    let (source, target) = (sample_store("n1", &[100]), sample_store("n2", &[10]));
+    let source = sample_store("n1", &[100]);
+    let target = sample_store("n2", &[10]);
     let (_, rest) = split_by_partition(target.as_ref());
     receive_all(&mut start_receiver(&target), &snapshot_chunks(source.as_ref())).unwrap();
     let mut set = WriteSet::new();
@@ -361,10 +361,8 @@ fn new_snapshot_first_completes_pending_install() {
 
 #[test]
 fn install_recovers_from_crashes_on_rocksdb() {
-    let (source, old) = (
-        sample_store("n1", &[300_000; 6]),
-        sample_store("n2", &[200_000; 8]),
-    );
+    let source = sample_store("n1", &[300_000; 6]);
+    let old = sample_store("n2", &[200_000; 8]);
     let chunks = snapshot_chunks(source.as_ref());
     let (_, rest) = split_by_partition(old.as_ref());
     for writes in (0..).step_by(3) {

@@ -190,7 +190,8 @@ impl Writer {
     pub(super) fn entry(&mut self, work: impl FnOnce(&mut EntryBuilder<'_>, WallTime)) -> Vec<EncodedCommit> {
         self.now += 1_000;
         let now = WallTime::from_micros(self.now);
-        let (store, partition) = (self.store.as_ref(), self.partition);
+        let store = self.store.as_ref();
+        let partition = self.partition;
         let rows = StoredRows { store, partition };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
         work(&mut builder, now);
@@ -204,7 +205,8 @@ impl Writer {
     }
 
     pub(super) fn write(&mut self, writes: &[Write]) -> Vec<EncodedCommit> {
-        let (replica, hlc) = (self.replica, Hlc(self.state.last_hlc.0 + 1000));
+        let replica = self.replica;
+        let hlc = Hlc(self.state.last_hlc.0 + 1000);
         let transactions: Vec<_> = writes
             .iter()
             .map(|write| transaction(self.partition, write))

@@ -13,7 +13,8 @@ use crate::partition::snapshot_test_kit::{
 
 /// Copies only a store's log, without the state derived from it.
 fn clone_log_only(store: &dyn Store) -> MemoryStore {
-    let (copy, mut set) = (MemoryStore::new(), WriteSet::new());
+    let copy = MemoryStore::new();
+    let mut set = WriteSet::new();
     for ((family, key), value) in dump_store(store) {
         if matches!(family, Family::Log | Family::LogSeqs) {
             set.put(family, &key, &value);

@@ -136,11 +136,14 @@ fn copy(
     remove_if_present(staging).map_err(|error| failed(staging, "delete an incomplete copy", &error))?;
     let target = RocksStore::open_with(staging, config, Some(Arc::clone(cipher)))?.0;
     tracing::info!(copy = %staging.display(), "encrypting the database; the node starts afterward");
-    let (view, mut entries, mut reported_at) = (source.view()?, 0, Instant::now());
+    let view = source.view()?;
+    let mut entries = 0;
+    let mut reported_at = Instant::now();
     for family in Family::ALL {
         let mut from = Vec::new();
         loop {
-            let (page, mut set) = (view.page(family, &from, &KEYS_END, BATCH_BYTES)?, WriteSet::new());
+            let page = view.page(family, &from, &KEYS_END, BATCH_BYTES)?;
+            let mut set = WriteSet::new();
             page.entries
                 .iter()
                 .for_each(|(key, value)| set.put(family, key, value));

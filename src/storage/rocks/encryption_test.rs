@@ -61,12 +61,15 @@ fn contains_secret(dir: &Path) -> bool {
     fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
-        .any(|path| match path.is_dir() {
-            true => contains_secret(&path),
-            false => fs::read(path)
-                .unwrap()
-                .windows(SECRET.len())
-                .any(|bytes| bytes == SECRET.as_bytes()),
+        .any(|path| {
+            if path.is_dir() {
+                contains_secret(&path)
+            } else {
+                fs::read(path)
+                    .unwrap()
+                    .windows(SECRET.len())
+                    .any(|bytes| bytes == SECRET.as_bytes())
+            }
         })
 }
 
@@ -97,8 +100,10 @@ fn encrypted_store_passes_conformance_suite() {
 
 #[test]
 fn encrypted_members_keep_their_order() {
-    let (plain_dir, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (plain, store) = (open(plain_dir.path()).0, open_with_key(dir.path(), 1).unwrap());
+    let plain_dir = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let plain = open(plain_dir.path()).0;
+    let store = open_with_key(dir.path(), 1).unwrap();
     populate(&plain);
     populate(&store);
     assert!(contains_secret(plain_dir.path()) && !contains_secret(dir.path()));
@@ -125,7 +130,8 @@ fn encrypted_members_keep_their_order() {
 fn existing_database_is_encrypted_even_after_a_crash() {
     for crash_step in 0..4 {
         let dir = tempfile::tempdir().unwrap();
-        let (plain, paths) = (open(dir.path()).0, Paths::new(dir.path()));
+        let plain = open(dir.path()).0;
+        let paths = Paths::new(dir.path());
         populate(&plain);
         let expected = rows_from(&plain, &[]);
         if crash_step >= 1 {

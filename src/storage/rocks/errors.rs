@@ -13,7 +13,8 @@ use crate::wal_tail;
 /// Converts a RocksDB read error into a store error. Also used for errors from other operations
 /// that need no special handling.
 pub fn from_read(dir: &Path, error: &rocksdb::Error) -> StoreError {
-    let (path, detail) = (dir.to_owned(), error.as_ref().to_owned());
+    let path = dir.to_owned();
+    let detail = error.as_ref().to_owned();
     match error.kind() {
         ErrorKind::Corruption => StoreError::Corrupted { path, detail },
         ErrorKind::ShutdownInProgress => StoreError::Closed,

@@ -192,10 +192,13 @@ impl RocksStore {
         let database_wide = |property: &str| -> Result<u64, StoreError> {
             Ok(db.property_int_value(property).map_err(read_error)?.unwrap_or(0))
         };
-        let (mut write_delays, mut write_stops) = (0, 0);
+        let mut write_delays = 0;
+        let mut write_stops = 0;
         for family in Family::ALL {
-            let stalls = db.property_value_cf(handle(&db, family), "rocksdb.cf-write-stall-stats");
-            let stalls = stalls.map_err(read_error)?.unwrap_or_default();
+            let stalls = db
+                .property_value_cf(handle(&db, family), "rocksdb.cf-write-stall-stats")
+                .map_err(read_error)?
+                .unwrap_or_default();
             write_delays += parse_count(&stalls, "total-delays");
             write_stops += parse_count(&stalls, "total-stops");
         }
@@ -354,7 +357,8 @@ impl RocksStore {
 
 impl Store for RocksStore {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let (db, codec) = (self.engine()?, &self.resources.codec);
+        let db = self.engine()?;
+        let codec = &self.resources.codec;
         let read = db.get_pinned_cf(handle(&db, family), codec.encode_key(family, key));
         codec.decode_read(family, key, read)
     }
@@ -363,7 +367,8 @@ impl Store for RocksStore {
         if from >= to {
             return Ok(());
         }
-        let (db, codec) = (self.engine()?, &self.resources.codec);
+        let db = self.engine()?;
+        let codec = &self.resources.codec;
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(codec.encode_key(family, to));
         let mut iterator = db.raw_iterator_cf_opt(handle(&db, family), options);
@@ -375,7 +380,8 @@ impl Store for RocksStore {
         if from >= to {
             return Ok(None);
         }
-        let (db, codec) = (self.engine()?, &self.resources.codec);
+        let db = self.engine()?;
+        let codec = &self.resources.codec;
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(codec.encode_key(family, from));
         options.set_iterate_upper_bound(codec.encode_key(family, to));

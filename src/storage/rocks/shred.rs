@@ -93,9 +93,10 @@ impl Shredder<'_> {
             .map_or(u64::MAX, |space| space.available_bytes);
         compact_within(self.db, family, range, &options, free_bytes).map_err(|error| self.error(error))?;
         // A manual compaction returns no status, and is canceled silently at shutdown.
-        match self.live_files(|_| true)?.is_disjoint(&inputs) {
-            true => Ok(()),
-            false => Err(self.error("a compaction was interrupted; check the free disk space")),
+        if self.live_files(|_| true)?.is_disjoint(&inputs) {
+            Ok(())
+        } else {
+            Err(self.error("a compaction was interrupted; check the free disk space"))
         }
     }
 
@@ -142,8 +143,10 @@ impl Shredder<'_> {
 
     /// Returns the names of the SST files that are part of the database and match `filter`.
     fn live_files(&self, filter: impl Fn(&LiveFile) -> bool) -> Result<BTreeSet<String>, StoreError> {
-        let files = self.db.live_files();
-        let files = files.map_err(|error| errors::from_read(&self.codec.dir, &error))?;
+        let files = self
+            .db
+            .live_files()
+            .map_err(|error| errors::from_read(&self.codec.dir, &error))?;
         let name = |file: LiveFile| file.name.trim_start_matches('/').to_owned();
         Ok(files.into_iter().filter(filter).map(name).collect())
     }

@@ -142,7 +142,8 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn get_all(&self, family: Family, keys: &[Vec<u8>]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        let (column, codec) = (handle(self.db, family), &self.codec);
+        let column = handle(self.db, family);
+        let codec = &self.codec;
         let values = keys.iter().map(|key| {
             let stored = codec.encode_key(family, key);
             let read = self
@@ -202,7 +203,8 @@ impl StoreView for RocksView {
     }
 
     fn page(&self, family: Family, from: &[u8], to: &[u8], bytes_max: usize) -> Result<Page, StoreError> {
-        let (from, to) = (from.to_vec(), to.to_vec());
+        let from = from.to_vec();
+        let to = to.to_vec();
         self.read(move |reader| reader.page(family, &from, &to, bytes_max))
     }
 }

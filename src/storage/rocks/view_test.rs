@@ -27,10 +27,8 @@ fn view_expires_after_timeout() {
         let database = store.database().unwrap();
         Views::default().open_with_timeout(&codec(), database, timeout)
     };
-    let (brief, lasting) = (
-        view(Duration::from_millis(50)).unwrap(),
-        view(LONG_TIMEOUT).unwrap(),
-    );
+    let brief = view(Duration::from_millis(50)).unwrap();
+    let lasting = view(LONG_TIMEOUT).unwrap();
     let started = Instant::now();
     // Each read resets the timeout, and the view's thread may be scheduled late, so retry.
     let expired = loop {

@@ -216,9 +216,10 @@ impl MemoryCold {
     }
 
     fn connect(&self) -> Result<MutexGuard<'_, BTreeMap<String, Bytes>>, ColdError> {
-        match self.is_unreachable.load(Ordering::Relaxed) {
-            true => Err(ColdError::Unavailable("injected fault".to_owned())),
-            false => Ok(self.objects()),
+        if self.is_unreachable.load(Ordering::Relaxed) {
+            Err(ColdError::Unavailable("injected fault".to_owned()))
+        } else {
+            Ok(self.objects())
         }
     }
 }
@@ -226,7 +227,8 @@ impl MemoryCold {
 #[async_trait]
 impl ColdStore for MemoryCold {
     async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError> {
-        let (mut object, mut ranges) = (Vec::new(), Vec::new());
+        let mut object = Vec::new();
+        let mut ranges = Vec::new();
         for (id, bytes) in chunks {
             let bytes = [&id.to_bytes()[..], &bytes].concat();
             object.extend((bytes.len() as u32).to_be_bytes());
@@ -238,16 +240,23 @@ impl ColdStore for MemoryCold {
     }
 
     async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError> {
-        let object = self.connect()?.get(path).cloned();
-        let object = object.ok_or_else(|| ColdError::Missing(path.to_owned()))?;
-        let bytes = object.get(range.start as usize + ChunkId::BYTES..range.end as usize);
-        let bytes = bytes.ok_or_else(|| ColdError::Corrupt(path.to_owned()))?;
+        let object = self
+            .connect()?
+            .get(path)
+            .cloned()
+            .ok_or_else(|| ColdError::Missing(path.to_owned()))?;
+        let bytes = object
+            .get(range.start as usize + ChunkId::BYTES..range.end as usize)
+            .ok_or_else(|| ColdError::Corrupt(path.to_owned()))?;
         Ok(object.slice_ref(bytes))
     }
 
     async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError> {
-        let object = self.connect()?.get(path).cloned();
-        let object = object.ok_or_else(|| ColdError::Missing(path.to_owned()))?;
+        let object = self
+            .connect()?
+            .get(path)
+            .cloned()
+            .ok_or_else(|| ColdError::Missing(path.to_owned()))?;
         parse_records(&object, |_, record| Ok(object.slice_ref(record)))
     }
 

@@ -368,11 +368,10 @@ fn write_file(disk: &DataDisk, path: &Path, bytes: &[u8]) -> io::Result<()> {
 fn read_blocks(file: &File, id: ShardId, range: &Range<u32>, cipher: Option<&Cipher>) -> io::Result<Bytes> {
     let invalid = |detail: String| io::Error::new(ErrorKind::InvalidData, detail);
     let stored_bytes = BLOCK_BYTES + cipher.map_or(CHECKSUM_BYTES, |_| SEALED_OVERHEAD_BYTES);
-    let (first, end) = (
-        range.start as usize / BLOCK_BYTES,
-        (range.end as usize).div_ceil(BLOCK_BYTES),
-    );
-    let (from, to) = ((first * stored_bytes) as u64, (end * stored_bytes) as u64);
+    let first = range.start as usize / BLOCK_BYTES;
+    let end = (range.end as usize).div_ceil(BLOCK_BYTES);
+    let from = (first * stored_bytes) as u64;
+    let to = (end * stored_bytes) as u64;
     let mut stored = vec![0; to.min(trailer::locate(file, id)?.start).saturating_sub(from) as usize];
     file.read_exact_at(&mut stored, from)?;
     let mut plain = Vec::with_capacity(stored.len());
@@ -432,7 +431,8 @@ impl FileShards {
     /// # Errors
     /// Fails if the catalog is unreadable.
     pub fn verify(&self, store: &dyn Store, node: NodeId) -> Result<Vec<ShardError>, ReadError> {
-        let (mut errors, mut page) = (Vec::new(), PackCatalog(store).page(None)?);
+        let mut errors = Vec::new();
+        let mut page = PackCatalog(store).page(None)?;
         while let Some(last) = page.last().filter(|_| errors.len() < limits::CORRUPT_CHUNKS_MAX) {
             for stripe in page
                 .iter()
@@ -453,10 +453,8 @@ impl FileShards {
         &self,
         work: impl FnOnce(&Files) -> Result<T, ShardError> + Send + 'static,
     ) -> Result<T, ShardError> {
-        let (files, permit) = (
-            Arc::clone(&self.files),
-            Arc::clone(&self.permits).acquire_owned().await,
-        );
+        let files = Arc::clone(&self.files);
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
         // The task outlives a canceled caller, so the permit still limits the number of threads. It
         // releases the permit of a hung thread, because later calls skip the failed disk.
         let running = tokio::spawn(async move {

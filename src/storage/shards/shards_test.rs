@@ -87,7 +87,8 @@ async fn shard_moves_to_the_right_disk_and_gets_encrypted() {
         .put(ID, Tier::Warm, content(), None)
         .await
         .unwrap();
-    let (store, mut previous) = (FileShards::open(disks.clone(), cipher()), file(&data, "a/shards"));
+    let store = FileShards::open(disks.clone(), cipher());
+    let mut previous = file(&data, "a/shards");
     assert!(store.unencrypted_bytes() > 0);
     for (names, disk) in [
         (&["a"][..], "a"),

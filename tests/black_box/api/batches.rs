@@ -43,7 +43,8 @@ async fn timestamps(region: &Region) -> Option<(u64, u64)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn batches_are_atomic_in_every_region() {
     let cluster = Cluster::start().await;
-    let (us, ap) = (cluster.us(), cluster.ap());
+    let us = cluster.us();
+    let ap = cluster.ap();
     let writing = async {
         for round in 0..60 {
             us.call("POST", BATCH, transfer(round).to_string())
@@ -141,7 +142,8 @@ async fn retried_increments_apply_once_across_crashes() {
     let us = cluster.us();
     let adding = async {
         for number in 0..120 {
-            let (key, body) = (format!("add-{number}"), json!({"add": 1}).to_string());
+            let key = format!("add-{number}");
+            let body = json!({"add": 1}).to_string();
             wait_until("the increment succeeds", async || {
                 let headers = [("Idempotency-Key", key.as_str())];
                 let path = "/v1/data/shop/counters/n";
@@ -194,7 +196,8 @@ async fn concurrent_retries_apply_once_and_key_reuse_conflicts() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("batch.json");
     std::fs::write(&file, transfer(4).to_string()).unwrap();
-    let (file, url) = (file.to_str().unwrap(), us.url());
+    let file = file.to_str().unwrap();
+    let url = us.url();
     for _ in 0..2 {
         let batch = ["batch", "shop", file, "--idempotency-key", "k"];
         let output = atoll(&[&batch[..], &["--endpoint", &url]].concat()).expect(0);

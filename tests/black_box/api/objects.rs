@@ -55,7 +55,8 @@ fn fetch(node: &Region, object: &str, to: &Path) -> CommandOutput {
 #[tokio::test(flavor = "multi_thread")]
 async fn objects_replicate_and_survive_region_crash() {
     let cluster = start().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     let dir = cluster.dir().join("sent");
     std::fs::create_dir_all(dir.join("more")).unwrap();
     // Large enough for a multipart upload, with no duplicate chunks.
@@ -82,7 +83,8 @@ async fn objects_replicate_and_survive_region_crash() {
     us.start().await;
 
     for (name, bytes) in files {
-        let (object, to) = (format!("photos/2026/{name}"), cluster.dir().join("got"));
+        let object = format!("photos/2026/{name}");
+        let to = cluster.dir().join("got");
         for node in [us, eu] {
             wait_until(&format!("{} has {name}", node.id), async || {
                 let output = fetch(node, &object, &to);
@@ -132,8 +134,8 @@ async fn objects_replicate_over_low_bandwidth_link() {
         let metrics = cluster.eu().call("GET", "/metrics", "").await.text();
         let pulled = metrics
             .lines()
-            .find(|line| line.starts_with("atoll_chunks_pulled_total"));
-        let pulled = pulled.unwrap_or_default();
+            .find(|line| line.starts_with("atoll_chunks_pulled_total"))
+            .unwrap_or_default();
         check(pulled.ends_with(" 12"), pulled)
     })
     .await;
@@ -147,7 +149,8 @@ async fn exactly_one_region_acquires_contended_lock() {
     for round in 0..5 {
         let object = format!("photos/lock-{round}");
         let contenders = nodes.map(|node| {
-            let (object, url) = (object.clone(), node.url());
+            let object = object.clone();
+            let url = node.url();
             let put = move || {
                 let put = ["object", "put", "-", &object, "--new", "--endpoint", &url];
                 atoll_with_input(&put, url.as_bytes())
@@ -155,8 +158,10 @@ async fn exactly_one_region_acquires_contended_lock() {
             thread::spawn(put)
         });
         let output = contenders.map(|contender| contender.join().unwrap());
-        let winner = output.iter().position(|output| output.code == Some(0));
-        let winner = winner.unwrap_or_else(|| panic!("neither region acquired the lock: {output:?}"));
+        let winner = output
+            .iter()
+            .position(|output| output.code == Some(0))
+            .unwrap_or_else(|| panic!("neither region acquired the lock: {output:?}"));
         let [first, second] = output;
         let rejected = if winner == 0 { second } else { first };
         rejected.expect(1).expect_stderr(&["PreconditionFailed"]);

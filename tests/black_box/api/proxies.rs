@@ -53,7 +53,8 @@ async fn policies_and_the_audit_log_see_the_client_behind_a_trusted_proxy() {
     let statement = json!({"Effect": "Allow", "Action": "*", "Resource": "*", "Condition": condition});
     let key = tenants.key_with_policy(statement).await;
     // Strong writes to this namespace are forwarded, and the other region checks the policy again.
-    let (admin, home) = (tenants.attacker.bearer(), br#"{"home_region": "eu-west"}"#);
+    let admin = tenants.attacker.bearer();
+    let home = br#"{"home_region": "eu-west"}"#;
     expect(200, tenants.http, "PUT /v1/data/far", &admin, home).await;
 
     let forwarded =

@@ -23,7 +23,8 @@ fn packages() -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn loaded_package_list_replicates_byte_for_byte() {
     let cluster = Cluster::start().await;
-    let (us, ap) = (cluster.us().url(), cluster.ap().url());
+    let us = cluster.us().url();
+    let ap = cluster.ap().url();
     let input = packages();
     let load = ["load", "-", "--namespace", "packages", "--endpoint", &us];
     let output = atoll_with_input(&load, &input).expect(0);
@@ -72,7 +73,8 @@ async fn loaded_package_list_replicates_byte_for_byte() {
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_return_expected_output_and_exit_codes() {
     let cluster = Cluster::start().await;
-    let (us, ap) = (cluster.us().url(), cluster.ap().url());
+    let us = cluster.us().url();
+    let ap = cluster.ap().url();
     let at_us = |arguments: &[&str]| atoll(&[arguments, &["--endpoint", &us]].concat());
     let at_ap = |arguments: &[&str]| atoll(&[arguments, &["--endpoint", &ap]].concat());
     at_us(&["put", "shop", "a/b c", "9.1"]).expect(0);
@@ -131,7 +133,8 @@ async fn commands_return_expected_output_and_exit_codes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn digest_reports_differences_and_conflicts_lists_losing_versions() {
     let cluster = Cluster::start().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     let config = us.config();
     let config = config.to_str().unwrap();
     us.pause_all().await;

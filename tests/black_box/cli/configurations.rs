@@ -103,12 +103,14 @@ async fn port_in_use_is_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mismatched_data_dir_is_rejected_and_unmodified() {
     let cluster = Cluster::start_single_node_regions().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     us.put("k", "v").await;
     cluster.converged().await;
     us.stop().await;
     eu.stop().await;
-    let (us_dir, eu_dir) = (us.data(), eu.data());
+    let us_dir = us.data();
+    let eu_dir = eu.data();
     us.set_data(&eu_dir);
     let dir = eu_dir.to_str().unwrap();
     assert_start_fails(us, &[dir, "belongs to region eu-west", "us-east"]).await;
@@ -129,7 +131,8 @@ async fn mismatched_data_dir_is_rejected_and_unmodified() {
 #[tokio::test(flavor = "multi_thread")]
 async fn data_dir_lock_rejects_second_process() {
     let cluster = Cluster::start_single_node_regions().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     us.put("k", "v").await;
     let output = atoll(&["verify", "--data", us.data().to_str().unwrap()]);
     output

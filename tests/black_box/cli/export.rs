@@ -7,7 +7,8 @@ use crate::harness::{Cluster, atoll, atoll_with_input};
 #[tokio::test(flavor = "multi_thread")]
 async fn every_record_type_survives_export_and_load() {
     let cluster = Cluster::builder().regions(1).start().await;
-    let (us, url) = (cluster.us(), cluster.us().url());
+    let us = cluster.us();
+    let url = cluster.us().url();
     for namespace in ["shop", "copy"] {
         let settings = json!({"conflict_policy": "siblings"}).to_string();
         us.call("PUT", &format!("/v1/data/{namespace}"), settings)

@@ -8,7 +8,8 @@ use crate::harness::{Cluster, atoll, atoll_command, check, command_output, free_
 async fn a_login_remembers_its_certificate_authority() {
     let cluster = Cluster::builder().regions(1).nodes(1).tables("[https]\n");
     let cluster = cluster.prepare().await;
-    let (us, root) = (cluster.us(), cluster.dir());
+    let us = cluster.us();
+    let root = cluster.dir();
     let s3 = format!("s3 = \"127.0.0.1:{}\"\nquic =", free_port());
     us.edit_config(|text| text.replace("quic =", &s3));
     let issuer = root.join("issuer");

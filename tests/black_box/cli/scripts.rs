@@ -11,7 +11,8 @@ use crate::harness::{
 #[tokio::test(flavor = "multi_thread")]
 async fn single_endpoint_reports_all_regions() {
     let cluster = Cluster::start().await;
-    let (us, ap) = (cluster.us(), cluster.ap());
+    let us = cluster.us();
+    let ap = cluster.ap();
     us.put("k", "v").await;
     // Sets the endpoint through the environment, as in a container.
     let at_us = |arguments: &[&str]| {
@@ -60,7 +61,9 @@ async fn configuration(region: &Region) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_to_different_settings_are_merged() {
     let cluster = Cluster::start().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     let put = |region: &Region, arguments: &[&str]| {
         let url = region.url();
         atoll(&[&["namespace", "put", "shop", "--endpoint", &url], arguments].concat()).expect(0)
@@ -128,7 +131,8 @@ async fn large_numbers_keep_full_precision() {
 #[tokio::test(flavor = "multi_thread")]
 async fn input_files_accept_bom_and_crlf() {
     let cluster = Cluster::start_one_region().await;
-    let (us, url) = (cluster.us(), cluster.us().url());
+    let us = cluster.us();
+    let url = cluster.us().url();
     let load = |input: &[u8], extra_args: &[&str]| {
         let arguments = ["load", "-", "--namespace", "shop", "--endpoint", &url];
         atoll_with_input(&[&arguments, extra_args].concat(), input)

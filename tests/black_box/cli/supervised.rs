@@ -138,7 +138,8 @@ async fn sighup_during_startup_reloads_the_configuration_afterwards() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_without_a_terminal_survives_sighup() {
     let cluster = Cluster::builder().regions(1).nodes(1).prepare().await;
-    let (us, data) = (cluster.us(), cluster.dir().join("dev"));
+    let us = cluster.us();
+    let data = cluster.dir().join("dev");
     let start = || {
         let mut command = atoll_command();
         command

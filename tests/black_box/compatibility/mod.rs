@@ -146,9 +146,12 @@ fn archives(directory: &Path) -> Vec<PathBuf> {
 /// Returns the hash of every file below `dir`.
 fn files(dir: &Path) -> BTreeMap<PathBuf, blake3::Hash> {
     let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    let hashes = paths.flat_map(|path| match path.is_dir() {
-        true => files(&path),
-        false => [(path.clone(), blake3::hash(&fs::read(path).unwrap()))].into(),
+    let hashes = paths.flat_map(|path| {
+        if path.is_dir() {
+            files(&path)
+        } else {
+            [(path.clone(), blake3::hash(&fs::read(path).unwrap()))].into()
+        }
     });
     hashes.collect()
 }
@@ -170,7 +173,8 @@ async fn data_directories_of_all_releases_open() {
         tar(&cluster, "-xzf", &archive, &[]);
         // Re-encodes every row and recomputes the digests, which must match the stored bytes.
         for node in cluster.nodes() {
-            let (data, config) = (node.data(), node.config());
+            let data = node.data();
+            let config = node.config();
             atoll(&[
                 "verify",
                 "--data",
@@ -225,7 +229,8 @@ async fn write_release_archive() {
         return;
     }
     let cluster = prepare(3, "region = \"us-east\"").await;
-    let (dir, node) = (cluster.dir(), cluster.us());
+    let dir = cluster.dir();
+    let node = cluster.us();
     fs::create_dir(dir.join("keys")).unwrap();
     run(&cluster, node, "key init --dir keys").expect(0);
     run(&cluster, node, "encryption new-key keys/root.key").expect(0);

@@ -82,7 +82,8 @@ async fn home_handover_keeps_writes_and_failover_requires_force() {
     assert_eq!(written.header("atoll-region"), "us-east");
     // A client in ap-south increments while the home moves from us-east to eu-west and back. Any
     // region can request the move.
-    let (mut counted, mut unknown) = (1, 0);
+    let mut counted = 1;
+    let mut unknown = 0;
     for home in ["eu-west", "us-east"] {
         let moving = wait_until("the home region has moved", async || {
             let moved = configure(ap, json!({"home_region": home, "mode": "home_writes"})).await;
@@ -116,7 +117,8 @@ async fn home_handover_keeps_writes_and_failover_requires_force() {
 
 /// Kills the home region and forces a failover to another region.
 async fn force_failover(cluster: &Cluster) {
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     us.kill();
     let short_timeout = [("Atoll-Timeout-Ms", "500")];
     let rejected = data_request(eu, "POST", "shop/counters/n", &short_timeout, r#"{"add": 1}"#).await;
@@ -168,7 +170,8 @@ async fn initial_home_is_immediately_usable_in_requesting_region() {
     let (cluster, _wan) = start_with_latency().await;
     cluster.linked().await;
     // The client is in eu-west and the home is us-east.
-    let (home, mut number) = (json!({"home_region": "us-east"}).to_string(), 0);
+    let home = json!({"home_region": "us-east"}).to_string();
+    let mut number = 0;
     for _ in 0..5 {
         wait_until("both regions are reachable", async || {
             number += 1;

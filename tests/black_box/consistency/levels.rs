@@ -89,7 +89,9 @@ async fn session_reads_its_writes_in_remote_regions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn session_read_times_out_until_partition_heals() {
     let (cluster, wan) = start_with_latency().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     data_request(us, "PUT", K, &[], "old").await.expect(204);
     cluster.converged().await;
     // Drops all traffic from us-east. Only that direction is cut, so requests from eu-west still

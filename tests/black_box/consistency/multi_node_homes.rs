@@ -38,7 +38,8 @@ impl IncrementHistory {
     /// Reads a register and conditionally writes the next value, on nodes selected by `turn`.
     async fn step(&self, nodes: &[Arc<Region>], turn: usize) {
         let register = turn % REGISTERS;
-        let (reader, writer) = (&nodes[turn * 5 % nodes.len()], &nodes[turn * 7 % nodes.len()]);
+        let reader = &nodes[turn * 5 % nodes.len()];
+        let writer = &nodes[turn * 7 % nodes.len()];
         let before = self.acknowledged[register].load(Ordering::SeqCst);
         let started = Instant::now();
         let Ok(read) = reader
@@ -127,7 +128,8 @@ async fn home_handover_survives_node_crashes_under_load() {
     let is_stopped = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = (0..CLIENTS)
         .map(|client| {
-            let (nodes, history) = (nodes.clone(), Arc::clone(&history));
+            let nodes = nodes.clone();
+            let history = Arc::clone(&history);
             let is_stopped = Arc::clone(&is_stopped);
             tokio::spawn(async move {
                 let mut turn = client * 31;

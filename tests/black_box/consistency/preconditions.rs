@@ -13,7 +13,8 @@ use crate::harness::{Cluster, Region, check, wait_until};
 async fn assert_one_create_wins(us: &Arc<Region>, path: &str) {
     let mut tasks = JoinSet::new();
     for _ in 0..16 {
-        let (us, path) = (Arc::clone(us), path.to_owned());
+        let us = Arc::clone(us);
+        let path = path.to_owned();
         tasks.spawn(async move {
             let headers = [("if-none-match", "*")];
             us.try_call("PUT", &path, &headers, Vec::new()).await.unwrap()
@@ -63,7 +64,8 @@ async fn assert_no_lost_updates(us: &Arc<Region>) {
 async fn assert_one_configuration_wins(us: &Arc<Region>, path: &str) {
     let mut tasks = JoinSet::new();
     for level in ["eventual", "local_quorum", "global_quorum"].repeat(4) {
-        let (us, path) = (Arc::clone(us), path.to_owned());
+        let us = Arc::clone(us);
+        let path = path.to_owned();
         tasks.spawn(async move {
             // Forced, because the other regions are down.
             let body = format!("{{\"default_consistency\": \"{level}\", \"force\": true}}");
@@ -97,7 +99,9 @@ async fn concurrent_conditional_writes_are_serialized() {
 #[tokio::test(flavor = "multi_thread")]
 async fn etags_match_across_regions_and_home_enforces_preconditions() {
     let cluster = Cluster::start().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     let home = remote_request(us, "PUT", "shop", &[], "{\"home_region\": \"us-east\"}");
     home.await.expect(200);
     cluster.converged().await;
@@ -123,7 +127,9 @@ async fn etags_match_across_regions_and_home_enforces_preconditions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn siblings_are_returned_and_can_be_merged() {
     let cluster = Cluster::start().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     let configured = us
         .call("PUT", "/v1/data/shop", "{\"conflict_policy\": \"siblings\"}")
         .await;

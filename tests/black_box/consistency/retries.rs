@@ -76,7 +76,9 @@ async fn start_with_versioned_bucket() -> Cluster {
 #[tokio::test(flavor = "multi_thread")]
 async fn sdk_retries_return_the_original_outcome() {
     let cluster = start_with_versioned_bucket().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     let lock = sdk("PUT shop/lock", &[ABSENT], "mine");
     let first = lock.attempt(1, eu).await.expect(200);
     configure(us, json!({"home_region": "ap-south"})).await;
@@ -160,7 +162,8 @@ async fn restarted_node_does_not_repeat_the_writes_of_an_unreachable_region() {
 #[tokio::test(flavor = "multi_thread")]
 async fn multipart_retries_return_the_original_outcome() {
     let cluster = start_with_versioned_bucket().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     for (key, method, status) in [("completed", "POST", 200), ("aborted", "DELETE", 204)] {
         let create = format!("POST shop/{key}?uploads");
         let created = sdk(&create, &[], "").attempt(1, us).await.expect(200).text();
@@ -187,7 +190,9 @@ async fn multipart_retries_return_the_original_outcome() {
 async fn outcomes_follow_the_home_region() {
     let cluster = Cluster::start().await;
     cluster.linked().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     configure(us, json!({"home_region": "us-east"})).await;
     increment(ap, "one", &[STRONG]).await.expect(200);
     let replace = [STRONG, ("If-Match", "*"), ("Idempotency-Key", "two")];
@@ -226,7 +231,9 @@ async fn outcomes_follow_the_home_region() {
 async fn outcomes_follow_the_members_of_a_placement() {
     let cluster = Cluster::start().await;
     cluster.linked().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     let placement = |command: &str| {
         let command = format!("placement {command} --endpoint {}", us.url());
         atoll(&command.split(' ').collect::<Vec<_>>()).expect(0);

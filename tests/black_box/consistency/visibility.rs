@@ -40,7 +40,9 @@ async fn total(cluster: &Cluster, name: &str) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_object_is_readable_in_another_region_at_once() {
     let (cluster, _wan) = Cluster::start_over_wan(&all_links("round_trip_ms = 60")).await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     call(us, "PUT /photos").await.expect(200);
     let large = "x".repeat(100_000);
     let copy = [("x-amz-copy-source", "photos/k")];
@@ -77,7 +79,9 @@ async fn new_object_is_readable_in_another_region_at_once() {
 async fn lookups_survive_packet_loss_and_skip_a_failed_region() {
     let links = all_links("round_trip_ms = 80\nloss_percent = 5");
     let (cluster, wan) = Cluster::start_over_wan(&links).await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     call(us, "PUT /photos").await.expect(200);
     for number in 0..100 {
         call(ap, &format!("PUT /photos/{number}")).await.expect(200);
@@ -102,7 +106,8 @@ async fn delete_removes_a_new_object_from_a_region_whose_clock_is_ahead() {
         .with_faults()
         .prepare()
         .await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     // Nodes would correct a larger offset.
     tokio::join!(us.start_with(&["--clock-offset-ms", "200"]), eu.start());
     cluster.linked().await;
@@ -128,7 +133,8 @@ async fn delete_removes_a_new_object_from_a_region_whose_clock_is_ahead() {
 async fn plain_writes_and_reads_of_present_objects_make_no_cross_region_request() {
     const REQUESTS: &str = "atoll_cross_region_requests_total";
     let cluster = Cluster::start_single_node_regions().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     call(us, "PUT /photos").await.expect(200);
     call(us, "PUT /cache").await.expect(200);
     let opt_out = tagging("atoll:read-after-create", "false");
@@ -161,7 +167,9 @@ async fn plain_writes_and_reads_of_present_objects_make_no_cross_region_request(
 #[tokio::test(flavor = "multi_thread")]
 async fn strong_is_selected_per_bucket_or_per_request() {
     let cluster = Cluster::start().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     let cli = |arguments: &[&str]| {
         atoll(&[&["bucket"][..], arguments, &["--endpoint", us.url().as_str()][..]].concat())
     };
@@ -217,7 +225,8 @@ async fn strong_is_selected_per_bucket_or_per_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stricter_consistency_is_not_acknowledged_while_a_region_is_isolated() {
     let cluster = Cluster::start().await;
-    let (us, ap) = (cluster.us(), cluster.ap());
+    let us = cluster.us();
+    let ap = cluster.ap();
     call(us, "PUT /photos").await.expect(200);
     ap.pause_all().await;
     let strong = r#"{"default_consistency": "strong"}"#;
@@ -248,7 +257,9 @@ async fn stricter_consistency_is_not_acknowledged_while_a_region_is_isolated() {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_bucket_and_object_are_found_through_a_third_region() {
     let cluster = Cluster::start_with(DELAYED_DETOURS).await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     us.pause("eu-west").await;
     call(us, "PUT /photos").await.expect(200);
     s3(us, "PUT /photos/k", &[], "new").await.expect(200);

@@ -141,7 +141,8 @@ impl Node {
         path: &str,
         body: impl Into<Vec<u8>>,
     ) -> impl Future<Output = HttpResponse> {
-        let (caller, body) = (std::panic::Location::caller(), body.into());
+        let caller = std::panic::Location::caller();
+        let body = body.into();
         async move {
             match self.try_call(method, path, &[], body).await {
                 Ok(response) => response,
@@ -195,7 +196,8 @@ impl Node {
 
     /// Returns all members of a set, following pagination.
     pub(crate) async fn members(&self, key: &str) -> Vec<String> {
-        let (mut members, mut after) = (Vec::new(), None);
+        let mut members = Vec::new();
+        let mut after = None;
         loop {
             let page = self
                 .page(&format!("/v1/data/shop/sets/{}", encoded(key)), after.as_deref())
@@ -218,7 +220,8 @@ impl Node {
 
     /// Returns all fields of a map, following pagination.
     pub(crate) async fn fields(&self, key: &str) -> Value {
-        let (mut fields, mut after) = (serde_json::Map::new(), None);
+        let mut fields = serde_json::Map::new();
+        let mut after = None;
         loop {
             let page = self
                 .page(&format!("/v1/data/shop/maps/{}", encoded(key)), after.as_deref())
@@ -233,7 +236,8 @@ impl Node {
 
     /// Returns all register keys in a namespace.
     pub(crate) async fn keys(&self, namespace: &str) -> Vec<String> {
-        let (mut keys, mut after) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut after = None;
         loop {
             let page = self
                 .page(&format!("/v1/data/{namespace}/registers"), after.as_deref())
@@ -249,7 +253,8 @@ impl Node {
 
     /// Returns the entire conflict log.
     pub(crate) async fn conflicts(&self) -> Vec<Value> {
-        let (mut conflicts, mut after) = (Vec::new(), None);
+        let mut conflicts = Vec::new();
+        let mut after = None;
         loop {
             let page = self.page("/v1/cluster/conflicts", after.as_deref()).await;
             conflicts.extend(page["conflicts"].as_array().unwrap().iter().cloned());

@@ -199,7 +199,8 @@ impl<'a> ClusterBuilder<'a> {
                 let _ = writeln!(text, "replication_factor = {replication_factor}");
             }
             for node in nodes {
-                let (id, port) = (node.node(), node.port);
+                let id = node.node();
+                let port = node.port;
                 let _ = write!(
                     text,
                     "\n[[region.node]]\nid = \"{id}\"\nhttp = \"127.0.0.1:{port}\"\nquic = \"127.0.0.1:{port}\"\n"
@@ -441,7 +442,8 @@ fn difference(digests: &[Value]) -> String {
                 .map(|digest| &digest[name][partition])
                 .collect::<Vec<_>>()
         };
-        let (vectors, sums) = (values_of("vector"), values_of("partitions"));
+        let vectors = values_of("vector");
+        let sums = values_of("partitions");
         if vectors.iter().any(|vector| *vector != vectors[0]) || sums.iter().any(|sum| *sum != sums[0]) {
             let _ = writeln!(text, "partition {partition}: {vectors:?} {sums:?}");
         }

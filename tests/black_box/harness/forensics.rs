@@ -73,7 +73,8 @@ fn decode_table(file: &[u8]) -> Vec<Vec<u8>> {
     for is_index in [true, true, false] {
         let read = |(_, handle): &(Vec<u8>, Vec<u8>)| {
             let mut handle = handle.as_slice();
-            let (offset, size) = (varint(&mut handle), varint(&mut handle));
+            let offset = varint(&mut handle);
+            let size = varint(&mut handle);
             entries(&block(file, offset, size), is_index)
         };
         handles = handles.iter().flat_map(read).collect();
@@ -88,7 +89,8 @@ fn decode_table(file: &[u8]) -> Vec<Vec<u8>> {
 
 /// Reads and decompresses a block.
 fn block(file: &[u8], offset: usize, size: usize) -> Vec<u8> {
-    let (mut bytes, compression) = (&file[offset..offset + size], file[offset + size]);
+    let mut bytes = &file[offset..offset + size];
+    let compression = file[offset + size];
     if compression == 0 {
         return bytes.to_vec();
     }
@@ -107,9 +109,11 @@ fn entries(block: &[u8], is_index: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
     // The highest bits of the restart count are flags.
     let restarts = u32_at(block, block.len() - 4) & 0x0fff_ffff;
     let mut rest = &block[..block.len() - 4 * (restarts + 1)];
-    let (mut entries, mut key) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut key = Vec::new();
     while !rest.is_empty() {
-        let (shared, unshared) = (varint(&mut rest), varint(&mut rest));
+        let shared = varint(&mut rest);
+        let unshared = varint(&mut rest);
         let value_bytes = (!is_index).then(|| varint(&mut rest));
         key.truncate(shared);
         key.extend_from_slice(rest.split_off(..unshared).unwrap());
@@ -126,7 +130,8 @@ fn entries(block: &[u8], is_index: bool) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 fn decompress_lz4(mut input: &[u8]) -> Vec<u8> {
     let length = |input: &mut &[u8], nibble: u8| {
-        let (mut length, mut has_more) = (usize::from(nibble), nibble == 15);
+        let mut length = usize::from(nibble);
+        let mut has_more = nibble == 15;
         while has_more {
             let byte = *input.split_off_first().unwrap();
             length += usize::from(byte);

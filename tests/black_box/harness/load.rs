@@ -71,7 +71,8 @@ impl Load {
                 region: Arc::clone(region),
                 seen: Acknowledged::default(),
             };
-            let (stopped, counts) = (Arc::clone(&load.is_stopped), Arc::clone(&load.counts));
+            let stopped = Arc::clone(&load.is_stopped);
+            let counts = Arc::clone(&load.counts);
             load.clients.spawn(client.run(stopped, counts));
         }
         load

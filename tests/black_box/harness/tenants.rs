@@ -84,8 +84,12 @@ impl Key {
             ("x-amz-credential", credential.as_str()),
             ("x-amz-date", now.as_str()),
         ];
-        let conditions = fields.iter().copied().chain([("bucket", bucket)]);
-        let conditions: Vec<_> = conditions.map(|(name, value)| json!({ name: value })).collect();
+        let conditions: Vec<_> = fields
+            .iter()
+            .copied()
+            .chain([("bucket", bucket)])
+            .map(|(name, value)| json!({ name: value }))
+            .collect();
         let policy = json!({"expiration": "2100-01-01T00:00:00Z", "conditions": conditions});
         let policy = STANDARD.encode(policy.to_string());
         let signature = self.sign(&scope, &policy);
@@ -97,8 +101,9 @@ impl Key {
 /// Returns a POST form up to the first byte of the file. The boundary is `x`.
 pub(crate) fn form_fields(fields: &[(&str, &str)]) -> String {
     let part = "--x\r\nContent-Disposition: form-data; name=";
-    let fields = fields.iter();
-    let fields = fields.map(|(name, value)| format!("{part}\"{name}\"\r\n\r\n{value}\r\n"));
+    let fields = fields
+        .iter()
+        .map(|(name, value)| format!("{part}\"{name}\"\r\n\r\n{value}\r\n"));
     let file = format!("{part}\"file\"; filename=\"a\"\r\n\r\n");
     fields.chain([file]).collect()
 }
@@ -167,14 +172,16 @@ impl Tenants {
         let directory = cluster.dir().join("certs");
         atoll(&["key", "init", "--dir", directory.to_str().unwrap()]).expect(0);
         let auth_key = directory.join("auth.key");
-        let (http, s3) = (cluster.us().port, free_port());
+        let http = cluster.us().port;
+        let s3 = free_port();
         let quic = format!("quic = \"127.0.0.1:{http}\"\n");
         for node in cluster.nodes() {
             std::fs::copy(&auth_key, node.certificates().join("auth.key")).unwrap();
             node.edit_config(|text| text.replace(&quic, &format!("{quic}s3 = \"127.0.0.1:{s3}\"\n")));
         }
         join_all(cluster.nodes().iter().map(|node| node.start())).await;
-        let (url, auth_key) = (cluster.us().url(), auth_key.to_str().unwrap());
+        let url = cluster.us().url();
+        let auth_key = auth_key.to_str().unwrap();
         let create = async |name: &str, more: &[&str]| {
             let command = ["key", "create", name, "--role", "admin", "--endpoint", &url];
             let command = [&command, more, &["--auth-key", auth_key]].concat();
@@ -185,7 +192,8 @@ impl Tenants {
             });
             let output = output.await;
             let (id, secret) = output.split_once('.').unwrap();
-            let (id, secret) = (id.to_owned(), secret.to_owned());
+            let id = id.to_owned();
+            let secret = secret.to_owned();
             Key { id, secret }
         };
         let admin = create("admin", &[]).await;

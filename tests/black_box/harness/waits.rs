@@ -74,7 +74,8 @@ impl Node {
     /// every node. Other states need only one node, because a fault may be local to it.
     pub(crate) async fn wait_for_state(&self, state: &str) -> Value {
         let mut last_status = Value::Null;
-        let (all, any) = (self.other_nodes.len() + 1, 1);
+        let all = self.other_nodes.len() + 1;
+        let any = 1;
         for node in self.all().take(if state == "healthy" { all } else { any }) {
             last_status = wait_until(&format!("{} is {state}", node.node()), async || {
                 let status = match state {

@@ -88,7 +88,8 @@ impl Wan {
         let mut arguments = Vec::new();
         for link in self.links.iter().filter(|link| link["from"] == region.id) {
             for path in link["paths"].as_array().unwrap() {
-                let (node, listen) = (path["node"].as_str().unwrap(), path["listen"].as_str().unwrap());
+                let node = path["node"].as_str().unwrap();
+                let listen = path["listen"].as_str().unwrap();
                 arguments.extend(["--peer".to_owned(), format!("{node}={listen}")]);
             }
         }

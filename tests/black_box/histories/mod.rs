@@ -88,7 +88,8 @@ impl HistoryTest {
     /// Starts a cluster and its clients.
     async fn start(seed: u64) -> Self {
         let cluster = Cluster::start_single_node_regions().await;
-        let (gateway, recorder) = (Gateway::new(cluster.regions()), Recorder::default());
+        let gateway = Gateway::new(cluster.regions());
+        let recorder = Recorder::default();
         let mut test = Self {
             history: History::new(recorder.clone()),
             cluster,

@@ -120,7 +120,8 @@ impl Gateway {
             }
             Err(_) => return CallResult::Lost,
         };
-        let (status, headers) = (received.status(), received.headers().clone());
+        let status = received.status();
+        let headers = received.headers().clone();
         let Ok(body) = received.bytes().await else {
             return CallResult::Lost;
         };

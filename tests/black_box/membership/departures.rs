@@ -15,7 +15,8 @@ async fn region_is_evicted_readmitted_and_decommissioned() {
     }
     join_all(cluster.nodes().iter().map(|node| node.start())).await;
     cluster.linked().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     let run = |node: &Region, arguments: &[&str]| {
         tokio::task::block_in_place(|| atoll(&[arguments, &["--endpoint", &node.url()]].concat()))
     };

@@ -65,10 +65,12 @@ pub(crate) async fn add_with_retries(
     client: usize,
     is_stopped: Arc<AtomicBool>,
 ) -> (i64, Duration) {
-    let (mut adds, mut longest) = (0, Duration::ZERO);
+    let mut adds = 0;
+    let mut longest = Duration::ZERO;
     let mut turn = client;
     while !is_stopped.load(Ordering::Relaxed) {
-        let (started, key) = (Instant::now(), format!("client-{client}-{adds}"));
+        let started = Instant::now();
+        let key = format!("client-{client}-{adds}");
         loop {
             turn += 1;
             let node = &nodes[turn % nodes.len()];
@@ -102,7 +104,8 @@ async fn rolling_restart_applies_writes_exactly_once() {
         .flat_map(|region| [region; 2])
         .enumerate()
         .map(|(client, region)| {
-            let (nodes, is_stopped) = (cluster.nodes_of(region).to_vec(), Arc::clone(&is_stopped));
+            let nodes = cluster.nodes_of(region).to_vec();
+            let is_stopped = Arc::clone(&is_stopped);
             tokio::spawn(add_with_retries(nodes, client, is_stopped))
         })
         .collect();
@@ -219,7 +222,8 @@ async fn shrink_to_one_node(us: &[Arc<Region>], eu: &Region) {
 #[tokio::test(flavor = "multi_thread")]
 async fn region_grows_and_shrinks_online() {
     let cluster = Cluster::builder().regions(2).nodes(3).prepare().await;
-    let (us, eu) = (cluster.nodes_of("us-east"), cluster.nodes_of("eu-west"));
+    let us = cluster.nodes_of("us-east");
+    let eu = cluster.nodes_of("eu-west");
     // Initially, every regions.toml lists only the first node of us-east.
     let all = std::fs::read_to_string(us[0].config()).unwrap();
     let second = all.find("[[region.node]]\nid = \"us-east-2\"").unwrap();
@@ -235,7 +239,8 @@ async fn region_grows_and_shrinks_online() {
     let is_stopped = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = (0..2)
         .map(|client| {
-            let (nodes, is_stopped) = (vec![Arc::clone(&us[0])], Arc::clone(&is_stopped));
+            let nodes = vec![Arc::clone(&us[0])];
+            let is_stopped = Arc::clone(&is_stopped);
             tokio::spawn(add_with_retries(nodes, client, is_stopped))
         })
         .collect();
@@ -405,7 +410,8 @@ async fn quorum_loss_reports_missing_nodes_and_fails_health_check() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pause_reaches_all_nodes_of_the_region_and_those_that_start_later() {
     let cluster = Cluster::builder().regions(2).nodes(3).start().await;
-    let (us, eu) = (cluster.nodes_of("us-east"), cluster.nodes_of("eu-west"));
+    let us = cluster.nodes_of("us-east");
+    let eu = cluster.nodes_of("eu-west");
     wait_until_writable(&us[0]).await;
     us[2].stop().await;
     us[0].pause("eu-west").await;

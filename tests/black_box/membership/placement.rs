@@ -65,7 +65,8 @@ async fn nodes_with_subset_of_partitions_serve_all_keys() {
         .prepare()
         .await;
     let nodes = cluster.nodes_of("us-east");
-    let (first, fifth) = (&nodes[..4], &nodes[4]);
+    let first = &nodes[..4];
+    let fifth = &nodes[4];
     let all = std::fs::read_to_string(fifth.config()).unwrap();
     let end = all.find("[[region.node]]\nid = \"us-east-5\"").unwrap();
     for node in first {

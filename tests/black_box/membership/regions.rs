@@ -7,7 +7,9 @@ use crate::harness::{Cluster, atoll};
 #[tokio::test(flavor = "multi_thread")]
 async fn region_is_added_without_a_restart() {
     let cluster = Cluster::builder().regions(3).nodes(1).prepare().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     let all = std::fs::read_to_string(ap.config()).unwrap();
     let founders = &all[..all.find("[[region]]\nid = \"ap-south\"").unwrap()];
     for node in [us, eu] {
@@ -18,7 +20,8 @@ async fn region_is_added_without_a_restart() {
     ap.spawn(&[]);
     ap.wait_for_log("run `atoll region add ap-south`").await;
 
-    let (url, file) = (us.url(), ap.config());
+    let url = us.url();
+    let file = ap.config();
     let region = |arguments: &[&str]| {
         tokio::task::block_in_place(|| atoll(&[&["region"], arguments, &["--endpoint", &url]].concat()))
     };

@@ -151,7 +151,9 @@ impl Collection {
 
     /// Writes new keys through one node. Unlike [`Load`], continues after any failure.
     async fn write(self, node: usize, progress: Arc<Progress>) -> Outcomes {
-        let (mut acknowledged, mut failures, mut longest) = (Vec::new(), Vec::new(), Duration::ZERO);
+        let mut acknowledged = Vec::new();
+        let mut failures = Vec::new();
+        let mut longest = Duration::ZERO;
         while !progress.is_stopped.load(Ordering::Relaxed) {
             let key = format!("key-{}", progress.sent.fetch_add(1, Ordering::Relaxed));
             let request = self.client.put(format!("{}/{key}", self.urls[node]));
@@ -211,7 +213,8 @@ async fn region_grows_from_three_to_nine_nodes_under_load() {
         value_bytes: 100_000,
         pause: Duration::from_millis(500),
     };
-    let (progress, mut writers) = (Arc::new(Progress::default()), JoinSet::new());
+    let progress = Arc::new(Progress::default());
+    let mut writers = JoinSet::new();
     for node in 0..3 {
         for collection in [&registers, &registers, &objects] {
             writers.spawn(collection.clone().write(node, Arc::clone(&progress)));
@@ -220,7 +223,8 @@ async fn region_grows_from_three_to_nine_nodes_under_load() {
     let sent = || progress.sent.load(Ordering::Relaxed);
     wait_for_count("the region has data", 1000, async || sent()).await;
 
-    let (started, sent_before) = (Instant::now(), sent());
+    let started = Instant::now();
+    let sent_before = sent();
     for node in &nodes[3..] {
         add(&cluster, node).await;
         wait_for_view(node, "the replicas have moved", is_settled).await;
@@ -238,14 +242,13 @@ async fn region_grows_from_three_to_nine_nodes_under_load() {
     })
     .await;
     progress.is_stopped.store(true, Ordering::Relaxed);
-    let (elapsed, total) = (started.elapsed(), sent() - sent_before);
+    let elapsed = started.elapsed();
+    let total = sent() - sent_before;
 
     let outcomes = writers.join_all().await;
     let failures: Vec<_> = outcomes.iter().flat_map(|writer| &writer.failures).collect();
-    let (failed, longest) = (
-        failures.len() as u64,
-        outcomes.iter().map(|writer| writer.longest).max().unwrap(),
-    );
+    let failed = failures.len() as u64;
+    let longest = outcomes.iter().map(|writer| writer.longest).max().unwrap();
     println!("grew in {elapsed:?}; the longest write took {longest:?}");
     println!("{failed} of {total} writes failed: {failures:#?}");
     for writer in &outcomes {

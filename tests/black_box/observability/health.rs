@@ -75,7 +75,8 @@ async fn first_region_accepts_traffic_immediately_with_begin_empty() {
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_region_is_healthy_after_catching_up() {
     let cluster = Cluster::start_with(LONG_TIMEOUTS).await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     // An empty region accepts traffic immediately, so write some data first.
     us.put("first", "v").await;
     cluster.converged().await;
@@ -100,7 +101,8 @@ async fn restarted_region_is_healthy_after_catching_up() {
 async fn degraded_region_sheds_only_low_priority_requests() {
     // Uses single-node regions because each node evaluates its health independently.
     let cluster = Cluster::builder().nodes(1).tables(LONG_TIMEOUTS).start().await;
-    let (us, ap) = (cluster.us(), cluster.ap());
+    let us = cluster.us();
+    let ap = cluster.ap();
     us.put("k", "before").await;
     cluster.converged().await;
     ap.stop().await;

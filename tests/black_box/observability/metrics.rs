@@ -22,8 +22,9 @@ fn documented_names() -> BTreeSet<String> {
     let cells = text
         .lines()
         .filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
-    let names = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
-    let names = names.filter(|name| name.starts_with("atoll_"));
+    let names = cells
+        .flat_map(|cell| cell.split('`').skip(1).step_by(2))
+        .filter(|name| name.starts_with("atoll_"));
     names
         .map(|name| name.split('{').next().unwrap().to_owned())
         .collect()
@@ -54,7 +55,8 @@ pub(crate) async fn metrics(region: &Region) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_match_documentation_and_reflect_activity() {
     let cluster = Cluster::start().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     us.put("k", "x".repeat(10_000)).await;
     cluster.converged().await;
     for region in [us, eu] {
@@ -72,7 +74,8 @@ async fn metrics_match_documentation_and_reflect_activity() {
     // Lag is sampled every second, and digests are exchanged every five seconds.
     let text = wait_until("all metrics are exposed", async || {
         let text = metrics(us).await;
-        let (exposed, documented) = (exposed_names(&text), documented_names());
+        let exposed = exposed_names(&text);
+        let documented = documented_names();
         let mismatch = format!(
             "only exposed: {:?}, only documented: {:?}",
             exposed.difference(&documented).collect::<Vec<_>>(),

@@ -300,7 +300,8 @@ async fn scrub_until(region: &Region, code: i32, words: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_row_is_repaired_from_another_region() {
     let cluster = Cluster::builder().regions(2).nodes(1).start().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     for number in 0..50 {
         us.put(&format!("k{number}"), format!("right {number}")).await;
     }
@@ -332,7 +333,9 @@ async fn corrupt_row_is_repaired_from_another_region() {
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_region_is_repaired_from_majority_or_chosen_region() {
     let cluster = Cluster::start_single_node_regions().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     for number in 0..50 {
         us.put(&format!("k{number}"), format!("right {number}")).await;
     }
@@ -418,7 +421,8 @@ async fn leaders_and_followers_are_repaired_within_region() {
         node.wait_for_state("healthy").await;
     }
 
-    let (running, stopped) = (&cluster.nodes()[0], &cluster.nodes()[1]);
+    let running = &cluster.nodes()[0];
+    let stopped = &cluster.nodes()[1];
     stopped.stop().await;
     scrub_until(running, 0, "not compared with node us-east-2").await;
     stopped.start().await;
@@ -429,7 +433,9 @@ async fn leaders_and_followers_are_repaired_within_region() {
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_resync_sources_repair_themselves_immediately() {
     let cluster = Cluster::start_single_node_regions().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     let keys: Vec<String> = (0..50).map(|number| format!("{{one}}{number}")).collect();
     for key in &keys {
         us.put(key, "right").await;

@@ -5,7 +5,8 @@ use crate::harness::{Acknowledged, Cluster, Load, atoll};
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_region_crash() {
     let cluster = Cluster::start().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     let mut all = Acknowledged::default();
     for round in 0..4 {
         let label = format!("round{round}");
@@ -15,7 +16,8 @@ async fn acknowledged_writes_survive_region_crash() {
         // Waits for at least one full round of writes.
         other.wait_for_acknowledged(4).await;
         us.kill();
-        let (killed, other) = (killed.finish().await, other.finish().await);
+        let killed = killed.finish().await;
+        let other = other.finish().await;
         assert!(killed.rounds() > 0 && other.rounds() > 0);
         us.start().await;
         killed.assert_present_in(us).await;
@@ -81,7 +83,8 @@ async fn sigterm_under_load_exits_cleanly_and_keeps_acknowledged_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_receiver_applies_everything_exactly_once() {
     let cluster = Cluster::start().await;
-    let (us, ap) = (cluster.us(), cluster.ap());
+    let us = cluster.us();
+    let ap = cluster.ap();
     let load = Load::start(us, "sender", 4);
     for round in 1..=3 {
         load.wait_for_acknowledged(150 * round).await;

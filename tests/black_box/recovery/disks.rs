@@ -91,7 +91,8 @@ async fn full_disk_rejects_writes_and_recovers_without_restart() {
     };
     let options = format!("[storage]\ndisk_reserve_bytes = {RESERVE}\nmemtable_bytes = 2097152\n");
     let cluster = Cluster::prepare(&options).await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     us.set_data(&volume.path().join("data"));
     for region in cluster.regions() {
         region.start().await;

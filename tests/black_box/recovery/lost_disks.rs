@@ -11,7 +11,9 @@ pub(crate) const NO_FEED_HISTORY: &str = "[replication]\nfeed_retention_ms = 0\n
 #[tokio::test(flavor = "multi_thread")]
 async fn region_on_empty_disk_recovers_as_new_incarnation() {
     let cluster = Cluster::start_single_node_regions().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     // While ap-south is down, eu-west retains all of the following writes in its log.
     ap.kill();
     for number in 0..20 {
@@ -70,7 +72,9 @@ async fn three_node_region_resyncs_after_losing_all_disks() {
 }
 
 async fn assert_resync_after_disk_loss(cluster: Cluster) {
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     us.call("PUT", "/v1/data/shop", r#"{"conflict_policy": "siblings"}"#)
         .await
         .expect(200);
@@ -121,7 +125,9 @@ async fn assert_resync_after_disk_loss(cluster: Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_empty_region_waits_for_a_region_that_may_have_its_data() {
     let cluster = Cluster::builder().nodes(1).tables(NO_FEED_HISTORY).start().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     ap.put("k", "v").await;
     cluster.converged().await;
     wait_for_log_truncation(&[ap]).await;

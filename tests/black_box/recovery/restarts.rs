@@ -45,7 +45,8 @@ async fn data_survives_full_cluster_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn shipping_resumes_from_the_watermark_after_a_restart_of_either_side() {
     let cluster = Cluster::start().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     us.put("k", "0").await;
     cluster.converged().await;
     // eu-west has the write, but us-east may not have received the acknowledgment yet.

@@ -225,7 +225,8 @@ async fn cluster_with_a_placement_is_restored_with_three_commands() {
 #[ignore = "destroys and restores a cluster with a placement"]
 async fn placement_without_its_data_is_neither_empty_nor_healthy() {
     let cluster = start_with_placement().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     for node in cluster.nodes() {
         node.kill();
         remove(&node.data());

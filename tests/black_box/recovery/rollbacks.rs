@@ -59,7 +59,8 @@ fn restore(nodes: &[Arc<Region>]) {
 /// Restores `us-east` when its lost writes can come back only with a resync, which starts after two
 /// seconds.
 async fn restore_after_log_truncation(cluster: &Cluster) {
-    let (us, eu) = (cluster.nodes_of("us-east"), cluster.eu());
+    let us = cluster.nodes_of("us-east");
+    let eu = cluster.eu();
     cluster.converged().await;
     wait_until("the log is truncated", async || {
         let bytes = eu.status().await["log_bytes"].clone();
@@ -110,7 +111,8 @@ async fn assert_recovered(cluster: &Cluster, count: usize) {
 
 async fn restore_whole_region(options: &[&str]) {
     let cluster = Cluster::builder().regions(2).nodes(3).start().await;
-    let (us, eu) = (cluster.nodes_of("us-east"), cluster.eu());
+    let us = cluster.nodes_of("us-east");
+    let eu = cluster.eu();
     write(&us[0], "early", "global_quorum").await;
     take_snapshots(us).await;
     write(&us[0], "rolled-back", "global_quorum").await;
@@ -255,7 +257,8 @@ async fn delete_after_a_restore_is_not_undone_by_the_recovered_write() {
         .tables(NO_FEED_HISTORY)
         .start()
         .await;
-    let (us, path) = (cluster.nodes_of("us-east"), "/v1/data/shop/registers/k");
+    let us = cluster.nodes_of("us-east");
+    let path = "/v1/data/shop/registers/k";
     take_snapshots(us).await;
     us[0].call("PUT", path, "v").await.expect(204);
     restore_after_log_truncation(&cluster).await;

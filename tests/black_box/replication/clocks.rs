@@ -16,7 +16,8 @@ const LONG_SECONDS: u64 = 300;
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_skew_does_not_affect_replication_or_expiry() {
     let cluster = Cluster::start().await;
-    let (us, ap) = (cluster.us(), cluster.ap());
+    let us = cluster.us();
+    let ap = cluster.ap();
     us.put("k", "before").await;
     for offset in [AHEAD_MS, BEHIND_MS] {
         ap.stop().await;
@@ -103,7 +104,8 @@ async fn far_future_clock_does_not_isolate_its_region() {
     /// Covers the first checkpoint of the clock.
     const RUNNING_TIME: Duration = Duration::from_secs(3);
     let cluster = Cluster::start().await;
-    let (us, ap) = (cluster.us(), cluster.ap());
+    let us = cluster.us();
+    let ap = cluster.ap();
     sleep(RUNNING_TIME).await;
     for offset in [TWENTY_YEARS_MS, "0"] {
         ap.stop().await;

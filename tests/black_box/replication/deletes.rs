@@ -8,7 +8,9 @@ use crate::harness::{Cluster, HttpResponse, Region};
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_reaches_peer_after_outage() {
     let cluster = Cluster::start().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     eu.put("register", "v").await;
     eu.add("counter", 9).await;
     eu.change_set("set", &["a", "b"], &[]).await;
@@ -75,7 +77,9 @@ async fn assert_conflicts_logged(region: &Region, earlier: &[HttpResponse; 3], l
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_writes_merge_and_losing_versions_are_logged() {
     let cluster = Cluster::start_single_node_regions().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     for key in KEYS {
         us.put(key, "before").await;
     }

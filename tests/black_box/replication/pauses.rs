@@ -8,7 +8,9 @@ use crate::harness::Cluster;
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paused_region_diverges_and_converges_when_resumed() {
     let cluster = Cluster::start().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     eu.put("shared", "before").await;
     eu.change_set("set", &["old"], &[]).await;
     cluster.converged().await;
@@ -60,7 +62,8 @@ async fn a_paused_region_diverges_and_converges_when_resumed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pause_survives_restarts_of_both_sides() {
     let cluster = Cluster::start().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     us.pause_all().await;
     us.put("k", "v").await;
     us.kill();
@@ -80,7 +83,8 @@ async fn a_pause_survives_restarts_of_both_sides() {
 #[tokio::test(flavor = "multi_thread")]
 async fn link_survives_rapid_pause_and_resume() {
     let cluster = Cluster::start().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     for round in 0..20 {
         us.pause("eu-west").await;
         us.add("rounds", 1).await;
@@ -102,7 +106,9 @@ async fn link_survives_rapid_pause_and_resume() {
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_are_relayed_around_paused_link() {
     let cluster = Cluster::start().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     us.pause("ap-south").await;
     ap.wait_for_link("us-east", "paused").await;
     us.put("k", "from us").await;

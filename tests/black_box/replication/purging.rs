@@ -81,7 +81,8 @@ async fn purge_after_outage(keys: usize) -> Cluster {
         .regions(2)
         .tables("[storage]\npurge_interval_ms = 200");
     let cluster = cluster.start().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     eu.stop().await;
     write_and_delete(us, keys).await;
     wait_long("all tombstones are waiting", async || {

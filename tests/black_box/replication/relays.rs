@@ -28,7 +28,9 @@ async fn wait_for_value(region: &Arc<Region>, key: &str, value: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn regions_without_a_link_converge_through_a_third() {
     let cluster = Cluster::prepare("").await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     make_unreachable(us, ap);
     make_unreachable(ap, us);
     for region in cluster.regions() {
@@ -58,7 +60,9 @@ async fn regions_without_a_link_converge_through_a_third() {
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_of_failed_region_are_relayed() {
     let cluster = Cluster::start().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     ap.pause_all().await;
     for region in [us, eu] {
         region.wait_for_link("ap-south", "paused").await;
@@ -92,7 +96,9 @@ async fn writes_of_failed_region_are_relayed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dependency_on_paused_region_is_fetched_from_sender() {
     let cluster = Cluster::start_with(DELAYED_DETOURS).await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     // Until us-east counts as unreachable, its commits are fetched only as dependencies.
     ap.pause("us-east").await;
     us.wait_for_link("ap-south", "paused").await;

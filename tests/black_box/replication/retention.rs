@@ -10,7 +10,9 @@ const MIB: usize = 1024 * 1024;
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_resyncs_after_outage_exceeds_log_retention() {
     let cluster = Cluster::builder().nodes(1).tables(LIMIT).start().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     ap.kill();
     for number in 0..96 {
         us.put(&format!("large-{number}"), vec![number; MIB]).await;

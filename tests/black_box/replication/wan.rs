@@ -75,7 +75,9 @@ async fn regions_converge_with_180_ms_latency_and_one_percent_loss() {
 async fn partition_and_heal(length: Duration) {
     let links = all_links("round_trip_ms = 60\njitter_ms = 5\nloss_percent = 0.1");
     let (cluster, wan) = Cluster::start_over_wan(&links).await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     let loads = load_all(&cluster, 1);
     for load in &loads {
         load.wait_for_acknowledged(40).await;
@@ -135,7 +137,8 @@ async fn assert_one_way_partition(wan: &Wan, from: &Region, to: &Region) {
             })
             .await;
     }
-    let (forward, reverse) = (wan.counts(from, to).await, wan.counts(to, from).await);
+    let forward = wan.counts(from, to).await;
+    let reverse = wan.counts(to, from).await;
     assert!(forward["dropped"]["cut"].as_u64() > Some(0), "{forward}");
     assert_eq!(reverse["dropped"]["cut"], 0);
 }
@@ -143,7 +146,9 @@ async fn assert_one_way_partition(wan: &Wan, from: &Region, to: &Region) {
 #[tokio::test(flavor = "multi_thread")]
 async fn region_serves_during_outbound_partition_and_converges() {
     let (cluster, wan) = Cluster::start_over_wan(&all_links("round_trip_ms = 40")).await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     let loads = load_all(&cluster, 1);
     for peer in [us, eu] {
         wan.cut(ap, peer).await;
@@ -172,7 +177,8 @@ async fn region_serves_during_outbound_partition_and_converges() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_way_partition_converges_through_third_region() {
     let (cluster, wan) = Cluster::start_over_wan(&all_links("round_trip_ms = 40")).await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     let loads = load_all(&cluster, 1);
     wan.cut(us, eu).await;
     assert_one_way_partition(&wan, us, eu).await;
@@ -207,7 +213,8 @@ fn noise(seed: u64, size_bytes: usize) -> Vec<u8> {
 async fn reordering_links_converge_within_bandwidth_limit() {
     let links = all_links("round_trip_ms = 40\nreorder_percent = 5\nbandwidth_mbit = 4");
     let (cluster, wan) = Cluster::start_over_wan(&links).await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     let started = Instant::now();
     let loads = load_all(&cluster, 1);
     for number in 0..24 {
@@ -222,7 +229,8 @@ async fn reordering_links_converge_within_bandwidth_limit() {
     assert!(elapsed >= Duration::from_millis(3100), "{elapsed:?}");
     assert_eq!(eu.get("noise/23").await.unwrap(), noise(23, 64 * 1024));
     // Some data may have been relayed through the third region if the transfer delayed heartbeats.
-    let (first, second) = (wan.counts(us, eu).await, wan.counts(cluster.ap(), eu).await);
+    let first = wan.counts(us, eu).await;
+    let second = wan.counts(cluster.ap(), eu).await;
     let bytes = [&first, &second].map(|counts| counts["bytes"].as_u64().unwrap());
     assert!(bytes.iter().sum::<u64>() > 24 * 64 * 1024, "{first} {second}");
     cluster.stop_and_verify().await;

@@ -89,7 +89,8 @@ async fn ca_rotation_loses_no_requests() {
     let cluster = Cluster::builder().nodes(1).tables(long_grace).start().await;
     let is_stopped = Arc::new(AtomicBool::new(false));
     let clients = cluster.regions().iter().map(|region| {
-        let (region, is_stopped) = (Arc::clone(region), Arc::clone(&is_stopped));
+        let region = Arc::clone(region);
+        let is_stopped = Arc::clone(&is_stopped);
         tokio::spawn(async move {
             (
                 region.id,
@@ -128,8 +129,11 @@ async fn ca_rotation_in_three_node_region_applies_writes_exactly_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn revoked_node_rejoins_with_new_certificate() {
     let cluster = Cluster::builder().nodes(1).start().await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
-    let (certificates, id) = (cluster.dir().join("certs"), ap.node());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
+    let certificates = cluster.dir().join("certs");
+    let id = ap.node();
     let dir = certificates.to_str().unwrap();
     // Certificate issue times have a resolution of one second.
     tokio::time::sleep(Duration::from_secs(1)).await;

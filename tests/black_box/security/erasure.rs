@@ -32,7 +32,9 @@ fn kill_and_search(cluster: &Cluster, text: &str) -> Vec<Vec<Hit>> {
 /// Stores the secret under the key `user` in a value that is overwritten, in values that lose a
 /// conflict, in a set member and in small and large objects.
 async fn write_secret(cluster: &Cluster) {
-    let (us, eu, value) = (cluster.us(), cluster.eu(), SECRET.repeat(20));
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let value = SECRET.repeat(20);
     us.put("user", value.clone()).await;
     us.put("user", "overwritten").await;
     us.change_set("user", &[SECRET], &[]).await;
@@ -87,7 +89,8 @@ async fn erased_values_are_in_no_file(nodes: usize) {
     }
     start_all(&cluster).await;
     write_secret(&cluster).await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     // A restart moves the write-ahead log into compressed tables.
     for hits in kill_and_search(&cluster, SECRET) {
         assert!(

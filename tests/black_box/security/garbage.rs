@@ -86,7 +86,8 @@ fn invalid_hellos(cluster: &Cluster) -> [(Introduction, &'static str); 3] {
 #[tokio::test(flavor = "multi_thread")]
 async fn protocol_violation_closes_only_offending_connection() {
     let cluster = Cluster::start().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     eu.stop().await;
     let too_long = u32::try_from(limits::FRAME_BYTES_MAX + 1).unwrap();
     for (bytes, words) in [

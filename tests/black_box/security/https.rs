@@ -37,7 +37,8 @@ fn url(node: &Region) -> String {
 
 /// Runs a command against the node, trusting the CAs in `ca_bundle`.
 fn run_with_ca(node: &Region, ca_bundle: &Path, arguments: &[&str]) -> CommandOutput {
-    let (url, ca_bundle) = (url(node), ca_bundle.to_str().unwrap());
+    let url = url(node);
+    let ca_bundle = ca_bundle.to_str().unwrap();
     let arguments = [arguments, &["--endpoint", &url, "--ca", ca_bundle]].concat();
     tokio::task::block_in_place(|| atoll(&arguments))
 }
@@ -47,7 +48,8 @@ async fn start() -> (Cluster, PathBuf) {
     let cluster = Cluster::prepare("[https]\n").await;
     let certificates = cluster.dir().join("certs");
     issue(&cluster, &certificates);
-    let (us, ca_path) = (cluster.us(), certificates.join("ca.pem"));
+    let us = cluster.us();
+    let ca_path = certificates.join("ca.pem");
     copy(&certificates, us);
     us.spawn(&["--start-empty"]);
     wait_until("the node accepts writes", async || {
@@ -69,7 +71,8 @@ async fn https_clients_are_served_and_misconfigured_clients_get_errors() {
         let bench = [&["bench", mix, "--warm-up-seconds", "0"][..], &size].concat();
         run_with_ca(us, &ca_path, &bench).expect(0);
     }
-    let (url, ca) = (url(us), ca_path.to_str().unwrap());
+    let url = url(us);
+    let ca = ca_path.to_str().unwrap();
     let load = ["load", "-", "--namespace", "shop", "--endpoint", &url, "--ca", ca];
     atoll_with_input(&load, b"a\t1\nb\t2\n").expect(0);
     // These commands infer HTTPS from the configuration.

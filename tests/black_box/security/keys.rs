@@ -14,7 +14,8 @@ use crate::observability::metrics::value;
 
 /// Runs a command authenticated with the cluster's `auth.key`.
 fn as_admin(auth_key: &Path, node: &Region, arguments: &[&str]) -> CommandOutput {
-    let (auth_key, url) = (auth_key.to_str().unwrap(), node.url());
+    let auth_key = auth_key.to_str().unwrap();
+    let url = node.url();
     atoll(&[arguments, &["--auth-key", auth_key, "--endpoint", &url]].concat())
 }
 
@@ -93,7 +94,8 @@ async fn exposed_node_requires_auth_key_and_suggests_command() {
 
     // A saved login applies to later commands, but only for this endpoint.
     let config_home = cluster.dir().join("kept");
-    let (auth_key, url) = (auth_key.to_str().unwrap(), us.url());
+    let auth_key = auth_key.to_str().unwrap();
+    let url = us.url();
     let run = |arguments: &[&str]| {
         let mut command = atoll_command();
         command.env("XDG_CONFIG_HOME", &config_home).args(arguments);
@@ -110,7 +112,8 @@ async fn exposed_node_requires_auth_key_and_suggests_command() {
 
     // A new version of the secret takes effect without a restart. Anyone with the file can trigger
     // the reload.
-    let (auth_key, certificates) = (Path::new(auth_key), us.certificates());
+    let auth_key = Path::new(auth_key);
+    let certificates = us.certificates();
     atoll(&["key", "init", "--add", "--dir", certificates.to_str().unwrap()]).expect(0);
     let text = std::fs::read_to_string(auth_key).unwrap();
     let (_, second) = text.split_once("\n2 ").unwrap();
@@ -128,7 +131,9 @@ async fn exposed_node_requires_auth_key_and_suggests_command() {
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_replicate_and_revocation_wins_over_concurrent_rotation() {
     let (cluster, auth_key) = start_with_auth(3).await;
-    let (us, eu, ap) = (cluster.us(), cluster.eu(), cluster.ap());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let ap = cluster.ap();
     us.put("hidden-name", "x").await;
 
     let writer = ["key", "create", "web", "--role", "writer", "--namespace", "shop"];
@@ -194,7 +199,8 @@ async fn load_respects_key_rate_limit() {
     let (id, key) = parse_key(as_admin(&auth_key, us, &loader));
     let listed = as_admin(&auth_key, us, &["key", "list"]).expect(0).stdout;
     assert!(listed.contains("50/s, 5 at once"), "{listed}");
-    let (url, records) = (us.url(), cluster.dir().join("records.tsv"));
+    let url = us.url();
+    let records = cluster.dir().join("records.tsv");
     let lines: String = (0..30).map(|number| format!("k{number}\tvalue\n")).collect();
     std::fs::write(&records, lines).unwrap();
     // Returns the number of times that the load was throttled.
@@ -220,8 +226,10 @@ async fn load_respects_key_rate_limit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_namespaces_are_isolated_in_all_regions() {
     let (cluster, auth_key) = start_with_auth(2).await;
-    let (us, eu) = (cluster.us(), cluster.eu());
-    let (tenants, url) = (["acme", "other"], eu.url());
+    let us = cluster.us();
+    let eu = cluster.eu();
+    let tenants = ["acme", "other"];
+    let url = eu.url();
     for tenant in tenants {
         let create = ["key", "create", "ada", "--role", "admin", "--tenant", tenant];
         let (_, key) = parse_key(as_admin(&auth_key, us, &create));
@@ -250,7 +258,8 @@ async fn tenant_namespaces_are_isolated_in_all_regions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_policy_limits_a_key_in_all_regions() {
     let (cluster, auth_key) = start_with_auth(2).await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     let file = cluster.dir().join("policy.json");
     let policy =
         r#"{"Statement": {"Effect": "Allow", "Action": "atoll:*", "Resource": "arn:atoll:::shop/public/*"}}"#;
@@ -289,7 +298,9 @@ async fn audit_log_records_key_changes_without_secrets() {
 
     let data = us.data();
     let audit = |arguments: &[&str]| {
-        let (data, auth_key, url) = (data.to_str().unwrap(), auth_key.to_str().unwrap(), us.url());
+        let data = data.to_str().unwrap();
+        let auth_key = auth_key.to_str().unwrap();
+        let url = us.url();
         let common_args = ["--data", data, "--auth-key", auth_key, "--endpoint", &url];
         atoll(&[&["audit"][..], arguments, &common_args].concat())
     };

@@ -10,7 +10,8 @@ use crate::harness::{Cluster, DEADLINE, Region, atoll};
 /// Issues a node certificate from the CA in `from`, and installs it on the node along with the CA
 /// certificate.
 fn install_certificate(region: &Region, from: &Path) {
-    let (node, dir) = (region.node(), from.to_str().unwrap());
+    let node = region.node();
+    let dir = from.to_str().unwrap();
     let node_args = ["--region", region.id, "--node", &node, "--dir", dir];
     atoll(&[&["certs", "issue", "--force"][..], &node_args].concat()).expect(0);
     for file in ["ca.pem".to_owned(), format!("{node}.pem"), format!("{node}.key")] {
@@ -28,7 +29,8 @@ async fn assert_other_regions_replicate(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_from_untrusted_ca_is_rejected() {
     let cluster = Cluster::start_single_node_regions().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     eu.stop().await;
     let other = cluster.dir().join("other-certs");
     let dir = other.to_str().unwrap();
@@ -51,7 +53,8 @@ async fn certificate_from_untrusted_ca_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn partition_count_mismatch_is_rejected() {
     let cluster = Cluster::start_single_node_regions().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     eu.stop().await;
     std::fs::remove_dir_all(eu.data()).unwrap();
     eu.edit_config(|text| text.replace("partitions = 16", "partitions = 32"));
@@ -66,7 +69,8 @@ async fn partition_count_mismatch_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn region_missing_from_the_file_remains_a_member() {
     let cluster = Cluster::start_single_node_regions().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     us.stop().await;
     us.edit_config(|text| {
         let from = text.find("[[region]]\nid = \"eu-west\"").unwrap();
@@ -115,7 +119,8 @@ async fn is_linked_before(peer: &Region, region: &Region, expiry: SystemTime) ->
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_certificate_fails_handshake_and_startup() {
     let cluster = Cluster::start_single_node_regions().await;
-    let (us, eu) = (cluster.us(), cluster.eu());
+    let us = cluster.us();
+    let eu = cluster.eu();
     eu.stop().await;
     // The certificate must stay valid until the node has started and linked. Doubles the lifetime
     // after each failed attempt.

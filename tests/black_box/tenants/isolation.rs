@@ -39,7 +39,8 @@ async fn stall(port: u16, count: usize, start: &str, filler_bytes: usize) -> Vec
 impl Tenants {
     /// Checks every kind of read and write as the victim, without retries.
     async fn assert_victim_is_served(&self) {
-        let (bearer, value) = (self.victim.bearer(), "v".repeat(MIB));
+        let bearer = self.victim.bearer();
+        let value = "v".repeat(MIB);
         let record = async |status, target: &str, body: &str| {
             let headers = format!("{bearer}Atoll-Timeout-Ms: 50000\r\n");
             expect(status, self.http, target, &headers, body.as_bytes()).await
@@ -105,10 +106,8 @@ impl Tenants {
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         let token = SessionToken::from_iter([(region.parse().unwrap(), Hlc((seconds + 3600) << 32))]);
         let codec = TokenCodec::new(self.cluster.name.parse().unwrap());
-        let (bearer, token) = (
-            self.attacker.bearer(),
-            URL_SAFE_NO_PAD.encode(codec.encode(&token)),
-        );
+        let bearer = self.attacker.bearer();
+        let token = URL_SAFE_NO_PAD.encode(codec.encode(&token));
         format!("{bearer}Atoll-Session: {token}\r\nAtoll-Timeout-Ms: 60000\r\n")
     }
 
@@ -135,7 +134,8 @@ async fn stalled_forms_do_not_block_other_forms() {
 async fn an_anonymous_form_of_the_maximum_size_is_accepted() {
     let tenants = Tenants::start(1, 1, "").await;
     tenants.publish_large_object().await;
-    let (fields, file) = (form_fields(&[("key", "k")]), "x".repeat(32 * MIB));
+    let fields = form_fields(&[("key", "k")]);
+    let file = "x".repeat(32 * MIB);
     let form = format!("{fields}{file}\r\n--x--\r\n");
     expect(204, tenants.s3, "POST /attacker", FORM, form.as_bytes()).await;
 }
@@ -206,8 +206,10 @@ async fn another_tenant_is_served_during_a_burst_of_listings_in_a_region_of_thre
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_expand_before_authentication_are_rejected() {
     let tenants = Tenants::start(1, 1, "").await;
-    let (id, (now, scope)) = (&tenants.victim.id, signing_scope());
-    let (repeated, signature) = (format!("{}host", "a;".repeat(6000)), "0".repeat(64));
+    let id = &tenants.victim.id;
+    let (now, scope) = signing_scope();
+    let repeated = format!("{}host", "a;".repeat(6000));
+    let signature = "0".repeat(64);
     let large = format!("a: {}\r\n", "a".repeat(20 * KIB));
     let signed = |scope: &str| {
         format!(
@@ -268,7 +270,9 @@ async fn a_multi_object_delete_has_one_policy_budget() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_tenant_is_served_while_every_pool_is_held() {
     let tenants = Tenants::start(1, 1, "[http]\nmax_connections = 1500\ndrain_ms = 0").await;
-    let (http, s3, attacker) = (tenants.http, tenants.s3, &tenants.attacker);
+    let http = tenants.http;
+    let s3 = tenants.s3;
+    let attacker = &tenants.attacker;
     tenants.publish_large_object().await;
     let field = format!("\"{}\"", "x".repeat(1_000_000));
     for number in 0..8 {

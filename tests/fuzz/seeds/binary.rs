@@ -285,7 +285,8 @@ pub(super) fn stored() -> Vec<Seed> {
 
 /// Returns seeds for snapshot chunks and the record stream that they contain.
 pub(super) fn snapshots() -> Vec<Seed> {
-    let (partition, snapshot) = (PartitionId(3), SnapshotId(0x6b01_7016_d902_aba0));
+    let partition = PartitionId(3);
+    let snapshot = SnapshotId(0x6b01_7016_d902_aba0);
     let mut stream = BytesMut::new();
     for section in Section::ALL {
         snapshot::push_record(&mut stream, section, b"key", b"value");

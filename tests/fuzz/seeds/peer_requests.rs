@@ -272,7 +272,8 @@ fn query_results() -> Vec<QueryResult> {
         position: 1,
         rejection: WriteRejection::TooManySiblings { count: 64 },
     };
-    let (text, next) = (|| "a".to_owned(), Some("b".to_owned()));
+    let text = || "a".to_owned();
+    let next = Some("b".to_owned());
     let usage = Usage {
         records: 3,
         bytes: 70_000,
@@ -500,8 +501,11 @@ pub(super) fn all() -> Vec<Seed> {
         principal,
         ..minimal_request(Action::Read(Query::Namespaces(None)))
     });
-    let requests = requests.chain([full_request()]).chain(principals);
-    let requests = requests.map(encoded).chain(others);
+    let requests = requests
+        .chain([full_request()])
+        .chain(principals)
+        .map(encoded)
+        .chain(others);
     let mut seeds = valid("peer-request", requests);
     let two_members = set(vec![samples::part(), SubKey::new("other").unwrap()], Vec::new());
     let ambiguous = Transaction::single(write(two_members, Precondition::Exists));
@@ -509,8 +513,10 @@ pub(super) fn all() -> Vec<Seed> {
         "peer-request",
         [encoded(minimal_request(Action::Write(ambiguous)))],
     ));
-    let results = query_results().into_iter().map(Ok);
-    let results = results.chain(errors().into_iter().map(Err));
+    let results = query_results()
+        .into_iter()
+        .map(Ok)
+        .chain(errors().into_iter().map(Err));
     seeds.extend(valid(
         "peer-answer",
         results.map(|result: Result<QueryResult, RequestError>| encode_response(&result).to_vec()),

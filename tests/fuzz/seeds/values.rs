@@ -203,7 +203,8 @@ pub(crate) fn chunks() -> ObjectBytes {
 
 /// Object data stored through one manifest.
 pub(crate) fn manifests() -> ObjectBytes {
-    let (id, len) = (ChunkId::in_default_scope(b"manifest"), 5 << 30);
+    let id = ChunkId::in_default_scope(b"manifest");
+    let len = 5 << 30;
     ObjectBytes::Manifests(vec![ManifestRef { id, len }])
 }
 
@@ -311,7 +312,8 @@ pub(crate) fn field_row() -> Row {
 }
 
 fn bounded_deltas() -> [Delta; 3] {
-    let (replica, seq) = (replica("r1", 1), 1);
+    let replica = replica("r1", 1);
+    let seq = 1;
     let ledger = Dot { replica, seq };
     let update = BoundedDelta::Update {
         ledger,

@@ -274,7 +274,9 @@ pub(super) fn snapshot_records(input: &[u8]) -> Verdict {
 /// Decodes `input` in pieces of the given size. Returns the records and the number of unconsumed
 /// bytes.
 fn decode_records(input: &[u8], piece: usize) -> Option<(Vec<SnapshotRecord>, usize)> {
-    let (mut reader, mut records, mut consumed) = (SnapshotRecordReader::default(), Vec::new(), 0);
+    let mut reader = SnapshotRecordReader::default();
+    let mut records = Vec::new();
+    let mut consumed = 0;
     for piece in input.chunks(piece) {
         reader.feed(piece);
         while let Some(record) = reader.next_record().ok()? {

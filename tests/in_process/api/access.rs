@@ -78,7 +78,8 @@ impl AuthServer {
     /// Like [`Self::restarted`], with a custom cluster configuration.
     pub(crate) async fn restarted_in(&self, regions: &str) -> Self {
         let handles = self.server.node.handles();
-        let (copy, mut all) = (Arc::new(MemoryStore::new()), WriteSet::new());
+        let copy = Arc::new(MemoryStore::new());
+        let mut all = WriteSet::new();
         for family in Family::ALL {
             let mut visit = |key: &[u8], value: &[u8]| {
                 all.put(family, key, value);
@@ -163,10 +164,8 @@ impl AuthServer {
 
     /// Returns the stored record of an access key, which must have exactly one version.
     pub(crate) fn record(&self, id: AccessKeyId) -> Bytes {
-        let (store, partition) = (
-            self.server.node.handles().database.store.as_ref(),
-            SYSTEM_PARTITION,
-        );
+        let store = self.server.node.handles().database.store.as_ref();
+        let partition = SYSTEM_PARTITION;
         let row = StoredRows { store, partition }.row(&access_key::record_of(id).row());
         let Some(Row::Register(row)) = row.unwrap() else {
             panic!("expected a register")
@@ -239,7 +238,8 @@ async fn every_route_requires_its_documented_role() {
         (Some(Role::Admin), false, node.key("role=admin").await),
         (Some(Role::Admin), false, node.login.clone()),
     ];
-    let (documented, mut tested) = (documented_roles(), BTreeSet::new());
+    let documented = documented_roles();
+    let mut tested = BTreeSet::new();
     let document = node.send("", "GET /openapi.json").await.expect(200).json();
     for (path, operations) in document["paths"].as_object().unwrap() {
         for verb in operations.as_object().unwrap().keys() {

@@ -93,8 +93,10 @@ async fn admin_requests_are_always_logged_and_data_requests_when_enabled() {
 
     let text = text(data.path(), &log).await;
     assert!(!text.contains("secret"), "{text}");
-    let lines = text.lines().map(|line| serde_json::from_str(line).unwrap());
-    let lines: Vec<Value> = lines.collect();
+    let lines: Vec<Value> = text
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
     assert!(lines.iter().all(|line| line["who"] == "anonymous"), "{text}");
     let summaries: Vec<String> = lines.iter().map(summarize).collect();
     let expected = [
@@ -130,8 +132,11 @@ async fn tenant_is_logged_for_admin_requests_even_when_throttled() {
     while node.send(&ada, "GET /v1/cluster/keys").await.status != 429 {}
 
     let text = text(data.path(), &log).await;
-    let lines = text.lines().map(|line| serde_json::from_str(line).unwrap());
-    let lines: Vec<Value> = lines.filter(|line: &Value| line["who"] == id).collect();
+    let lines: Vec<Value> = text
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .filter(|line: &Value| line["who"] == id)
+        .collect();
     assert!(lines.iter().all(|line| line["tenant"] == "acme"), "{text}");
     let summaries: Vec<String> = lines.iter().map(summarize).collect();
     let expected = [
@@ -150,7 +155,8 @@ async fn tenant_admins_cannot_flood_audit_log() {
     let (ports, log) = ports(data.path());
     let node = AuthServer::start_on(None, ports).await;
     let ada = node.key("role=admin&tenant=acme").await;
-    let (id, handles) = (id_of(&ada), node.server.node.handles());
+    let id = id_of(&ada);
+    let handles = node.server.node.handles();
     let usage = handles.access.usage(Principal::Key(id)).unwrap();
     let tenant = usage.tenant().unwrap();
     for is_change in [true, false] {
@@ -165,7 +171,8 @@ async fn tenant_admins_cannot_flood_audit_log() {
     for _ in 0..2 * limits::AUDIT_REJECTIONS_PER_MINUTE {
         node.send(&ada, "GET /v1/cluster/keys").await.expect(200);
     }
-    let (text, id) = (text(data.path(), &log).await, format!("\"who\":\"{id}\""));
+    let text = text(data.path(), &log).await;
+    let id = format!("\"who\":\"{id}\"");
     let lines = text
         .lines()
         .filter(|line| line.contains(&id) && line.contains("key.list"))
@@ -203,7 +210,8 @@ async fn denied_data_requests_are_logged_despite_a_flood_of_other_failures() {
     let data = tempfile::tempdir().unwrap();
     let (ports, log) = ports(data.path());
     let node = AuthServer::start_on(None, ports).await;
-    let (reader, revoked) = (node.key("role=reader").await, node.key("role=writer").await);
+    let reader = node.key("role=reader").await;
+    let revoked = node.key("role=writer").await;
     let limited = super::disclosure::key_allowing(&node, "writer", &["atoll:GetRecord"]).await;
     let revoke = format!("POST /v1/cluster/keys/{}/revoke", id_of(&revoked));
     node.send(&node.login, &revoke).await.expect(200);

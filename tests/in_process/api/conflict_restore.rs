@@ -25,7 +25,8 @@ fn restore(conflict: &Value) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_kind_of_losing_version_is_restored_in_all_regions() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (&cluster[0], cluster.node("us-1"));
+    let eu = &cluster[0];
+    let us = cluster.node("us-1");
     us.write("PUT /v1/data/shop/registers/deleted", "base").await;
     for target in ["PUT /photos/removed", "PUT /photos/tagged"] {
         us.s3(target, &[], "base").await.expect(200);
@@ -172,7 +173,8 @@ async fn newest_first_pages_reverse_the_log() {
             .remote_put("eu-west", &index.to_string(), ConflictPolicy::Lww, None)
             .await;
     }
-    let (mut after, mut listed) = (String::new(), Vec::new());
+    let mut after = String::new();
+    let mut listed = Vec::new();
     for _ in 0..6 {
         let page = server
             .json(

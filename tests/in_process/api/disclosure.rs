@@ -116,7 +116,8 @@ async fn a_write_only_key_can_create_registers_without_seeing_entity_tags() {
 async fn a_write_only_key_cannot_confirm_a_guess_by_replaying_a_request() {
     let (node, key) = start().await;
     let put = async |key: &str, id: &str, value: &str| {
-        let (target, headers) = ("PUT /v1/data/shop/registers/pin", [("idempotency-key", id)]);
+        let target = "PUT /v1/data/shop/registers/pin";
+        let headers = [("idempotency-key", id)];
         node.send_body(key, target, &headers, value).await
     };
     put(&node.login, "theirs", "1234").await.expect(204);
@@ -159,7 +160,8 @@ async fn only_the_worker_list_contains_worker_errors() {
         Err(ERROR.into())
     }
     let ports = ports_on(&Arc::default());
-    let (jobs, interval) = (ports.supervisor.subtree("jobs"), Duration::from_secs(1));
+    let jobs = ports.supervisor.subtree("jobs");
+    let interval = Duration::from_secs(1);
     for key in [1, 2] {
         jobs.spawn_periodic(Spec::new("broken").key(key), Schedule::every(interval), (), fail);
     }

@@ -58,11 +58,10 @@ async fn members_fields_and_flags_expire_unless_they_are_rewritten() {
         ("maps/k/a", "1"),
         ("flags/k", r#"{"enabled": true}"#),
     ] {
-        let (read, write) = (
-            format!("GET /v1/data/shop/{path}"),
-            format!("PUT /v1/data/shop/{path}"),
-        );
-        let (expiring, kind) = (format!("{write}?ttl_seconds=5"), path.split('/').next().unwrap());
+        let read = format!("GET /v1/data/shop/{path}");
+        let write = format!("PUT /v1/data/shop/{path}");
+        let expiring = format!("{write}?ttl_seconds=5");
+        let kind = path.split('/').next().unwrap();
         server.body(&expiring, body).await.expect(204);
         wait(4).await;
         server.body(&expiring, body).await.expect(204);

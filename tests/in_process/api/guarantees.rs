@@ -55,7 +55,8 @@ async fn invalid_and_foreign_tokens_are_rejected() {
 async fn unmet_session_times_out_without_writing() {
     let server = TestServer::start().await;
     server.advance_peer_watermark(1000);
-    let (ahead, behind) = (token("test", "eu-west", 1001), token("test", "eu-west", 1000));
+    let ahead = token("test", "eu-west", 1001);
+    let behind = token("test", "eu-west", 1000);
     let headers = [("Atoll-Session", ahead.as_str()), ("Atoll-Timeout-Ms", "30")];
     let response = server.send(PUT, &headers, "x").await;
     response.problem_containing(504, "timeout", "eu-west");

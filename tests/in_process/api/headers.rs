@@ -7,10 +7,8 @@ async fn comma_joined_headers_mean_the_same_as_separate_lines() {
     let server = TestServer::start().await;
     let written = server.body("PUT /v1/data/shop/registers/k", "v").await;
     let cluster = server.node.handles().identity.cluster;
-    let (here, missing) = (
-        written.header("atoll-session"),
-        token(cluster.as_str(), "eu-west", 7),
-    );
+    let here = written.header("atoll-session");
+    let missing = token(cluster.as_str(), "eu-west", 7);
     let get = "GET /v1/data/shop/registers/k";
     for (target, name, values, status) in [
         (get, "atoll-session", [here, here], 200),

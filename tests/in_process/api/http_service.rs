@@ -410,8 +410,10 @@ async fn openapi_document_covers_headers_and_errors() {
     let server = TestServer::start().await;
     let document = server.json("GET /openapi.json", "").await;
     let put = &document["paths"]["/v1/data/{namespace}/registers/{key}"]["put"];
-    let parameters = put["parameters"].as_array().unwrap().iter();
-    let parameters: Vec<_> = parameters
+    let parameters: Vec<_> = put["parameters"]
+        .as_array()
+        .unwrap()
+        .iter()
         .map(|parameter| parameter["name"].as_str().unwrap())
         .collect();
     for name in [

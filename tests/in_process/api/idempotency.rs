@@ -133,9 +133,11 @@ async fn equivalent_encodings_count_as_one_request() {
     let batch = |operation: &str| format!("{{\"operations\":[{{{operation}}}]}}");
     let add = r#""op":"add","type":"counter","key":"c","add":1"#;
     let added = r#" "add": 1, "key":"c", "type":"counter","op":"add""#;
-    let (add, added) = (batch(add), batch(added));
+    let add = batch(add);
+    let added = batch(added);
     let octets = ("Content-Type", "application/octet-stream");
-    let (json, utf8) = ("application/json", "application/json; charset=utf-8");
+    let utf8 = "application/json; charset=utf-8";
+    let json = "application/json";
     // Requests with the same number are equivalent.
     let requests: [(u8, &str, Headers<'_>, &str); 12] = [
         (1, "PUT /v1/data/shop/registers/a(1)~", &[], "x"),

@@ -116,7 +116,8 @@ async fn revocation_survives_replay_and_restart() {
 #[tokio::test(start_paused = true)]
 async fn authentication_waits_for_a_new_key_to_replicate() {
     let node = AuthServer::start(None).await;
-    let (id, secret) = (atoll_auth::new_key_id(), atoll_auth::new_secret());
+    let id = atoll_auth::new_key_id();
+    let secret = atoll_auth::new_secret();
     let sealed = node.auth_key().seal(id, &secret);
     let created = access_key(
         Grant::for_role(Role::Reader),

@@ -149,7 +149,8 @@ async fn anonymous_clients_share_one_rate_limit() {
 #[tokio::test(start_paused = true)]
 async fn stalled_client_cannot_exhaust_admission_permits() {
     let node = AuthServer::start(None).await;
-    let (key, other) = (node.key("role=writer").await, node.key("role=writer").await);
+    let key = node.key("role=writer").await;
+    let other = node.key("role=writer").await;
     // A completed request releases its permit.
     let get = "GET /v1/data/shop/registers/k";
     node.send(&key, get).await.expect(404);
@@ -192,8 +193,11 @@ async fn tenant_keys_share_one_concurrency_limit() {
     ];
     let other = node.key("role=writer&tenant=other").await;
     let handles = node.server.node.handles();
-    let usages = keys.iter().map(|key| Principal::Key(id_of(key)));
-    let usages: Vec<_> = usages.map(|key| handles.access.usage(key).unwrap()).collect();
+    let usages: Vec<_> = keys
+        .iter()
+        .map(|key| Principal::Key(id_of(key)))
+        .map(|key| handles.access.usage(key).unwrap())
+        .collect();
     let permits = usages
         .iter()
         .cycle()
@@ -213,17 +217,16 @@ async fn tenant_keys_share_one_concurrency_limit() {
 #[tokio::test(start_paused = true)]
 async fn slow_tenant_cannot_exhaust_buffer_memory() {
     let node = AuthServer::start(None).await;
-    let (acme, other) = (
-        node.key("role=writer&tenant=acme").await,
-        node.key("role=writer&tenant=other").await,
-    );
+    let acme = node.key("role=writer&tenant=acme").await;
+    let other = node.key("role=writer&tenant=other").await;
     let admitter = &node.server.node.coordinator().admitter;
     let access = &node.server.node.handles().access;
     let admit = |key: &str| {
         let usage = access.usage(Principal::Key(id_of(key)));
         admitter.admit(0, usage.as_ref()).unwrap()
     };
-    let (sending, large) = (admit(&acme), limits::ADMITTED_BYTES_MAX / 16 * 3);
+    let sending = admit(&acme);
+    let large = limits::ADMITTED_BYTES_MAX / 16 * 3;
     sending.count_body(large).unwrap();
     let response = admit(&acme).count_response(vec![0; large].into()).unwrap();
     let more = limits::BATCH_BODY_BYTES_MAX;
@@ -239,10 +242,8 @@ async fn slow_tenant_cannot_exhaust_buffer_memory() {
 #[tokio::test(start_paused = true)]
 async fn tenant_scans_do_not_block_other_tenants() {
     let node = AuthServer::start(None).await;
-    let (acme, other) = (
-        node.key("role=reader&tenant=acme").await,
-        node.key("role=reader&tenant=other").await,
-    );
+    let acme = node.key("role=reader&tenant=acme").await;
+    let other = node.key("role=reader&tenant=other").await;
     let admitter = &node.server.node.coordinator().admitter;
     let access = &node.server.node.handles().access;
     let usage = access.usage(Principal::Key(id_of(&acme)));

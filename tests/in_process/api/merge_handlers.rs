@@ -171,10 +171,8 @@ async fn handlers_are_scoped_to_limited_by_and_dropped_with_their_tenant() {
     let add = async |key: &str, name: &str, module: &[u8]| {
         // Stays below the rate limit for administrative changes.
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let (target, bearer) = (
-            format!("PUT /v1/cluster/handlers/{name}"),
-            format!("Bearer {key}"),
-        );
+        let target = format!("PUT /v1/cluster/handlers/{name}");
+        let bearer = format!("Bearer {key}");
         node.server
             .send(
                 &target,

@@ -255,7 +255,8 @@ const FIRST_HOME: &str = r#"{"home_region":"us-east"}"#;
 async fn forwarded_configuration_change_waits_for_replication() {
     let server = TestServer::start().await;
     server.advance_peer_watermark(1000);
-    let (sessions, other) = (&server.node.coordinator().sessions, "eu-west".parse().unwrap());
+    let sessions = &server.node.coordinator().sessions;
+    let other = "eu-west".parse().unwrap();
     let configure = Action::Configure(NamespaceChange::default(), None);
     let request = Request::new("shop".parse().unwrap(), configure);
     // Simulates the other region's response to a change with this timestamp.

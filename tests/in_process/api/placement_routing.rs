@@ -119,7 +119,9 @@ pub(crate) fn unreadable_body() -> Body {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_are_proxied_or_redirected() {
     let fixture = Fixture::start(&[], "").await;
-    let (de, us, value) = (&fixture.cluster[0], fixture.us(), "classified".repeat(90_000));
+    let de = &fixture.cluster[0];
+    let us = fixture.us();
+    let value = "classified".repeat(90_000);
     let put = us
         .api(PUT, &[("atoll-expect-region", "us")], &value)
         .await
@@ -186,7 +188,8 @@ async fn requests_are_proxied_or_redirected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_stays_in_its_region_while_other_requests_fail_over() {
     let mut fixture = Fixture::start(&[], "").await;
-    let (add, one) = ("POST /v1/data/shop/counters/classified", r#"{"add": 1}"#);
+    let one = r#"{"add": 1}"#;
+    let add = "POST /v1/data/shop/counters/classified";
     let keyed = [("idempotency-key", "classified")];
     let first = fixture.us().api(add, &keyed, one).await.expect(200);
     let region = first.header("atoll-region");
@@ -260,7 +263,8 @@ async fn disconnects_and_link_failures_reach_the_other_end() {
         node.wait_for_value(&GET[4..], "a").await;
     }
 
-    let (mut feed, (reading, is_reading)) = (follow().await, tokio::sync::oneshot::channel());
+    let mut feed = follow().await;
+    let (reading, is_reading) = tokio::sync::oneshot::channel();
     let start = stream::once(async { reading.send(()).map(|()| "c").map_err(|()| "canceled") });
     let cut = async {
         is_reading.await.unwrap();

@@ -56,8 +56,8 @@ async fn key_policy_is_enforced_per_record() {
     assert_eq!(listed, json!({"namespaces": [], "usage": []}));
 
     let add = async |keys: &[&str]| {
-        let operations = keys.iter();
-        let operations: Vec<Value> = operations
+        let operations: Vec<Value> = keys
+            .iter()
             .map(|key| json!({"type": "counter", "op": "add", "key": key, "add": 1}))
             .collect();
         let batch = json!({ "operations": operations }).to_string();

@@ -36,7 +36,8 @@ pub(crate) async fn check_entity_tags(write: &str, path: &str, body: &'static st
     let created = send(write, "If-None-Match", "*").await;
     assert!(created.status.is_success(), "{created:?}");
     let tag = created.header("etag");
-    let (weak, listed) = (format!("W/{tag}"), format!("\"x\", {tag}"));
+    let weak = format!("W/{tag}");
+    let listed = format!("\"x\", {tag}");
     for (name, value) in [
         ("If-None-Match", "*"),
         ("If-None-Match", tag),

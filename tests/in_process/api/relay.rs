@@ -143,11 +143,10 @@ async fn both_nodes_authorize_the_original_client_during_a_key_rotation() {
     AuthKey::create(&path).unwrap();
     let old = load(&path);
     AuthKey::add_version(&path).unwrap();
-    let (new, log) = (load(&path), audit::ports(dir.path()).1);
-    let (login, audit) = (
-        format!("Bearer {}", old.log_in(SystemTime::now())),
-        Arc::clone(&log),
-    );
+    let new = load(&path);
+    let log = audit::ports(dir.path()).1;
+    let login = format!("Bearer {}", old.log_in(SystemTime::now()));
+    let audit = Arc::clone(&log);
     let builder = TestCluster::builder().region("eu", 1).region("us", 1);
     let builder = builder.ports(move |name, mut ports| {
         let is_eu = name == "eu-1";
@@ -157,7 +156,8 @@ async fn both_nodes_authorize_the_original_client_during_a_key_rotation() {
         ports
     });
     let cluster = builder.start().await;
-    let (eu, us) = (&cluster[0], &cluster[1]);
+    let eu = &cluster[0];
+    let us = &cluster[1];
     eu.api(GET, &[("atoll-target", "us")], "").await.expect(401);
     us.api(GET, &[("atoll-target", "eu")], "").await.expect(401);
     us.api(
@@ -218,7 +218,9 @@ async fn both_nodes_authorize_the_original_client_during_a_key_rotation() {
 #[tokio::test(start_paused = true)]
 async fn a_stolen_certificate_cannot_read_forge_or_redirect_requests() {
     let node = AuthServer::start(Some(Role::Admin)).await;
-    let (eu, us, ap) = (peer("eu-west"), peer("us-east"), peer("ap-south"));
+    let eu = peer("eu-west");
+    let us = peer("us-east");
+    let ap = peer("ap-south");
     let plain = codec::encode(&relayed(PUT, "127.0.0.1"));
     let cipher = RelayCipher::all(Some(node.auth_key()))[0];
     let seal = |from, to| cipher.seal(&request_context(from, to), plain.clone());

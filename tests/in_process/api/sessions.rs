@@ -133,7 +133,8 @@ async fn only_failed_sign_ins_are_throttled() {
 async fn gateway_and_links_use_the_permissions_of_the_caller() {
     let node = start().await;
     let admin = cookies(&sign_in(&node, &node.login).await);
-    let (object, key) = ("/v1/s3/photos/a%2F..%2Fb%20%2B", "a/../b +");
+    let object = "/v1/s3/photos/a%2F..%2Fb%20%2B";
+    let key = "a/../b +";
     let cors = "<CORSConfiguration><CORSRule><AllowedOrigin>*</AllowedOrigin>\
         <AllowedMethod>GET</AllowedMethod></CORSRule></CORSConfiguration>";
     for (path, body) in [

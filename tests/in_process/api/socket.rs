@@ -15,7 +15,8 @@ async fn over_a_socket(request: &[&[u8]]) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let api = TestServer::start().await;
-    let (surface, supervisor) = (api.node.surface(), Supervisor::root("test"));
+    let surface = api.node.surface();
+    let supervisor = Supervisor::root("test");
     let limits = ConnectionLimits::for_test(10);
     let _server = Server::start(listener, limits, None, supervisor, "http", move |request| {
         let responding = surface.clone().oneshot(request);

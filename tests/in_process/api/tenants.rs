@@ -156,10 +156,8 @@ async fn tenant_admin_manages_only_the_tenants_keys() {
     let (node, [acme, other]) = two_tenants().await;
     let create = "POST /v1/cluster/keys?name=web&role=writer&namespaces=shop";
     let created = node.send(&acme, create).await.expect(201).json();
-    let (id, secret) = (
-        created["id"].as_str().unwrap(),
-        created["secret"].as_str().unwrap(),
-    );
+    let id = created["id"].as_str().unwrap();
+    let secret = created["secret"].as_str().unwrap();
     let web = format!("{id}.{secret}");
     node.send(&web, PUT).await.expect(204);
     node.send(&web, "GET /v1/data/bank")
@@ -230,8 +228,12 @@ async fn tenant_admin_reads_only_the_tenants_conflicts() {
     ] {
         let page = node.send(key, &format!("GET /v1/cluster/conflicts{query}")).await;
         let page = page.expect(200).json();
-        let found = page["conflicts"].as_array().unwrap().iter();
-        let found: Vec<&Value> = found.map(|conflict| &conflict["namespace"]).collect();
+        let found: Vec<&Value> = page["conflicts"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|conflict| &conflict["namespace"])
+            .collect();
         assert_eq!((json!(found), &page["next"]), (names, &Value::Null), "{query}");
     }
 }
@@ -272,7 +274,8 @@ async fn tenant_admin_erases_and_sees_only_the_tenants_data() {
 #[tokio::test(start_paused = true)]
 async fn tenant_quota_is_read_only_for_the_tenant_admin() {
     let (node, [acme, other]) = two_tenants().await;
-    let (quota, larger_quota) = (r#"{"quota_records": 2}"#, r#"{"quota_records": 100}"#);
+    let quota = r#"{"quota_records": 2}"#;
+    let larger_quota = r#"{"quota_records": 100}"#;
     let put = async |key: &str, target: &str, body: &str| {
         let target = format!("PUT /v1/data/{target}");
         node.send_body(key, &target, &[], body).await

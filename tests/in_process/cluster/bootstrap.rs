@@ -56,7 +56,8 @@ struct StartingNode {
 /// Runs only the startup step that joins the region. If the node's disk is empty, its identity is
 /// created at wall time `second`.
 fn start(cluster: &TestCluster, node: &str, second: u64) -> StartingNode {
-    let (identity, config) = (cluster.identify(node, at(second)), cluster.config.clone());
+    let identity = cluster.identify(node, at(second));
+    let config = cluster.config.clone();
     let ports = Arc::new(cluster.open_ports(node));
     let task_ports = Arc::clone(&ports);
     let joining = tokio::spawn(async move { join_region(&config, &identity, &task_ports).await });

@@ -91,7 +91,8 @@ async fn read(node: &ClusterNode, key: &str, token: &str) -> (u16, String) {
 }
 
 async fn set_partitioned(cluster: &TestCluster, region: &str, from: &str, is_partitioned: bool) {
-    let (nodes, peer) = (cluster.nodes_of(region), from.parse().unwrap());
+    let nodes = cluster.nodes_of(region);
+    let peer = from.parse().unwrap();
     let admin = &nodes[0].coordinator().replication_admin;
     nodes[0].wait_until_formed().await;
     admin.set_paused(&peer, is_partitioned).await.unwrap();
@@ -123,7 +124,8 @@ async fn start_nodes(cluster: &mut TestCluster, names: &[String]) {
 }
 
 async fn unshipped(node: &ClusterNode) -> Vec<Value> {
-    let (mut writes, mut query) = (Vec::new(), String::new());
+    let mut writes = Vec::new();
+    let mut query = String::new();
     loop {
         let page = wait_until("all nodes respond", async || {
             let response = node.request(&format!("GET {EU}/unshipped{query}"), &[], "").await;
@@ -145,7 +147,9 @@ async fn decommission_under_load(eu_nodes: usize, us_nodes: usize) {
     let mut cluster = start(eu_nodes, us_nodes).await;
     cluster.config = layout(eu_nodes, us_nodes).region("za", 1).config();
     Box::pin(cluster.start_new_nodes(&["za-1"])).await;
-    let (ap, eu, us) = (cluster.node("ap-1"), cluster.node("eu-1"), cluster.node("us-1"));
+    let ap = cluster.node("ap-1");
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
     let token = put(eu, "early").await;
     let is_done = Cell::new(false);
     let contend = async {
@@ -227,11 +231,13 @@ async fn decommission_of_multi_node_region_loses_no_write_and_no_lock() {
 #[tokio::test]
 async fn decommission_resumes_after_restart_and_ships_objects_and_uploads() {
     let mut cluster = start(1, 1).await;
-    let (eu, us) = (cluster.node("eu-1"), cluster.node("us-1"));
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
     eu.s3("PUT /photos", &[], "").await.expect(200);
     cluster.converge().await;
     set_partitioned(&cluster, "ap", "eu", true).await;
-    let (object, part) = (content("object", 100_000), content("part", 50_000));
+    let object = content("object", 100_000);
+    let part = content("part", 50_000);
     eu.s3("PUT /photos/object", &[], &object).await.expect(200);
     let created = eu.s3("POST /photos/upload?uploads", &[], "").await.expect(200);
     let created = String::from_utf8_lossy(created.body.as_ref()).into_owned();
@@ -330,10 +336,8 @@ fn late_commit(node: &ClusterNode, replica: ReplicaId) -> (PartitionId, EncodedC
 /// Relays a late commit of `replica` to `node`, and asserts that it is not applied.
 async fn assert_rejects_late_commit(node: &ClusterNode, replica: ReplicaId) {
     let (partition, commit) = late_commit(node, replica);
-    let (handle, seq) = (
-        &node.coordinator().writer.handles[usize::from(partition.0)],
-        commit.commit.first_seq,
-    );
+    let handle = &node.coordinator().writer.handles[usize::from(partition.0)];
+    let seq = commit.commit.first_seq;
     let origin = CommitOrigin {
         region: "us".parse().unwrap(),
         receipts: None,
@@ -366,7 +370,8 @@ async fn evict_and_readmit(eu_nodes: usize, us_nodes: usize) {
     let names = node_names(&cluster, "eu");
     stop_nodes(&mut cluster, &names).await;
 
-    let (ap, us) = (cluster.node("ap-1"), cluster.node("us-1"));
+    let ap = cluster.node("ap-1");
+    let us = cluster.node("us-1");
     let plan = us
         .request_ok(&format!("POST {EU}/evict?dry_run=true"), "")
         .await

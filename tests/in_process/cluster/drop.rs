@@ -57,7 +57,8 @@ async fn keys(node: &ClusterNode, namespace: &str) -> Vec<String> {
 
 /// Returns whether the store holds no data, listing entry or setting of a dropped generation.
 fn is_reclaimed(node: &ClusterNode) -> bool {
-    let (handles, mut is_clean) = (node.handles(), true);
+    let handles = node.handles();
+    let mut is_clean = true;
     let is_dropped = |record: &RecordId| {
         handles.namespaces.is_dropped(&record.namespace) || handles.namespaces.is_dropped_setting(record)
     };
@@ -243,7 +244,8 @@ async fn write_to_a_new_generation_reveals_the_drop_before_it_arrives() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_region_cannot_bring_back_data_or_settings() {
     let mut cluster = TestCluster::two_regions().start().await;
-    let (eu, us) = (cluster.node("eu-1"), cluster.node("us-1"));
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
     write_every_type(eu, "shop", "before").await;
     eu.write("PUT /v1/data/shop", r#"{"home_region": "us"}"#).await;
     cluster.converge().await;
@@ -297,7 +299,8 @@ async fn latest_of_concurrent_drops_wins() {
         .region("us", 1)
         .start()
         .await;
-    let (eu, us) = (&cluster[0], &cluster[1]);
+    let eu = &cluster[0];
+    let us = &cluster[1];
     us.set_partitioned("eu", true).await;
     for (node, key) in [(eu, "first"), (eu, "second"), (us, "third")] {
         sleep(Duration::from_millis(50)).await;
@@ -335,7 +338,8 @@ async fn dropped_and_expired_records_leave_no_rows_in_any_region() {
         .tables("[storage]\npurge_interval_ms = 100")
         .start()
         .await;
-    let (eu, us) = (cluster.node("eu-1"), cluster.node("us-1"));
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
     write_every_type(eu, "gone", "k").await;
     let members: Vec<String> = (0..700).map(|n| n.to_string()).collect();
     eu.write("POST /v1/data/shop/sets/k", &json!({"add": members}).to_string())

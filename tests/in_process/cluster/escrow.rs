@@ -21,7 +21,8 @@ async fn rights(node: &ClusterNode) -> Value {
 
 /// Sells tickets, with their number as the idempotency key.
 async fn sell(node: &ClusterNode, count: i64) -> TestResponse {
-    let (key, body) = (count.to_string(), json!({"add": -count}).to_string());
+    let key = count.to_string();
+    let body = json!({"add": -count}).to_string();
     node.request(&format!("POST {PATH}"), &[("idempotency-key", &key)], &body)
         .await
 }
@@ -236,7 +237,8 @@ async fn removed_counter_leaves_no_rights_for_its_replacement() {
 
 #[tokio::test]
 async fn feed_reports_sales_but_not_transfers() {
-    let (cluster, mut feed) = (start(regions(1)).await, Replica::default());
+    let cluster = start(regions(1)).await;
+    let mut feed = Replica::default();
     let us = &cluster[1];
     assert_eq!(feed.catch_up(us, "shop").await[0]["floor"], 0);
     sell_the_last(us, 100).await;
@@ -250,7 +252,9 @@ async fn feed_reports_sales_but_not_transfers() {
 #[tokio::test]
 async fn tenant_over_its_quota_sells_only_its_own_stock() {
     let cluster = start(regions(1)).await;
-    let (eu, us, path) = (&cluster[0], &cluster[1], PATH.replace("shop", "acme%2Fshop"));
+    let eu = &cluster[0];
+    let us = &cluster[1];
+    let path = PATH.replace("shop", "acme%2Fshop");
     eu.write(&format!("PUT {path}"), r#"{"value": 8}"#).await;
     eu.write("PUT /v1/data/acme%2F", r#"{"quota_bytes": 1}"#).await;
     for node in cluster.nodes() {

@@ -29,10 +29,12 @@ async fn start(home: &str) -> TestCluster {
 }
 
 fn break_disk(node: &ClusterNode, is_corrupt: bool) {
-    let (path, detail) = ("/srv/atoll".into(), "injected".to_owned());
-    node.disk.store.set_read_error(Some(match is_corrupt {
-        true => StoreError::Corrupted { path, detail },
-        false => StoreError::Engine { path, detail },
+    let path = "/srv/atoll".into();
+    let detail = "injected".to_owned();
+    node.disk.store.set_read_error(Some(if is_corrupt {
+        StoreError::Corrupted { path, detail }
+    } else {
+        StoreError::Engine { path, detail }
     }));
 }
 

@@ -28,14 +28,16 @@ fn read() -> Request {
 async fn forwarding_skips_stopping_nodes() {
     let builder = TestCluster::builder().region("us", 1).region("eu", 3);
     let cluster = builder.partitions(1).start().await;
-    let (us, eu) = (cluster.node("us-1"), "eu".parse().unwrap());
+    let us = cluster.node("us-1");
+    let eu = "eu".parse().unwrap();
     until(async || {
         let holds = cluster.nodes().iter().all(|node| node.holds(PartitionId(0)));
         holds && us.connections_to("eu").len() == 3
     })
     .await;
 
-    let (route, read) = (RegionRoute::new(eu, "the home"), read());
+    let route = RegionRoute::new(eu, "the home");
+    let read = read();
     // Stop the nodes in the order in which they are tried.
     let regions = &us.coordinator().regions;
     for connection in us.connections_to("eu") {

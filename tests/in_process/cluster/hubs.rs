@@ -40,7 +40,8 @@ async fn requests_and_objects_cross_a_hierarchy() {
     let hubs = TestCluster::builder().region("top", 3).spoke("mid", 1, &["top"]);
     let builder = hubs.spoke("eu", 1, &["mid"]).spoke("us", 1, &["top"]);
     let cluster = Box::pin(builder.start_with_bucket()).await;
-    let (eu, us) = (cluster.node("eu-1"), cluster.node("us-1"));
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
     wait_for_route(eu, "us", &["mid", "top"]).await;
     wait_for_route(us, "eu", &["top", "mid"]).await;
 

@@ -107,7 +107,8 @@ fn wipe_unheld_partitions(cluster: &TestCluster) {
 async fn list_all(cluster: &TestCluster, index: usize, level: &str) {
     let expected: Vec<String> = (0..KEYS).map(|key| format!("r{key:02}")).collect();
     for limit in [1000, 5] {
-        let (mut found, mut after) = (Vec::new(), String::new());
+        let mut found = Vec::new();
+        let mut after = String::new();
         loop {
             let path = format!("/v1/data/shop/registers?prefix=r&limit={limit}{after}");
             let response = cluster[index].get(level, &path).await.expect(200);

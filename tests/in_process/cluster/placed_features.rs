@@ -93,10 +93,8 @@ async fn keys_quotas_and_rate_limits_are_shared() {
     let call = async |target: &str| de.api(target, &[("authorization", &bearer)], "").await;
 
     // A record in the placement's system partition has no effect on the key.
-    let (engine, record) = (
-        de.engine("eu").unwrap(),
-        access_key::record_of(AccessKeyId::parse(id).unwrap()),
-    );
+    let engine = de.engine("eu").unwrap();
+    let record = access_key::record_of(AccessKeyId::parse(id).unwrap());
     engine
         .coordinator
         .iam
@@ -320,10 +318,8 @@ async fn handlers_counters_expiration_and_search_work_in_a_placement() {
             .is_success()
     );
     until(async || {
-        let (engine, later) = (
-            de.engine("eu").unwrap(),
-            de.now().plus(Duration::from_secs(3 * 86_400)),
-        );
+        let engine = de.engine("eu").unwrap();
+        let later = de.now().plus(Duration::from_secs(3 * 86_400));
         let lifecycle =
             wiring::objects::lifecycle(&engine.handles, &engine.coordinator, ObjectsOptions::default());
         let _ = Box::pin(lifecycle.expire_at(engine.handles.namespaces.configured(), later, |_, _| {})).await;

@@ -35,9 +35,10 @@ async fn place(cluster: &TestCluster, members: &[&str]) {
 async fn assert_stored_in(cluster: &TestCluster, members: &[&str]) {
     cluster.wait_for_placement("eu", members).await;
     for node in cluster.nodes() {
-        match members.contains(&node.handles().identity.region.as_str()) {
-            true => until(async || node.disk.contains(VALUE.as_bytes())).await,
-            false => assert!(!node.disk.contains(VALUE.as_bytes()), "{}", node.id),
+        if members.contains(&node.handles().identity.region.as_str()) {
+            until(async || node.disk.contains(VALUE.as_bytes())).await
+        } else {
+            assert!(!node.disk.contains(VALUE.as_bytes()), "{}", node.id)
         }
     }
 }
@@ -170,9 +171,8 @@ async fn hubs_carry_placements_without_storing_them() {
         .start()
         .await;
     place(&cluster, &["a", "b"]).await;
-    let (target, redirect) = (format!("PUT {EU}"), |ids: &[&str]| {
-        json!({"regions": ids, "transit": "redirect"}).to_string()
-    });
+    let target = format!("PUT {EU}");
+    let redirect = |ids: &[&str]| json!({"regions": ids, "transit": "redirect"}).to_string();
     let response = cluster[0].api(&target, &[], &redirect(&["a", "b"])).await;
     response.problem_containing(409, "conflict", "forbids transit");
 
@@ -180,7 +180,8 @@ async fn hubs_carry_placements_without_storing_them() {
     change(&cluster[0], "PUT", "h").await;
     assert_stored_in(&cluster, &["a", "b", "h"]).await;
     cluster[0].write(&target, &redirect(&["a", "b", "h"])).await;
-    let (engine, b) = (cluster[0].engine("eu").unwrap(), "b".parse().unwrap());
+    let engine = cluster[0].engine("eu").unwrap();
+    let b = "b".parse().unwrap();
     cluster.stop_node("h-1").await;
     until(async || engine.handles.peers.connections(&b).is_empty()).await;
     cluster.start_nodes(&["h-1"]).await;
@@ -289,10 +290,8 @@ async fn deletion_and_binding_never_both_succeed() {
 async fn directories_survive_reloads_and_are_deleted_with_their_placement() {
     let certificate = TestCertificate::new();
     let (mut node, config) = Box::pin(start_full_node(&certificate.dir)).await;
-    let (client, url) = (
-        http_client::<Body>(Some(certificate.client_tls()), DEADLINE),
-        node.url(),
-    );
+    let client = http_client::<Body>(Some(certificate.client_tls()), DEADLINE);
+    let url = node.url();
     let send = async |method: &str, path: &str, body: &'static str| {
         let request = Request::builder().method(method).uri(format!("{url}{path}"));
         let request = request

@@ -130,7 +130,8 @@ async fn placement_follows_roles_and_pauses() {
         .region("b", 1)
         .region("c", 1);
     let cluster = Box::pin(start(builder, &["a", "b"])).await;
-    let (a, b) = (&cluster[0], &cluster[1]);
+    let a = &cluster[0];
+    let b = &cluster[1];
     let writer = async |node: &ClusterNode| {
         let response = node.api(&format!("PUT {KEY}"), &[], "v").await.expect(204);
         response.header("atoll-region").to_owned()

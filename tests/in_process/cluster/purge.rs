@@ -32,8 +32,9 @@ fn keys_in(node: &ClusterNode, family: Family, from: &[u8], to: &[u8]) -> Vec<by
 /// Returns the keys of the client rows on a node's disk.
 fn stored_keys(node: &ClusterNode) -> Vec<String> {
     let keys = keys_in(node, Family::Rows, &[], &[u8::MAX]).into_iter();
-    let records = keys.map(|key| RowKey::decode(&key).unwrap().row.record);
-    let records = records.filter(|record| !record.namespace.is_system());
+    let records = keys
+        .map(|key| RowKey::decode(&key).unwrap().row.record)
+        .filter(|record| !record.namespace.is_system());
     records.map(|record| record.key.as_str().to_owned()).collect()
 }
 
@@ -47,7 +48,8 @@ async fn wait_until_purged(nodes: &[ClusterNode], live: &[&str]) {
     let idle = json!({ "waiting_rows": 0, "waiting_bytes": 0, "blocked_by": [] });
     for node in nodes {
         wait_until(&format!("{} has purged", node.id), async || {
-            let (keys, status) = (stored_keys(node), purge_status(node).await);
+            let keys = stored_keys(node);
+            let status = purge_status(node).await;
             check(keys == live && status == idle, format!("{keys:?}, {status}"))
         })
         .await;
@@ -82,10 +84,12 @@ async fn truncate_logs(node: &ClusterNode) {
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_and_expired_records_are_purged_on_every_node() {
     let cluster = TestCluster::two_regions().tables(FAST).start().await;
-    let (eu, us) = (cluster.node("eu-2"), cluster.node("us-1"));
+    let eu = cluster.node("eu-2");
+    let us = cluster.node("us-1");
     us.write(&format!("PUT {}", path("live")), "v").await;
     for (number, node) in [eu, us].into_iter().cycle().take(8).enumerate() {
-        let (deleted, expiring) = (path(&format!("d{number}")), path(&format!("e{number}")));
+        let deleted = path(&format!("d{number}"));
+        let expiring = path(&format!("e{number}"));
         node.write(&format!("PUT {deleted}"), "v").await;
         node.write(&format!("DELETE {deleted}"), "").await;
         node.write(&format!("PUT {expiring}?ttl_seconds=1"), "v").await;
@@ -301,9 +305,11 @@ async fn recreating_a_namespace_leaves_no_system_records_behind() {
     }
     for node in cluster.nodes() {
         wait_until("only the drop remains", async || {
-            let keys = keys_in(node, Family::Rows, &[], &[u8::MAX]).into_iter();
-            let keys = keys.map(|key| RowKey::decode(&key).unwrap().row.record.key.to_string());
-            let keys: Vec<String> = keys.filter(|key| key.contains("shop")).collect();
+            let keys: Vec<String> = keys_in(node, Family::Rows, &[], &[u8::MAX])
+                .into_iter()
+                .map(|key| RowKey::decode(&key).unwrap().row.record.key.to_string())
+                .filter(|key| key.contains("shop"))
+                .collect();
             check(keys == ["shop:dropped"], format!("{keys:?}"))
         })
         .await;
@@ -319,7 +325,8 @@ async fn write_sizes(node: &ClusterNode) -> (u64, usize) {
         node.get("local_quorum", &path("k")).await.expect(200);
         node.partition_view(partition).log_bytes
     };
-    let (before, after) = (log_bytes().await, log_bytes().await);
+    let before = log_bytes().await;
+    let after = log_bytes().await;
     let state = node
         .disk
         .store
@@ -353,7 +360,8 @@ async fn restarts_leave_writes_small(nodes: &[&str], restarts: usize, needs_resy
             .await
             .expect(200);
     }
-    let (eu, sizes) = (&cluster[0], write_sizes(&cluster[0]).await);
+    let eu = &cluster[0];
+    let sizes = write_sizes(&cluster[0]).await;
     assert!(eu.partition_view(PartitionId(0)).vector.len() > restarts);
     // The size of the log is a variable-length integer in the state.
     assert!(sizes.0 == commit_bytes && sizes.1 <= state_bytes + 2, "{sizes:?}");

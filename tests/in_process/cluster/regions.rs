@@ -107,7 +107,8 @@ async fn fourth_region_joins_while_locks_have_one_winner() {
             );
         }
 
-        let (rounds, is_done) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let rounds = AtomicUsize::new(0);
+        let is_done = AtomicBool::new(false);
         let operator = async {
             until(async || rounds.load(Ordering::SeqCst) >= 3).await;
             cluster
@@ -172,7 +173,8 @@ async fn learner_counts_in_no_quorum_and_cannot_be_a_home() {
     ];
     cluster.node("us-1").write(&format!("PUT {KEY}"), "v").await;
     cluster.converge().await;
-    let (us, ap) = (cluster.node("us-1"), cluster.node("ap-1"));
+    let us = cluster.node("us-1");
+    let ap = cluster.node("ap-1");
     us.request(&format!("PUT {KEY}"), &headers, "w").await.expect(504);
     us.request(&format!("GET {KEY}"), &headers, "").await.expect(504);
     ap.get("eventual", KEY).await.expect(503);

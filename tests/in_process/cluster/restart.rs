@@ -106,8 +106,8 @@ async fn put_with_retry(node: &ClusterNode, key: &str) {
 async fn failed_partition_restarts_from_store_without_affecting_others() {
     let node = TestCluster::single_node().start_isolated().await;
     let handle = partition(&node, "a");
-    let other = (0..).map(|n| format!("b{n}"));
-    let other = other
+    let other = (0..)
+        .map(|n| format!("b{n}"))
         .into_iter()
         .find(|key| partition(&node, key).partition() != handle.partition())
         .unwrap();
@@ -128,8 +128,12 @@ async fn failed_partition_restarts_from_store_without_affecting_others() {
         let seq = node.partition_view(handle.partition()).vector.get(&local);
         assert_eq!(seq, failures as u64 + 1);
     }
-    let failing = handles.workers.failing().into_iter();
-    let failing: Vec<_> = failing.map(|status| (status.path, status.state)).collect();
+    let failing: Vec<_> = handles
+        .workers
+        .failing()
+        .into_iter()
+        .map(|status| (status.path, status.state))
+        .collect();
     let path = format!("partitions/partition/{}", handle.partition());
     assert_eq!(failing, [(path, ActivityState::Running)]);
     assert!(!handle.is_suspended());
@@ -158,7 +162,8 @@ async fn failed_partition_restarts_from_store_without_affecting_others() {
 async fn panic_in_client_task_fails_only_partition() {
     let node = TestCluster::single_node().start_isolated().await;
     let handles = Arc::clone(node.handles());
-    let (broken, is_armed) = (partition(&node, "a").partition(), AtomicBool::new(true));
+    let broken = partition(&node, "a").partition();
+    let is_armed = AtomicBool::new(true);
     handles.partitions.subscribe(Box::new(move |partition| {
         let fails = partition == broken && is_armed.swap(false, Ordering::Relaxed);
         assert!(!fails, "injected partition panic");

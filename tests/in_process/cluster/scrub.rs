@@ -59,7 +59,8 @@ async fn restarted_scrubber_continues_its_round() {
 
 /// Deletes all object rows and adjusts the digest, so that only a comparison detects the loss.
 fn lose_objects(store: &dyn Store) {
-    let (hasher, mut rows) = (RowHasher::default(), Vec::new());
+    let hasher = RowHasher::default();
+    let mut rows = Vec::new();
     let mut collect = |key: &[u8], row: &[u8]| {
         rows.push((key.to_vec(), hasher.row(key, row)));
         ControlFlow::Continue(())

@@ -13,7 +13,8 @@ const COUNTER: &str = "/v1/data/shop/counters/sold";
 
 /// Increments the counter, retrying until the write succeeds. Returns the executing region.
 async fn increment(node: &ClusterNode, key: &str) -> String {
-    let (target, headers) = (format!("POST {COUNTER}"), [("idempotency-key", key)]);
+    let target = format!("POST {COUNTER}");
+    let headers = [("idempotency-key", key)];
     let response = node.api(&target, &headers, r#"{"add":1}"#).await.expect(200);
     let (_, region) = response.header("atoll-version").split_once('-').unwrap();
     region.to_owned()
@@ -37,7 +38,8 @@ async fn assert_count(node: &ClusterNode, expected: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn secondary_forwards_records_and_objects_and_gives_up_its_homes() {
     let cluster = TestCluster::two_regions().start().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     eu[0].write("PUT /v1/data/locks", r#"{"home_region":"eu"}"#).await;
     assert_eq!(increment(&eu[0], "before").await, "eu");
     us.write(&format!("{EU}/demote"), "").await;
@@ -188,7 +190,8 @@ async fn increment_retried_after_a_resync_is_applied_once() {
 async fn majority_repairs_the_split_after_a_forced_promotion() {
     let builder = TestCluster::builder().region("a", 1).region("b", 1);
     let cluster = builder.region("c", 1).start().await;
-    let (a, c) = (&cluster[0], &cluster[2]);
+    let a = &cluster[0];
+    let c = &cluster[2];
     let is_agreed = async || a.handles().peers.list() == c.handles().peers.list();
     a.write("POST /v1/cluster/regions/c/demote", "").await;
     until(is_agreed).await;

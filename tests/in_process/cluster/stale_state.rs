@@ -52,7 +52,8 @@ async fn converge(one: &ClusterNode, other: &ClusterNode) {
 
 /// Sends a PUT whose body arrives only after `meanwhile` has finished.
 async fn slow_put(site: &ClusterNode, path: &str, meanwhile: impl Future<Output = ()>) -> TestResponse {
-    let ((reading, is_reading), (done, is_done)) = (oneshot::channel(), oneshot::channel());
+    let (reading, is_reading) = oneshot::channel();
+    let (done, is_done) = oneshot::channel();
     let body = Body::from_stream(stream::once(async move {
         reading.send(()).unwrap();
         is_done.await.unwrap();
@@ -85,7 +86,8 @@ async fn put_delayed(site: &ClusterNode, path: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditional_writes_observe_writes_acknowledged_by_forwarding_region() {
     let cluster = lagging_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     put(&eu[0], "/homed-in-eu", "").await;
     until(async || us.handles().namespaces.buckets().len() == 2).await;
     let from_eu = (0..eu.len()).map(|node| (&eu[node], &eu[(node + 1) % eu.len()], "photos"));
@@ -112,7 +114,8 @@ async fn strong_and_weaker_record_operations_in_one_region_see_each_other() {
     let cluster = lagging_regions().start_with_bucket().await;
     let eu = cluster.nodes_of("eu");
     let rounds = (0..eu.len()).map(async |node| {
-        let (writer, site) = (&eu[node], &eu[(node + 1) % eu.len()]);
+        let writer = &eu[node];
+        let site = &eu[(node + 1) % eu.len()];
         let path = format!("/v1/data/photos/registers/k{node}");
         let [put_target, get_target] = ["PUT", "GET"].map(|method| format!("{method} {path}"));
         for value in ["first", "second"] {
@@ -142,7 +145,8 @@ async fn strong_and_weaker_record_operations_in_one_region_see_each_other() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditions_that_need_a_read_are_not_evaluated_in_a_partitioned_region() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     let old = put(us, "/photos/copied", "old").await;
     converge(&eu[0], us).await;
     us.set_partitioned("eu", true).await;
@@ -193,7 +197,8 @@ async fn a_copy_onto_itself_never_undoes_a_concurrent_delete() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_conditional_write_to_a_global_quorum_bucket_needs_a_majority() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     let level = r#"{"default_consistency": "global_quorum"}"#;
     us.api("PUT /v1/data/photos", &[], level).await.expect(200);
     eu[0].s3("PUT /photos/a", IF_ABSENT, "a").await.expect(200);
@@ -205,7 +210,8 @@ async fn a_conditional_write_to_a_global_quorum_bucket_needs_a_majority() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn protective_settings_are_not_acknowledged_while_a_region_is_partitioned() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     us.set_partitioned("eu", true).await;
     let block = "<PublicAccessBlockConfiguration><BlockPublicAcls>true</BlockPublicAcls>\
                  </PublicAccessBlockConfiguration>";
@@ -241,7 +247,8 @@ async fn protective_settings_are_not_acknowledged_while_a_region_is_partitioned(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_versioning_is_in_force_on_every_node() {
     let cluster = lagging_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     for (node, site) in eu.iter().enumerate() {
         put(site, &format!("/photos/k{node}"), "original").await;
     }
@@ -260,10 +267,12 @@ async fn acknowledged_versioning_is_in_force_on_every_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_bucket_is_usable_in_every_reachable_region() {
     let cluster = lagging_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     let reaches_us = |site: &ClusterNode| {
         let handles = site.handles();
-        let (peer, now) = (&handles.peers[0], handles.clock.tick());
+        let peer = &handles.peers[0];
+        let now = handles.clock.tick();
         peer.is_reachable(now, handles.peers.timeout_ms()) && !site.connections_to("us").is_empty()
     };
     converge(&eu[0], us).await;
@@ -272,7 +281,8 @@ async fn a_new_bucket_is_usable_in_every_reachable_region() {
         // A creation that exhausts its 3 s wait for other regions guarantees nothing about them.
         let bucket = loop {
             until(async || reaches_us(site)).await;
-            let (bucket, started) = (buckets.next().unwrap(), Instant::now());
+            let bucket = buckets.next().unwrap();
+            let started = Instant::now();
             put(site, &bucket, "").await;
             if started.elapsed() < Duration::from_secs(3) {
                 break bucket;
@@ -371,7 +381,8 @@ async fn a_part_in_flight_is_rejected_once_its_upload_is_aborted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upload_is_either_completed_or_aborted() {
     let cluster = lagging_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     let upload = create_upload(&eu[0], "k").await;
     let part = put(&eu[0], &format!("{upload}&partNumber=1"), "part").await;
     let parts = format!(
@@ -395,7 +406,8 @@ async fn an_upload_is_either_completed_or_aborted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lifecycle_rules_wait_for_changes_that_a_partitioned_region_may_have() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     let rules = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Tag><Key>tmp</Key>\
         <Value>1</Value></Tag></Filter><Expiration><Days>1</Days></Expiration></Rule>\
         <Rule><Status>Enabled</Status><Filter/><NoncurrentVersionExpiration>\
@@ -436,7 +448,8 @@ async fn lifecycle_rules_wait_for_changes_that_a_partitioned_region_may_have() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delete_wins_over_an_older_concurrent_put() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     for key in ["known", "batch", "by-id", "rewritten"] {
         put(us, &format!("/photos/{key}"), "original").await;
     }
@@ -466,10 +479,11 @@ async fn a_delete_wins_over_an_older_concurrent_put() {
             .await
             .unwrap()
             .conflicts;
-        let lost = log
+        let mut lost: Vec<&str> = log
             .iter()
-            .filter(|entry| entry.reason == LossReason::ConcurrentDelete);
-        let mut lost: Vec<&str> = lost.map(|entry| entry.record.key.as_str()).collect();
+            .filter(|entry| entry.reason == LossReason::ConcurrentDelete)
+            .map(|entry| entry.record.key.as_str())
+            .collect();
         lost.sort_unstable();
         assert_eq!(lost, ["batch", "by-id", "known", "unseen"]);
     }
@@ -488,7 +502,8 @@ async fn a_delete_wins_over_an_older_concurrent_put() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_fails_before_the_status_line_when_a_later_chunk_is_unavailable() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     let chunk = limits::CHUNK_BYTES_MAX;
     let bytes = content("a", 3 * chunk);
     us.disk.chunks.set_full(true);

@@ -205,7 +205,8 @@ async fn attacker_cannot_send_foreign_or_future_changes() {
     let session = fixture.dial().await;
     let receipt = session.ship(commit(dot("eu", 1))).await;
     assert!(matches!(receipt, Message::Acknowledge(_)), "{receipt:?}");
-    let (mut later, mut seen_later) = (commit(dot("eu", 1)), commit(dot("eu", 2)));
+    let mut later = commit(dot("eu", 1));
+    let mut seen_later = commit(dot("eu", 2));
     later.origin.incarnation = Incarnation(u32::MAX);
     seen_later.deps = vector(&[Dot {
         replica: later.origin,
@@ -262,7 +263,8 @@ async fn forged_watermark_neither_stops_writes_nor_skips_changes() {
     let fixture = Fixture::start().await;
     fixture.add("before").await;
     let mut session = fixture.dial().await;
-    let (handles, local) = (fixture.node().handles(), fixture.node().replica_id());
+    let handles = fixture.node().handles();
+    let local = fixture.node().replica_id();
     let claim = vector(&[Dot {
         replica: local,
         seq: 1_000_000,

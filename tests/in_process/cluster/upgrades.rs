@@ -202,7 +202,8 @@ async fn evicted_region_is_fenced_although_it_missed_the_upgrade() {
     let mut mixed = MixedCluster::start(&["eu-1"]).await;
     mixed.cluster.converge().await;
     mixed.cluster.stop_node("eu-1").await;
-    let (node, eu) = (mixed.cluster.node("us-1"), "eu".parse().unwrap());
+    let node = mixed.cluster.node("us-1");
+    let eu = "eu".parse().unwrap();
     until(async || {
         node.request("POST /v1/cluster/regions/eu/evict?force=true", &[], "")
             .await;

@@ -208,7 +208,8 @@ async fn crash_and_recover(registry: &Registry, name: &str) {
 /// Uploads an object in each region, and waits until every node has pulled its chunks.
 async fn assert_objects_replicate(cluster: &TestCluster) {
     for name in ["eu-1", "us-1"] {
-        let (writer, bytes) = (cluster.node(name), content(name, 100_000));
+        let writer = cluster.node(name);
+        let bytes = content(name, 100_000);
         writer
             .s3(&format!("PUT /photos/{name}"), &[], &bytes)
             .await
@@ -293,7 +294,8 @@ pub(crate) async fn start_full_node(certificates: &CertificateDir) -> (Node, Clu
     certificates.write_node(node, &pair, Overwrite::Keep).unwrap();
     let dir = certificates.ca_certificate().parent().unwrap().to_owned();
     AuthKey::create(&dir.join(atoll_auth::FILE_NAME)).unwrap();
-    let (target, root_key) = (dir.join("backup"), dir.join("root.key"));
+    let target = dir.join("backup");
+    let root_key = dir.join("root.key");
     atoll_node::add_root_key(&root_key).await.unwrap();
     let options = NodeOptions {
         region,
@@ -382,7 +384,8 @@ async fn repeated_failures_affect_health_until_the_worker_recovers() {
         let reason = format!("worker {name} is failing: see `atoll worker list`");
         let health = probe().await.expect(probe_status).json();
         assert_eq!(health, json!({"state": state, "reasons": [reason]}));
-        let (put, headers) = ("PUT /v1/data/shop/registers/k", [("atoll-priority", "low")]);
+        let put = "PUT /v1/data/shop/registers/k";
+        let headers = [("atoll-priority", "low")];
         node.request(put, &headers, "v").await.expect(low_priority_status);
         let mut page = MetricsPage::new("us", "us-1");
         render_workers(&mut page, workers(&node));
@@ -404,7 +407,8 @@ async fn repeated_failures_affect_health_until_the_worker_recovers() {
 fn documentation_lists_every_activity() {
     // Cargo runs tests from the package root.
     let architecture = std::fs::read_to_string("docs/internals/architecture.md").unwrap();
-    let (mut subtree, mut leaves) = ("", BTreeSet::new());
+    let mut subtree = "";
+    let mut leaves = BTreeSet::new();
     for (indent, entry) in architecture.lines().filter_map(|line| line.split_once("── ")) {
         let name = entry.split([' ', '/']).next().unwrap();
         if indent.chars().count() == 1 {

@@ -124,9 +124,10 @@ impl TestServer {
             origin,
             first_seq: seq,
             hlc: handles.hybrid_clock.reserve(handles.clock.now(), 1),
-            deps: match has_seen_all {
-                true => applied.without(&origin),
-                false => VersionVector::new(),
+            deps: if has_seen_all {
+                applied.without(&origin)
+            } else {
+                VersionVector::new()
             },
             changes: vec![Change { record, delta }],
             notifications: Vec::new(),

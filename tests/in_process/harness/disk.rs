@@ -30,7 +30,8 @@ pub(crate) struct Disk {
 impl Disk {
     /// Returns a disk with a point-in-time copy of the store. Both disks share the object data.
     pub(crate) fn snapshot(&self) -> Self {
-        let (view, mut image) = (self.store.view().unwrap(), WriteSet::new());
+        let view = self.store.view().unwrap();
+        let mut image = WriteSet::new();
         for family in Family::ALL {
             // 64 bytes of 0xff sort after every key.
             for (key, value) in view.page(family, &[], &[0xff; 64], usize::MAX).unwrap().entries {

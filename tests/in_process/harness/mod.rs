@@ -142,7 +142,8 @@ impl ClusterBuilder {
 
     /// Returns the parsed `regions.toml`.
     pub(crate) fn config(&self) -> ClusterConfig {
-        let (partitions, tables) = (self.partitions, self.tables.join("\n"));
+        let partitions = self.partitions;
+        let tables = self.tables.join("\n");
         let text = format!("cluster = '{CLUSTER_NAME}'\npartitions = {partitions}\n{tables}\n");
         ClusterConfig::parse("regions.toml", &text).unwrap()
     }
@@ -186,7 +187,8 @@ impl ClusterBuilder {
     /// Starts only the first node, without sockets or threads, so that the test can pause time. The
     /// first region must have exactly one node.
     pub(crate) async fn start_isolated(self) -> ClusterNode {
-        let (config, disk) = (self.config(), Disk::default());
+        let config = self.config();
+        let disk = Disk::default();
         let id = config.regions()[0].nodes()[0].id;
         let ports = (self.override_ports)(id.as_str(), disk.ports(None));
         ClusterNode::start(&config, id, disk, ports).await
@@ -315,7 +317,8 @@ impl TestCluster {
     pub(crate) async fn start_nodes(&mut self, names: &[&str]) {
         let mut starting = Vec::new();
         for name in names {
-            let (id, ports) = (node_id(name), self.open_ports(name));
+            let id = node_id(name);
+            let ports = self.open_ports(name);
             if self.stopped_before.contains(&id) {
                 // `kit::start` would mark a wiped disk without an identity as resynced.
                 self.identify(name, ports.clock.now());
@@ -344,7 +347,8 @@ impl TestCluster {
     /// Starts a configured node and adds it to the region of the first running node. `meanwhile`
     /// runs concurrently, on the cluster without the new node.
     pub(crate) async fn add_node(&mut self, name: &str, meanwhile: impl AsyncFnOnce(&Self)) {
-        let (disk, ports) = (self.disk(name).clone(), self.open_ports(name));
+        let disk = self.disk(name).clone();
+        let ports = self.open_ports(name);
         let target = format!("POST /v1/cluster/nodes/{name}/add");
         let (node, (), ()) = tokio::join!(
             within(Box::pin(ClusterNode::start(

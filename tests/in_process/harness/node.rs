@@ -144,9 +144,10 @@ impl ClusterNode {
         let description = format!("{} returns the expected response", self.id);
         wait_until(&description, async || {
             let response = Box::pin(attempt()).await;
-            match is_final(&response) {
-                true => Ok(response),
-                false => Err(format!("{response:?}")),
+            if is_final(&response) {
+                Ok(response)
+            } else {
+                Err(format!("{response:?}"))
             }
         })
         .await

@@ -73,9 +73,11 @@ impl ClusterNode {
     pub(crate) async fn store_object(&self, name: &str, bytes: &Bytes) -> Stored {
         let pieces = bytes.chunks(300_000);
         let body = stream::iter(pieces.map(|piece| Ok::<_, Infallible>(bytes.slice_ref(piece))));
-        let (admission, mut seen) = (self.coordinator().admitter.admit(0, None).unwrap(), Vec::new());
+        let admission = self.coordinator().admitter.admit(0, None).unwrap();
+        let mut seen = Vec::new();
         let observe = |part: &[u8]| seen.extend_from_slice(part);
-        let (bucket, key) = (photos(), key(name));
+        let bucket = photos();
+        let key = key(name);
         let to = destination(&bucket, &key);
         let storing = self.objects.store(&to, None, body, observe, &admission);
         let stored = Box::pin(storing).await.unwrap();
@@ -140,10 +142,12 @@ impl ClusterNode {
         range: Range<usize>,
     ) -> Result<Vec<u8>, RequestError> {
         let range = range.start as u64..range.end as u64;
-        let (bucket, key) = (photos(), key(name));
+        let bucket = photos();
+        let key = key(name);
         let admission = self.coordinator().admitter.admit(0, None)?;
         let opening = self.objects.open(&bucket, &key, version, None, range, &admission);
-        let (mut reader, mut read) = (Box::pin(opening).await?, Vec::new());
+        let mut reader = Box::pin(opening).await?;
+        let mut read = Vec::new();
         while let Some(bytes) = reader.next().await {
             read.extend_from_slice(&bytes?);
         }

@@ -99,10 +99,8 @@ impl ClusterNode {
 impl TestCluster {
     /// Creates a placement and calls [`Self::wait_for_placement`].
     pub(crate) async fn create_placement(&self, name: &str, regions: &[&str]) {
-        let (target, body) = (
-            format!("PUT /v1/cluster/placements/{name}"),
-            json!({"regions": regions}),
-        );
+        let target = format!("PUT /v1/cluster/placements/{name}");
+        let body = json!({"regions": regions});
         self[0].api(&target, &[], &body.to_string()).await.expect(200);
         self.wait_for_placement(name, regions).await;
     }
@@ -118,9 +116,10 @@ impl TestCluster {
                         .iter()
                         .all(|id| placement.unwrap().is_serving(&id.parse().unwrap()));
                 let engine = node.engine(name);
-                let is_applied = match regions.contains(&handles.identity.region.as_str()) {
-                    true => engine.as_ref().is_some_and(|engine| engine.is_ready()),
-                    false => node.disk.placement(name).is_none(),
+                let is_applied = if regions.contains(&handles.identity.region.as_str()) {
+                    engine.as_ref().is_some_and(|engine| engine.is_ready())
+                } else {
+                    node.disk.placement(name).is_none()
                 };
                 let list = engine.map(|engine| engine.handles.peers.list().to_string());
                 check(

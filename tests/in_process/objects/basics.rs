@@ -62,7 +62,8 @@ async fn object_data_round_trips() {
         let version = version_of(&stored);
         assert_eq!(version.validation_error(), None);
         // The last range crosses a chunk boundary if the object is large enough.
-        let (from, to) = (len.min(CHUNK_BYTES_MAX - 1), len.min(CHUNK_BYTES_MAX + 1));
+        let from = len.min(CHUNK_BYTES_MAX - 1);
+        let to = len.min(CHUNK_BYTES_MAX + 1);
         for range in [0..len, len / 2..len, from..to] {
             let read = site.read_object("a", &version, range.clone()).await.unwrap();
             assert!(read == bytes[range.clone()], "{range:?} of {len}");
@@ -75,7 +76,9 @@ async fn slow_downloads_do_not_block_new_reads() {
     let site = start_node().await;
     let bytes = content("a", CHUNK_BYTES_MAX * 2);
     let version = version_of(&site.store_object("a", &bytes).await);
-    let (bucket, key, mut slow) = (photos(), key("a"), Vec::new());
+    let bucket = photos();
+    let key = key("a");
+    let mut slow = Vec::new();
     let admission = site.coordinator().admitter.admit(0, None).unwrap();
     // Each download holds at least the chunk that its client is receiving.
     for _ in 0..READ_CHUNKS_MAX / 2 + READ_CHUNKS_MAX / 4 + 9 {
@@ -113,7 +116,8 @@ async fn interrupted_body_stores_no_object() {
     let site = start_node().await;
     let admission = site.coordinator().admitter.admit(0, None).unwrap();
     let body = stream::iter([Ok(content("a", CHUNK_BYTES_MAX)), Err("client disconnected")]);
-    let (bucket, key) = (photos(), key("a"));
+    let bucket = photos();
+    let key = key("a");
     let to = destination(&bucket, &key);
     let storing = site.objects.store(&to, None, body, |_| {}, &admission);
     let failure = Box::pin(storing).await.err();
@@ -123,7 +127,8 @@ async fn interrupted_body_stores_no_object() {
 #[tokio::test(start_paused = true)]
 async fn parts_become_one_object() {
     let site = start_node().await;
-    let (mut parts, mut whole) = (Vec::new(), Vec::new());
+    let mut parts = Vec::new();
+    let mut whole = Vec::new();
     for (name, len) in [
         ("a", CHUNK_BYTES_MAX * 2 + 5),
         ("b", 7),
@@ -200,7 +205,8 @@ async fn lost_chunk_is_missing_until_uploaded_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn chunks_replicate_in_background_and_are_fetched_on_read() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     let bytes = content("a", 3 * CHUNK_BYTES_MAX);
     // With full disks, the `eu` nodes can only read the chunks remotely.
     eu.iter().for_each(|site| site.disk.chunks.set_full(true));
@@ -263,7 +269,8 @@ async fn quorum_chunks_are_stored_only_once_a_row_references_them() {
         .region("eu", 1)
         .start_with_bucket()
         .await;
-    let (eu, us) = (cluster.node("eu-1"), cluster.node("us-1"));
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
     let peers = &eu.handles().peers;
     until(async || peers.links().all(|link| peers.is_responsive(link))).await;
     let stored = us.store_object("a", &content("a", 100_000)).await;
@@ -288,7 +295,8 @@ async fn pull_worker_fails_while_fetched_chunks_cannot_be_stored() {
         .region("eu", 1)
         .start_with_bucket()
         .await;
-    let (eu, us) = (cluster.node("eu-1"), cluster.node("us-1"));
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
     eu.disk.chunks.set_put_error(Some(StoreError::Engine {
         path: "data".into(),
         detail: "Input/output error".to_owned(),
@@ -310,7 +318,8 @@ async fn pull_worker_fails_while_fetched_chunks_cannot_be_stored() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_object_meets_consistency_level() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     let stored = eu[1].store_object("a", &content("a", CHUNK_BYTES_MAX * 17)).await;
     let version = version_of(&stored);
     let has_chunks = join_all(eu.iter().map(|site| site.has_chunks(&version))).await;
@@ -350,7 +359,8 @@ async fn acknowledged_object_meets_consistency_level() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn chunk_needed_by_another_node_is_not_collected() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (old, new) = (&cluster[0], &cluster[1]);
+    let old = &cluster[0];
+    let new = &cluster[1];
     new.disk.chunks.set_full(true);
     let chunks = old.chunks();
     let (id, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
@@ -358,10 +368,12 @@ async fn chunk_needed_by_another_node_is_not_collected() {
     let record = RecordId::new(photos(), RecordType::Object, key("a"));
     let row = RowKey::encode(PartitionId(1), &record.sub_row(null_version()));
     let set_needed = |is_needed: bool| {
-        let (mut set, reference) = (WriteSet::new(), ReferenceKey::for_row(&id, &row));
-        match is_needed {
-            true => set.put(Family::References, &reference, &[]),
-            false => set.delete(Family::References, &reference),
+        let mut set = WriteSet::new();
+        let reference = ReferenceKey::for_row(&id, &row);
+        if is_needed {
+            set.put(Family::References, &reference, &[])
+        } else {
+            set.delete(Family::References, &reference)
         }
         let written = new.disk.store.write(&[set], Durability::Deferred);
         written.unwrap();

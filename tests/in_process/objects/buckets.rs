@@ -54,7 +54,8 @@ async fn write(executor: &Executor, operation: Operation) {
 #[tokio::test(start_paused = true)]
 async fn bucket_is_created_once_and_deleted_only_when_empty() {
     let node = TestCluster::single_node().start_isolated().await;
-    let (executor, namespaces) = (node.executor(), &node.handles().namespaces);
+    let executor = node.executor();
+    let namespaces = &node.handles().namespaces;
     let create = || BucketChange::Create(Bucket::default());
     let without_home = configure(executor, None, create()).await;
     assert!(
@@ -116,7 +117,8 @@ async fn only_one_of_several_concurrent_tenants_gets_a_global_name() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn delete_bucket_fails_if_another_region_has_objects() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     let call = async |site: &ClusterNode, target: &str| site.s3(target, &[], "").await;
     call(&eu[0], "PUT /photos/k").await.expect(200);
     assert_s3_error(&call(us, "DELETE /photos").await, 409, "BucketNotEmpty");
@@ -216,7 +218,8 @@ fn bucket_owned_by(owner: &str) -> Bucket {
 #[tokio::test(start_paused = true)]
 async fn delete_rollback_preserves_recreated_bucket() {
     let node = TestCluster::single_node().start_isolated().await;
-    let (executor, photos) = (node.executor(), Namespace::bucket(None, "photos").unwrap());
+    let executor = node.executor();
+    let photos = Namespace::bucket(None, "photos").unwrap();
     let create = NamespaceChange {
         home_region: Some(Some(node.handles().identity.region)),
         bucket: Some(Box::new(BucketChange::Create(bucket_owned_by("new")))),
@@ -238,7 +241,8 @@ async fn delete_rollback_preserves_recreated_bucket() {
             .unwrap();
     }
     let admission = node.coordinator().admitter.admit(0, None).unwrap();
-    let (buckets, deleted) = (&executor.settings.buckets, Arc::new(bucket_owned_by("old")));
+    let buckets = &executor.settings.buckets;
+    let deleted = Arc::new(bucket_owned_by("old"));
     let check = buckets.check_deleted(&photos, deleted, executor.subrequests(&admission));
     Box::pin(check).await.unwrap();
     assert_eq!(node.handles().namespaces.buckets()[0].1.owner, "new");

@@ -39,7 +39,9 @@ async fn write_objects(node: &ClusterNode) {
 
 /// Scans all pages. Returns the number of checked versions and the affected versions.
 async fn scan(node: &ClusterNode, limit: usize) -> (u64, Value) {
-    let (mut checked, mut found, mut after) = (0, Vec::new(), String::new());
+    let mut checked = 0;
+    let mut found = Vec::new();
+    let mut after = String::new();
     loop {
         let target = format!("GET /v1/cluster/missing-objects?limit={limit}&after={after}");
         let page = node.api(&target, &[], "").await.expect(200).json();

@@ -53,7 +53,8 @@ async fn remote_read_prefetches_a_window_and_fetches_each_chunk_once() {
     let bytes = content("a", 4 * CHUNK_BYTES_MAX);
     let version = write_behind_backlog(&cluster, "us-1", &bytes).await;
     let admission = eu.coordinator().admitter.admit(0, None).unwrap();
-    let (bucket, key) = (photos(), key("a"));
+    let bucket = photos();
+    let key = key("a");
     let opening = eu
         .objects
         .open(&bucket, &key, &version, None, 0..version.size, &admission);

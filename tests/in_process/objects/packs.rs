@@ -68,10 +68,12 @@ async fn stripe_survives_lost_shards_and_is_recovered_from_another_region() {
     let cluster = packing(TestCluster::two_regions(), &Arc::default())
         .start_with_bucket()
         .await;
-    let (eu, bytes) = (cluster.nodes_of("eu"), content("a", CHUNK_BYTES_MAX + 100_000));
+    let eu = cluster.nodes_of("eu");
+    let bytes = content("a", CHUNK_BYTES_MAX + 100_000);
     put(&eu[0], "a", "STANDARD", &bytes).await;
     cluster.converge().await;
-    let (us, version) = (cluster.node("us-1"), eu[0].find_object("a").await.unwrap());
+    let us = cluster.node("us-1");
+    let version = eu[0].find_object("a").await.unwrap();
     until(async || us.has_chunks(&version).await).await;
     for lost in [0..1, 1..2, 0..2] {
         settle(eu, &[Tier::Hot]).await;
@@ -89,7 +91,8 @@ async fn stripe_survives_lost_shards_and_is_recovered_from_another_region() {
 async fn read_does_not_depend_on_a_holder_with_a_stalled_disk() {
     let builder = TestCluster::builder().region("us", 3).partitions(1);
     let cluster = packing(builder, &Arc::default()).start_with_bucket().await;
-    let (nodes, bytes) = (cluster.nodes(), content("a", 3 * CHUNK_BYTES_MAX));
+    let nodes = cluster.nodes();
+    let bytes = content("a", 3 * CHUNK_BYTES_MAX);
     put(&nodes[0], "a", "STANDARD", &bytes).await;
     settle(nodes, &[Tier::Hot]).await;
     for node in nodes {
@@ -104,7 +107,8 @@ async fn corrupt_cold_pack_is_lost_until_it_is_replaced() {
     let cold = Arc::<MemoryCold>::default();
     let builder = TestCluster::builder().region("us", 1).partitions(1);
     let cluster = packing(builder, &cold).start_with_bucket().await;
-    let (nodes, bytes) = (cluster.nodes(), content("a", 100_000));
+    let nodes = cluster.nodes();
+    let bytes = content("a", 100_000);
     put(&nodes[0], "a", "GLACIER_IR", &bytes).await;
     settle(nodes, &[Tier::Cold]).await;
     let intact = cold.objects().clone();
@@ -126,7 +130,8 @@ async fn shared_chunk_stays_in_the_hottest_required_tier() {
     let cluster = packing(TestCluster::builder().region("us", 3).partitions(4), &cold)
         .start_with_bucket()
         .await;
-    let (nodes, bytes) = (cluster.nodes(), content("a", 100_000));
+    let nodes = cluster.nodes();
+    let bytes = content("a", 100_000);
     put(&nodes[0], "archive", "GLACIER_IR", &bytes).await;
     settle(nodes, &[Tier::Cold]).await;
     cold.set_unreachable(true);
@@ -153,7 +158,8 @@ async fn intelligent_tiering_follows_access() {
         .start_isolated()
         .await;
     node.s3("PUT /photos", &[], "").await.expect(200);
-    let (nodes, bytes) = (std::slice::from_ref(&node), content("a", 100_000));
+    let nodes = std::slice::from_ref(&node);
+    let bytes = content("a", 100_000);
     put(&node, "a", "INTELLIGENT_TIERING", &bytes).await;
     for (idle_seconds, tier) in [(31, Tier::Warm), (60, Tier::Cold)] {
         tokio::time::sleep(std::time::Duration::from_secs(idle_seconds)).await;
@@ -169,7 +175,8 @@ async fn erasure_rewrites_the_packs_that_contain_erased_data() {
     let cluster = packing(TestCluster::builder().region("us", 3).partitions(1), &cold)
         .start_with_bucket()
         .await;
-    let (nodes, classes) = (cluster.nodes(), ["STANDARD", "GLACIER_IR"]);
+    let nodes = cluster.nodes();
+    let classes = ["STANDARD", "GLACIER_IR"];
     for class in classes {
         put(
             &nodes[0],

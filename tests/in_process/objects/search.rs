@@ -33,7 +33,8 @@ async fn put(node: &ClusterNode, key: usize, seed: usize) -> String {
 /// Returns the matching keys, or `None` if a page did not come from the index.
 async fn search(node: &ClusterNode, query: &str) -> Option<Vec<String>> {
     let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
-    let (mut keys, mut after) = (Vec::new(), Some(String::new()));
+    let mut keys = Vec::new();
+    let mut after = Some(String::new());
     while let Some(cursor) = after {
         let target = format!("GET /v1/data/photos/search?q={query}&limit=4&after={cursor}");
         let page = node.api(&target, &[], "").await.json();
@@ -83,7 +84,8 @@ async fn assert_matches_listing(cluster: &TestCluster) {
         }
         // The check is not atomic, and replicas may still be moving.
         wait_until("the index matches the rows", async || {
-            let (mut findings, count) = (Vec::new(), cluster.config.partitions);
+            let mut findings = Vec::new();
+            let count = cluster.config.partitions;
             verify_search_indexes(&*node.disk.store, count, |finding| findings.push(finding)).unwrap();
             check(findings.is_empty(), findings.join("\n"))
         })
@@ -99,7 +101,8 @@ async fn wait_for_removal(cluster: &TestCluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn search_equals_a_filtered_listing_in_every_region() {
     let mut cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.node("eu-1"), cluster.node("us-1"));
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
     for key in 0..12 {
         put(eu, key, key).await;
     }

@@ -31,10 +31,12 @@ async fn put_part(site: &ClusterNode, upload: &str, number: u32, bytes: &Bytes) 
 
 /// Builds a `CompleteMultipartUpload` body from the parts' entity tags.
 fn completion_body(etags: &[&str]) -> Bytes {
-    let parts = (1..).zip(etags).map(|(number, etag): (u32, _)| {
-        format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>")
-    });
-    let parts: String = parts.collect();
+    let parts: String = (1..)
+        .zip(etags)
+        .map(|(number, etag): (u32, _)| {
+            format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>")
+        })
+        .collect();
     format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>").into()
 }
 
@@ -46,7 +48,8 @@ async fn complete(site: &ClusterNode, upload: &str, headers: Headers<'_>, etags:
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upload_continues_and_completes_in_any_region() {
     let mut cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     let upload = create_upload(us, "k").await;
     let large = content("a", usize::try_from(limits::UPLOAD_PART_BYTES_MIN).unwrap());
     let first = put_part(&eu[1], &upload, 1, &large).await;
@@ -82,8 +85,10 @@ async fn upload_continues_and_completes_in_any_region() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_completions_create_one_object() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
-    let (if_absent, bytes) = ([("if-none-match", "*")], Bytes::from_static(b"mine"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
+    let if_absent = [("if-none-match", "*")];
+    let bytes = Bytes::from_static(b"mine");
     let upload = create_upload(&eu[0], "lock").await;
     let etag = put_part(&eu[1], &upload, 1, &bytes).await;
     let etags = [etag.as_str()];
@@ -103,12 +108,14 @@ async fn concurrent_completions_create_one_object() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upload_handed_to_home_region_cannot_complete_elsewhere() {
     let mut cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (if_absent, bytes) = ([("if-none-match", "*")], Bytes::from_static(b"mine"));
+    let if_absent = [("if-none-match", "*")];
+    let bytes = Bytes::from_static(b"mine");
     // Without versioning, a duplicate object would overwrite the first and go unnoticed.
     let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let target = "PUT /photos?versioning";
     cluster[3].s3(target, &[], versioning).await.expect(200);
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     for round in 0..5 {
         let upload = create_upload(&eu[0], &format!("k{round}")).await;
         let etag = put_part(&eu[0], &upload, 1, &bytes).await;
@@ -137,7 +144,8 @@ async fn upload_handed_to_home_region_cannot_complete_elsewhere() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_completion_waits_for_chunk_quorum() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     us.disk.chunks.set_full(true);
     let upload = create_upload(&eu[0], "k").await;
     let etag = put_part(&eu[0], &upload, 1, &content("a", limits::CHUNK_BYTES_MAX)).await;
@@ -170,7 +178,8 @@ async fn repeated_completion_waits_for_chunk_quorum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandoned_upload_is_expired_by_origin_region() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
-    let (eu, us) = (cluster.nodes_of("eu"), cluster.node("us-1"));
+    let eu = cluster.nodes_of("eu");
+    let us = cluster.node("us-1");
     create_upload(&eu[0], "k").await;
     let is_listed = async || {
         let listed = us.s3("GET /photos?uploads", &[], "").await;

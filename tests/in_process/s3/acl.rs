@@ -14,7 +14,8 @@ const ENABLE_ACLS: &str =
 #[tokio::test(start_paused = true)]
 async fn public_acls_grant_anonymous_access_once_enabled() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
-    let (node, key) = (&guarded.server.node, admin.split_once('.').unwrap());
+    let node = &guarded.server.node;
+    let key = admin.split_once('.').unwrap();
     let put = async |path: &str, headers: Headers<'_>, body: &str| {
         send_signed(
             node,
@@ -68,7 +69,8 @@ async fn public_acls_grant_anonymous_access_once_enabled() {
 #[tokio::test(start_paused = true)]
 async fn writer_authorized_by_acl_owns_the_object() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
-    let (node, admin) = (&guarded.server.node, admin.split_once('.').unwrap());
+    let node = &guarded.server.node;
+    let admin = admin.split_once('.').unwrap();
     let reader = guarded.key("role=reader").await;
     let reader = reader.split_once('.').unwrap();
     let request = async |key: (&str, &str), target: &str, headers: Headers<'_>, body: &str| {
@@ -81,7 +83,8 @@ async fn writer_authorized_by_acl_owns_the_object() {
         403,
         "AccessDenied",
     );
-    let (grantee, invalid_grant) = (format!("id={}", reader.0), [("x-amz-grant-write", "id=_foo")]);
+    let grantee = format!("id={}", reader.0);
+    let invalid_grant = [("x-amz-grant-write", "id=_foo")];
     let acl = [("x-amz-grant-write", grantee.as_str())];
     let wrong = request(admin, "PUT /photos?acl=", &invalid_grant, "").await;
     assert_s3_error(&wrong, 400, "InvalidArgument");
@@ -106,7 +109,8 @@ async fn writer_authorized_by_acl_owns_the_object() {
 #[tokio::test(start_paused = true)]
 async fn put_object_does_not_imply_acl_or_tagging_permission() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
-    let (node, admin) = (&guarded.server.node, admin.split_once('.').unwrap());
+    let node = &guarded.server.node;
+    let admin = admin.split_once('.').unwrap();
     let reader = guarded.key("role=reader").await;
     let reader = reader.split_once('.').unwrap();
     let request = async |key: (&str, &str), target: &str, headers: Headers<'_>, body: &str| {
@@ -120,7 +124,8 @@ async fn put_object_does_not_imply_acl_or_tagging_permission() {
     let allow_put = policy("Allow", r#""s3:PutObject""#);
     let deny_acl_and_tags = policy("Deny", r#"["s3:PutObjectAcl", "s3:PutObjectTagging"]"#);
     let unrelated = policy("Deny", r#""s3:DeleteObject""#);
-    let (grantee, source) = (format!("id={}", reader.0), ("x-amz-copy-source", "/photos/a"));
+    let grantee = format!("id={}", reader.0);
+    let source = ("x-amz-copy-source", "/photos/a");
     let acl = [("x-amz-grant-write", grantee.as_str())];
     request(admin, "PUT /photos?ownershipControls=", &[], ENABLE_ACLS)
         .await
@@ -177,7 +182,8 @@ async fn create_bucket_does_not_imply_acl_permission() {
 #[tokio::test(start_paused = true)]
 async fn form_upload_sets_the_object_acl() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
-    let (node, admin) = (&guarded.server.node, admin.split_once('.').unwrap());
+    let node = &guarded.server.node;
+    let admin = admin.split_once('.').unwrap();
     let policy = r#"{"Statement": {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject",
         "Resource": "arn:aws:s3:::photos/*", "Condition": {"StringEquals": {"s3:x-amz-acl": "authenticated-read"}}}}"#;
     let writable = [("x-amz-acl", "public-read-write")];

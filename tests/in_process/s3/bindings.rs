@@ -146,7 +146,8 @@ async fn create_key(cluster: &TestCluster, query: &str) -> String {
 }
 
 async fn signed(node: &ClusterNode, key: &str, target: &str, body: &str) -> TestResponse {
-    let (key, mut response) = (key.split_once('.').unwrap(), None);
+    let key = key.split_once('.').unwrap();
+    let mut response = None;
     until(async || {
         let sent = send_signed(node, key, target, &[], (UNSIGNED, body.to_owned())).await;
         response.insert(sent).status != 503
@@ -158,7 +159,8 @@ async fn signed(node: &ClusterNode, key: &str, target: &str, body: &str) -> Test
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn binding_survives_a_drop_and_changes_only_while_empty() {
     let cluster = start(1).await;
-    let (ap, fr) = (&cluster[0], &cluster[2]);
+    let ap = &cluster[0];
+    let fr = &cluster[2];
     for body in [
         r#"{"placement":"ue"}"#,
         r#"{"placement":"eu","home_region":"ap"}"#,
@@ -230,7 +232,8 @@ async fn concurrent_creations_in_different_locations_have_one_winner() {
         ("two", ["eu", "asia", "eu"]),
         ("three", ["eu"; 3]),
     ] {
-        let (target, bodies) = (format!("PUT /{bucket}"), locations.map(constraint));
+        let target = format!("PUT /{bucket}");
+        let bodies = locations.map(constraint);
         let creating = (0..3).map(|index| cluster[index].s3(&target, &[], &bodies[index]));
         let responses = futures_util::future::join_all(creating).await;
         let winners: Vec<usize> = (0..3).filter(|index| responses[*index].status != 409).collect();
@@ -247,7 +250,9 @@ async fn concurrent_creations_in_different_locations_have_one_winner() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_change_is_finished_or_rolled_back() {
     let cluster = start(1).await;
-    let (ap, fr, hour) = (&cluster[0], &cluster[2], Duration::from_secs(3600));
+    let ap = &cluster[0];
+    let fr = &cluster[2];
+    let hour = Duration::from_secs(3600);
     interrupt(ap, "empty", hour).await;
     for target in [
         "PUT /v1/data/empty/registers/k",
@@ -285,7 +290,8 @@ async fn engines_reject_foreign_namespaces_after_a_restart_or_during_a_resync() 
             cluster.replace_disk(restarted, Disk::default());
         }
         cluster.start_nodes(&[restarted]).await;
-        let (ap, de) = (cluster.node(restarted), cluster.node("de-1"));
+        let ap = cluster.node(restarted);
+        let de = cluster.node("de-1");
         until(async || {
             let error = ap.executor().execute_direct(&write("shop")).await.unwrap_err();
             error.to_string().contains("has the placement eu")
@@ -361,7 +367,8 @@ async fn location_constraint_selects_the_placement() {
             "InvalidLocationConstraint",
         );
     }
-    let (eu, global) = (placed("eu"), Binding::Global);
+    let eu = placed("eu");
+    let global = Binding::Global;
     for (location, expected) in [
         ("us-east-1", global),
         ("eu", eu),
@@ -441,7 +448,9 @@ async fn restricted_tenant_stays_in_its_placements_until_it_is_dropped() {
     let cluster = start(1).await;
     let admin = create_key(&cluster, "role=admin&tenant=acme").await;
     let writer = create_key(&cluster, "role=writer&tenant=acme").await;
-    let (ap, fr, only_eu) = (&cluster[0], &cluster[2], r#"{"placements":["eu"]}"#);
+    let ap = &cluster[0];
+    let fr = &cluster[2];
+    let only_eu = r#"{"placements":["eu"]}"#;
     for (key, target, body) in [
         (&admin, "PUT /v1/data/%2F", only_eu),
         (&writer, "PUT /v1/data/shop", EU),

@@ -244,7 +244,8 @@ pub(crate) async fn guarded_buckets(names: &[&str]) -> (AuthServer, String) {
     let admin = guarded.key("role=admin").await;
     let key = admin.split_once('.').unwrap();
     for name in names {
-        let (node, target) = (&guarded.server.node, format!("PUT /{name}"));
+        let node = &guarded.server.node;
+        let target = format!("PUT /{name}");
         let created = send_signed(node, key, &target, &[], (UNSIGNED, "")).await;
         created.expect(200);
     }
@@ -267,7 +268,8 @@ async fn a_key_lists_the_buckets_that_its_policy_names() {
 #[tokio::test(start_paused = true)]
 async fn public_policy_applies_only_to_matching_objects() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
-    let (node, key) = (&guarded.server.node, admin.split_once('.').unwrap());
+    let node = &guarded.server.node;
+    let key = admin.split_once('.').unwrap();
     let request =
         async |target: &str, body: String| send_signed(node, key, target, &[], (UNSIGNED, body)).await;
     for target in ["PUT /photos/public/a", "PUT /photos/b"] {

@@ -70,10 +70,10 @@ async fn copy_source_conditions_follow_the_same_rules() {
         texts(&created, "UploadId")[0]
     );
     for (conditions, status) in READS {
-        let names = conditions
+        let names: Vec<String> = conditions
             .iter()
-            .map(|(name, _)| format!("x-amz-copy-source-{name}"));
-        let names: Vec<String> = names.collect();
+            .map(|(name, _)| format!("x-amz-copy-source-{name}"))
+            .collect();
         let mut headers = vec![("x-amz-copy-source", "photos/k")];
         headers.extend(
             names

@@ -84,7 +84,8 @@ async fn xml_keys_support_whitespace_character_references_and_cdata() {
 #[tokio::test(start_paused = true)]
 async fn presigned_url_can_carry_metadata() {
     let client = Client::start().await;
-    let (key, name) = ((ANONYMOUS_ID, ANONYMOUS_SECRET), "x-amz-meta-colour");
+    let key = (ANONYMOUS_ID, ANONYMOUS_SECRET);
+    let name = "x-amz-meta-colour";
     // The checksum is that of an empty body.
     let target = format!("PUT /photos/k?x-amz-checksum-crc32=AAAAAA%3D%3D&{name}=dark%20blue");
     let put = presigned(key, &target, SystemTime::now(), 60);
@@ -165,7 +166,8 @@ async fn response_header_override_is_applied_or_rejected() {
 #[tokio::test(start_paused = true)]
 async fn an_empty_upload_that_expects_continue_closes_its_connection() {
     let client = Client::start().await;
-    let (expect, empty) = (("expect", "100-continue"), ("content-length", "0"));
+    let expect = ("expect", "100-continue");
+    let empty = ("content-length", "0");
     for (headers, expected) in [(&[expect, empty][..], "close"), (&[empty], "")] {
         let put = client.send("PUT /photos/k", headers, "").await.expect(200);
         assert_eq!(put.header("connection"), expected);

@@ -93,7 +93,8 @@ async fn an_xml_body_in_chunks_is_decoded_and_verified() {
 async fn no_digest_of_an_object_is_ignored() {
     let client = Client::start().await;
     let chunks = format!("5\r\nhello\r\n0\r\nx-amz-checksum-crc32:{WRONG_CRC32}\r\n\r\n");
-    let (hash, length) = (sha256("other"), ("x-amz-decoded-content-length", "5"));
+    let hash = sha256("other");
+    let length = ("x-amz-decoded-content-length", "5");
     let twice = [HELLO_CRC32, WRONG_CRC32].map(|sum| ("x-amz-checksum-crc32", sum));
     let mixed_case = ("x-amz-trailer", "X-Amz-Checksum-Crc32");
     let unknown = ("x-amz-trailer", "x-amz-checksum-sha512");

@@ -16,12 +16,15 @@ use crate::harness::objects::expire_all;
 use crate::harness::s3_client::{Client, send, start_with_peer_region, texts};
 
 fn document(rules: &[&str]) -> String {
-    let rules = rules.iter().enumerate().map(|(id, rule)| {
-        let has_filter = rule.contains("<Filter") || rule.contains("<Prefix");
-        let filter = if has_filter { "" } else { "<Filter/>" };
-        format!("<Rule><ID>{id}</ID><Status>Enabled</Status>{filter}{rule}</Rule>")
-    });
-    let rules: String = rules.collect();
+    let rules: String = rules
+        .iter()
+        .enumerate()
+        .map(|(id, rule)| {
+            let has_filter = rule.contains("<Filter") || rule.contains("<Prefix");
+            let filter = if has_filter { "" } else { "<Filter/>" };
+            format!("<Rule><ID>{id}</ID><Status>Enabled</Status>{filter}{rule}</Rule>")
+        })
+        .collect();
     format!("<LifecycleConfiguration>{rules}</LifecycleConfiguration>")
 }
 
@@ -87,10 +90,8 @@ fn parses_valid_rules() {
         let versions = read(&rule).unwrap().noncurrent_expiration;
         versions.map(|versions| (versions.days, versions.retained))
     };
-    let (days, retained) = (
-        "<NoncurrentDays>2</NoncurrentDays>",
-        "<NewerNoncurrentVersions>4</NewerNoncurrentVersions>",
-    );
+    let days = "<NoncurrentDays>2</NoncurrentDays>";
+    let retained = "<NewerNoncurrentVersions>4</NewerNoncurrentVersions>";
     assert_eq!(versions(days), Some((2, 0)));
     assert_eq!(versions(retained), Some((0, 4)));
     assert_eq!(versions(&format!("{days}{retained}")), Some((2, 4)));

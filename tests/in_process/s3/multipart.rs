@@ -67,7 +67,8 @@ async fn completion_is_idempotent() {
     assert_s3_error(&client.call("GET /photos/k").await, 404, "NoSuchKey");
 
     client.set_versioning("Suspended").await;
-    let (target, list) = (upload.target("POST", ""), list(&[(1, &first), (7, &last)]));
+    let target = upload.target("POST", "");
+    let list = list(&[(1, &first), (7, &last)]);
     let done = client.send(&target, &[], list.clone()).await.expect(200);
     let etag = texts(&done, "ETag")[0].to_owned();
     assert!(etag.contains("-2"), "{etag}");

@@ -260,7 +260,9 @@ async fn listing_resumes_after_the_previous_page() {
     for key in ["a/1", "a/2", "b", "c%20d%2B%C3%A9", "e//f", "g"] {
         client.put(&format!("PUT /photos/{key}"), "").await;
     }
-    let (mut keys, mut prefixes, mut token) = (Vec::new(), Vec::new(), String::new());
+    let mut keys = Vec::new();
+    let mut prefixes = Vec::new();
+    let mut token = String::new();
     loop {
         let target = format!("GET /photos?list-type=2&encoding-type=url&delimiter=/&max-keys=2{token}");
         let page = client.call(&target).await.expect(200);
@@ -329,7 +331,8 @@ async fn conditional_delete_checks_size_and_modification_time() {
     let other = delete_body("<Size>4</Size>".to_owned());
     let errors = client.send("POST /photos?delete", &[], other).await.expect(200);
     assert_eq!(texts(&errors, "Code"), ["PreconditionFailed"]);
-    let (size, time) = ("x-amz-if-match-size", "x-amz-if-match-last-modified-time");
+    let size = "x-amz-if-match-size";
+    let time = "x-amz-if-match-last-modified-time";
     for headers in [
         [(size, "4"), (time, modified)],
         [(size, "5"), (time, "Tue, 01 Jan 2013 00:00:00 GMT")],

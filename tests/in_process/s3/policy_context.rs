@@ -35,7 +35,8 @@ impl Bucket {
     }
 
     async fn admin(&self, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
-        let (node, key) = (&self.guarded.server.node, self.admin_key.split_once('.').unwrap());
+        let node = &self.guarded.server.node;
+        let key = self.admin_key.split_once('.').unwrap();
         send_signed(node, key, target, headers, (UNSIGNED, body.to_owned())).await
     }
 
@@ -88,8 +89,10 @@ async fn ignored_headers_do_not_satisfy_a_condition() {
     let bucket = Bucket::start().await;
     let id = bucket.create_upload(&[]).await;
     let part = format!("PUT /photos/big?partNumber=1&uploadId={id}");
-    let (put, create) = ("PUT /photos/new", "POST /photos/new?uploads");
-    let (acl, tags) = (("x-amz-acl", "private"), ("x-amz-tagging", "a=1"));
+    let put = "PUT /photos/new";
+    let create = "POST /photos/new?uploads";
+    let acl = ("x-amz-acl", "private");
+    let tags = ("x-amz-tagging", "a=1");
     let directive = ("x-amz-metadata-directive", "REPLACE");
     let mut accepted = Vec::new();
     for (key, target, header) in [
@@ -150,10 +153,8 @@ async fn listing_parameters_count_only_for_listings_that_use_them() {
 async fn parts_are_authorized_with_the_tags_and_acl_of_their_upload() {
     let bucket = Bucket::start().await;
     let attributes = [("x-amz-acl", "private"), ("x-amz-tagging", "team=a")];
-    let (matching, other) = (
-        bucket.create_upload(&attributes).await,
-        bucket.create_upload(&[]).await,
-    );
+    let matching = bucket.create_upload(&attributes).await;
+    let other = bucket.create_upload(&[]).await;
     let required = json!({"StringEquals": {"s3:x-amz-acl": "private", "s3:RequestObjectTag/team": "a"}});
     bucket.set_policy("Allow", "s3:PutObject", required).await;
     let target = |id: &str| format!("PUT /photos/big?partNumber=1&uploadId={id}");
@@ -273,11 +274,15 @@ async fn a_form_policy_must_name_the_bucket() {
 async fn form_fields_take_effect_or_are_rejected() {
     let bucket = Bucket::start().await;
     let post = async |fields: &[(&str, &str)]| {
-        let conditions = fields.iter().map(|(name, value)| json!({*name: value}));
-        let conditions: Vec<Value> = conditions.chain([json!({"bucket": "photos"})]).collect();
+        let conditions: Vec<Value> = fields
+            .iter()
+            .map(|(name, value)| json!({*name: value}))
+            .chain([json!({"bucket": "photos"})])
+            .collect();
         bucket.post(&conditions, fields).await
     };
-    let (disposition, grant) = ("attachment; filename=\u{e9}", format!("uri={ALL_USERS}"));
+    let disposition = "attachment; filename=\u{e9}";
+    let grant = format!("uri={ALL_USERS}");
     let posted = post(&[("Content-Disposition", disposition), ("x-amz-grant-read", &grant)]).await;
     let stored = bucket.anonymous("GET /photos/up", &[], "").await.expect(200);
     assert_eq!(

@@ -51,7 +51,8 @@ impl Lab {
         let key = node.key("role=admin&tenant=acme").await;
         let lab = Self { node, key };
         lab.s3("PUT /photos", &[], "").await.expect(200);
-        let (target, quota) = (format!("PUT /v1/data/{holder}"), json!({"quota_bytes": QUOTA}));
+        let target = format!("PUT /v1/data/{holder}");
+        let quota = json!({"quota_bytes": QUOTA});
         let quota = quota.to_string();
         let set = lab.node.send_body(&lab.node.login, &target, &[], &quota);
         set.await.expect(200);
@@ -100,7 +101,8 @@ impl Lab {
     /// Returns the size of all column families after background maintenance has run.
     async fn database_bytes(&self) -> usize {
         sleep(Duration::from_secs(35)).await;
-        let (store, mut bytes) = (&self.node.server.node.handles().database.store, 0);
+        let store = &self.node.server.node.handles().database.store;
+        let mut bytes = 0;
         for family in Family::ALL {
             let mut add = |key: &[u8], value: &[u8]| {
                 bytes += key.len() + value.len();
@@ -158,7 +160,8 @@ impl UploadLoop {
 
     /// Runs one round. `upload` is the ID of a multipart upload of the key `k`.
     async fn run(self, lab: &Lab, round: usize, upload: &str) {
-        let (put, body) = ("PUT /photos/k", unique(round, OBJECT));
+        let put = "PUT /photos/k";
+        let body = unique(round, OBJECT);
         let part = |upload: &str| format!("{put}?partNumber=1&uploadId={upload}");
         match self {
             Self::OverQuota => drop(lab.s3(&format!("{put}{round}"), &[], body).await),

@@ -28,13 +28,15 @@ fn located_in(placement: &str) -> String {
 async fn every_kind_of_request_reaches_a_tenants_bucket() {
     let fixture = Fixture::start(&["de"], "[objects]\ndomain = 's3.test'\nglobal_names = true").await;
     fixture.cluster.create_placement("far", &["fr"]).await;
-    let (us, token) = (fixture.us(), fixture.tenant_key("").await);
+    let us = fixture.us();
+    let token = fixture.tenant_key("").await;
     let key = token.split_once('.').unwrap();
     let signed = async |target: &str, headers: Headers<'_>, body: &str| {
         send_signed(us, key, target, headers, (UNSIGNED, body.to_owned())).await
     };
     until(async || signed("PUT /photos", &[], &located_in("far")).await.status != 503).await;
-    let (get, value) = ("GET /photos/classified%20%2B", "classified".repeat(600_000));
+    let get = "GET /photos/classified%20%2B";
+    let value = "classified".repeat(600_000);
     let expect = [("expect", "100-continue")];
     signed("PUT /photos/classified%20%2B", &expect, &value)
         .await
@@ -45,10 +47,8 @@ async fn every_kind_of_request_reaches_a_tenants_bucket() {
         (head.header("content-length"), head.header("atoll-placement")),
         ("6000000", "far")
     );
-    let (link, range) = (
-        presigned(key, get, SystemTime::now(), 600),
-        ("range", "bytes=10-14"),
-    );
+    let link = presigned(key, get, SystemTime::now(), 600);
+    let range = ("range", "bytes=10-14");
     assert_eq!(us.s3(&link, &[range], "").await.expect(206).body, "class");
     let bearer = format!("Bearer {token}");
     let gateway = us
@@ -89,10 +89,8 @@ async fn every_kind_of_request_reaches_a_tenants_bucket() {
             .header("atoll-placement"),
         "far"
     );
-    let (now, temporary) = (
-        SystemTime::now(),
-        TestCredentials::new(us, &token, "DurationSeconds=900").await,
-    );
+    let now = SystemTime::now();
+    let temporary = TestCredentials::new(us, &token, "DurationSeconds=900").await;
     let form = signed_form(
         key,
         [now, now + Duration::from_secs(600)],
@@ -147,7 +145,9 @@ async fn copies_run_on_a_node_that_hosts_both_buckets() {
     let fixture = Fixture::start(&[], "").await;
     fixture.cluster.create_placement("french", &["fr"]).await;
     fixture.cluster.create_placement("american", &["us"]).await;
-    let (fr, us, value) = (&fixture.cluster[1], fixture.us(), "x".repeat(100_000));
+    let fr = &fixture.cluster[1];
+    let us = fixture.us();
+    let value = "x".repeat(100_000);
     for placement in ["global", "eu", "french", "american"] {
         fr.s3(&format!("PUT /in-{placement}"), &[], &located_in(placement))
             .await

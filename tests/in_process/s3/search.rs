@@ -29,7 +29,8 @@ async fn results_and_cursors_respect_policies_acls_and_tenants() {
     let (server, _) = guarded_buckets(&[]).await;
     let admin = server.key("role=admin&tenant=acme").await;
     let s3 = async |target: &str, headers: Headers<'_>, body: &str| {
-        let (node, key) = (&server.server.node, admin.split_once('.').unwrap());
+        let node = &server.server.node;
+        let key = admin.split_once('.').unwrap();
         let response = send_signed(node, key, target, headers, (UNSIGNED, body.to_owned())).await;
         assert!(response.status.is_success(), "{response:?}");
     };

@@ -73,7 +73,8 @@ async fn global_names_allow_cross_tenant_access_by_policy() {
 #[tokio::test(start_paused = true)]
 async fn missing_object_returns_404_only_with_list_permission() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
-    let (node, key) = (&guarded.server.node, admin.split_once('.').unwrap());
+    let node = &guarded.server.node;
+    let key = admin.split_once('.').unwrap();
     let policy = r#"{"Statement": {"Effect": "Allow", "Principal": "*", "Action": "s3:ListBucket",
         "Resource": "arn:aws:s3:::photos", "Condition": {"StringLike": {"s3:prefix": "public/*"}}}}"#;
     let set = send_signed(node, key, "PUT /photos?policy=", &[], (UNSIGNED, policy)).await;
@@ -99,7 +100,8 @@ const HELD: &str = r#"{"Statement": [
 #[tokio::test(start_paused = true)]
 async fn policies_are_evaluated_against_the_affected_version() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
-    let (node, key) = (&guarded.server.node, admin.split_once('.').unwrap());
+    let node = &guarded.server.node;
+    let key = admin.split_once('.').unwrap();
     let set = send_signed(node, key, "PUT /photos?policy=", &[], (UNSIGNED, HELD)).await;
     assert!(set.status.is_success(), "{set:?}");
     let tags = [("x-amz-tagging", "held=yes")];

@@ -26,7 +26,8 @@ use crate::s3::buckets::guarded_buckets;
 #[tokio::test(start_paused = true)]
 async fn presigned_url_authorizes_only_the_signed_request() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
-    let (node, key) = (&guarded.server.node, admin.split_once('.').unwrap());
+    let node = &guarded.server.node;
+    let key = admin.split_once('.').unwrap();
     let put = send_signed(node, key, "PUT /photos/k", &[], (UNSIGNED, "hello")).await;
     put.expect(200);
     let now = SystemTime::now();
@@ -94,7 +95,8 @@ pub(crate) fn signed_form(
 async fn signed_form_is_limited_by_its_policy() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
     let (id, secret) = admin.split_once('.').unwrap();
-    let (now, minute) = (SystemTime::now(), Duration::from_secs(60));
+    let now = SystemTime::now();
+    let minute = Duration::from_secs(60);
     // The form was signed an hour ago.
     let times = [now - 60 * minute, now + minute];
     let key = ("key", "up/k");
@@ -150,7 +152,8 @@ async fn header_signed_request_is_not_treated_as_a_form() {
 #[tokio::test(start_paused = true)]
 async fn forms_support_signature_v2_and_filename_substitution() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
-    let (node, (id, secret)) = (&guarded.server.node, admin.split_once('.').unwrap());
+    let node = &guarded.server.node;
+    let (id, secret) = admin.split_once('.').unwrap();
     let until = format_time(SystemTime::now() + Duration::from_secs(60));
     let conditions = json!([
         {"bucket": "photos"},
@@ -160,7 +163,8 @@ async fn forms_support_signature_v2_and_filename_substitution() {
     let policy = STANDARD.encode(json!({"expiration": until, "conditions": conditions}).to_string());
     let key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, secret.as_bytes());
     let signature = STANDARD.encode(hmac::sign(&key, policy.as_bytes()));
-    let (other, wrong) = (("key", "${filename}"), "x".repeat(28));
+    let other = ("key", "${filename}");
+    let wrong = "x".repeat(28);
     for (key, signature, expected) in [
         (("key", "up/${filename}"), Some(&signature), (204, None)),
         (other, Some(&signature), (403, Some("AccessDenied"))),

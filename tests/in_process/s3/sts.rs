@@ -124,7 +124,8 @@ async fn credentials_sign_headers_urls_and_forms_until_expiry() {
     let node = &guarded.server.node;
     let parameters = format!("DurationSeconds=900&{}", policy_allowing("s3:*", "photos/up/a*"));
     let temporary = TestCredentials::new(node, &admin, &parameters).await;
-    let (key, token) = (temporary.key.split_once('.').unwrap(), temporary.token.as_str());
+    let key = temporary.key.split_once('.').unwrap();
+    let token = temporary.token.as_str();
     let now = SystemTime::now();
     let put = async |name: &str| {
         let target = format!("PUT /photos/{name}");
@@ -266,7 +267,8 @@ async fn session_policy_covers_every_action_of_a_request() {
 #[tokio::test(start_paused = true)]
 async fn session_policy_evaluates_object_tags() {
     let (guarded, admin) = guarded_buckets(&["photos"]).await;
-    let (node, key) = (&guarded.server.node, admin.split_once('.').unwrap());
+    let node = &guarded.server.node;
+    let key = admin.split_once('.').unwrap();
     let policy = json!({"Statement": {
         "Effect": "Allow", "Action": "s3:DeleteObject", "Resource": "*",
         "Condition": {"StringNotEquals": {"s3:ExistingObjectTag/keep": "yes"}},
@@ -289,7 +291,8 @@ async fn session_policy_evaluates_object_tags() {
 #[tokio::test(start_paused = true)]
 async fn credentials_expire_with_the_parent_secret() {
     let guarded = AuthServer::start(None).await;
-    let (node, old) = (&guarded.server.node, guarded.key("role=reader").await);
+    let node = &guarded.server.node;
+    let old = guarded.key("role=reader").await;
     let path = format!("POST /v1/cluster/keys/{}", id_of(&old));
     let before = TestCredentials::new(node, &old, "").await;
     let new = guarded
@@ -322,7 +325,8 @@ async fn token_is_bound_to_its_id_and_secret() {
     let strong = TestCredentials::new(node, &admin, "").await;
     let (id, _) = strong.key.split_once('.').unwrap();
     let [weak_secret, parent_secret] = [&weak.key, &admin].map(|key| key.split_once('.').unwrap().1);
-    let (invalid, mismatch) = ((400, "InvalidToken"), (403, "SignatureDoesNotMatch"));
+    let invalid = (400, "InvalidToken");
+    let mismatch = (403, "SignatureDoesNotMatch");
     for (key, token, (status, code)) in [
         (weak.key.clone(), strong.token.as_str(), invalid),
         (weak.key.clone(), "", invalid),
@@ -359,7 +363,8 @@ async fn temporary_credentials_cannot_create_keys() {
 #[tokio::test(start_paused = true)]
 async fn session_policy_cannot_be_stripped_in_transit() {
     let guarded = AuthServer::start(Some(Role::Admin)).await;
-    let (node, admin) = (&guarded.server.node, guarded.key("role=admin").await);
+    let node = &guarded.server.node;
+    let admin = guarded.key("role=admin").await;
     let policy = policy_allowing("s3:GetObject", "*");
     let signed = format!("{ASSUME}&{policy}");
     let changed = send_sts(node, &admin, "", &[], [&signed, ASSUME]).await;
@@ -466,7 +471,8 @@ async fn the_audit_log_names_parent_and_session_and_has_no_token() {
     let data = tempfile::tempdir().unwrap();
     let (ports, log) = audit::ports(data.path());
     let guarded = AuthServer::start_on(None, ports).await;
-    let (node, admin) = (&guarded.server.node, guarded.key("role=admin").await);
+    let node = &guarded.server.node;
+    let admin = guarded.key("role=admin").await;
     let options = AuditOptions {
         data: true,
         ..AuditOptions::default()
@@ -503,7 +509,8 @@ async fn every_kind_of_failed_s3_authentication_is_audited() {
     let data = tempfile::tempdir().unwrap();
     let (ports, log) = audit::ports(data.path());
     let guarded = AuthServer::start_on(None, ports).await;
-    let (node, now) = (&guarded.server.node, SystemTime::now());
+    let node = &guarded.server.node;
+    let now = SystemTime::now();
     let expect_logged = async |response: TestResponse, field: &str, key: &str| {
         let (id, secret) = key.split_once('.').unwrap();
         let lines = audit::lines(data.path(), &log).await;

@@ -27,7 +27,8 @@ async fn versions_and_delete_markers_are_listed_in_one_sequence() {
         }
     }
     for page_size in [1000, 2] {
-        let (mut listed, mut markers) = (Vec::new(), String::new());
+        let mut listed = Vec::new();
+        let mut markers = String::new();
         loop {
             let target = format!("GET /photos?versions&max-keys={page_size}{markers}");
             let page = client.call(&target).await.expect(200);

@@ -135,10 +135,8 @@ async fn whole_backup_is_restored_into_a_cluster_of_another_shape() {
     let node = &source[0];
     write_all_types(node, "k", "in the log").await;
     put(node, "k", "second").await;
-    let (expected, at) = (
-        [node.rows("shop").await, node.rows("photos").await],
-        restore_point(node).await,
-    );
+    let expected = [node.rows("shop").await, node.rows("photos").await];
+    let at = restore_point(node).await;
     write_all_types(node, "k", "too late").await;
     put(node, "k", "third").await;
     run(node, "create").await;
@@ -196,7 +194,8 @@ async fn live_restore_reverts_only_the_selected_data() {
     for key in ["deleted", "overwritten"] {
         put(eu, key, "good").await;
     }
-    let (expected, at) = (eu.rows("shop").await, restore_point(eu).await);
+    let expected = eu.rows("shop").await;
+    let at = restore_point(eu).await;
     write_all_types(eu, "k", "bad").await;
     write_all_types(eu, "extra", "bad").await;
     eu.s3("DELETE /photos/deleted", &[], "").await.expect(204);
@@ -205,7 +204,8 @@ async fn live_restore_reverts_only_the_selected_data() {
     }
     eu.write("PUT /v1/data/shop2/registers/k", "untouched").await;
 
-    let (restore, mistaken) = (format!("restore?at={at}&namespace"), eu.rows("shop").await);
+    let restore = format!("restore?at={at}&namespace");
+    let mistaken = eu.rows("shop").await;
     let planned = run(eu, &format!("{restore}=shop&dry_run=true")).await;
     assert_eq!(planned, json!({"deleted": 6, "unchanged": 2, "written": 3}));
     assert_fails(eu, &format!("{restore}=typo&into=shop"), "nothing was changed").await;

@@ -42,7 +42,8 @@ async fn restores_keep_data_in_its_placement() {
     let [main, eu] = ["main", "eu"].map(|name| directory.path().join(name));
     let source = regions().tables(&table("main", &main, "region = 'us'"));
     let source = start(source.tables(&table("eu", &eu, "region = 'de'\nplacement = 'eu'"))).await;
-    let (de, us) = (source.node("de-1"), source.node("us-1"));
+    let de = source.node("de-1");
+    let us = source.node("us-1");
     de.write(&format!("PUT {RECORD}"), "secret-value").await;
     de.write("PUT /v1/data/shop/registers/k", "v").await;
     de.write("PUT /v1/data/acme%2F", r#"{"placements": ["eu"]}"#)

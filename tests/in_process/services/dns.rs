@@ -55,7 +55,8 @@ fn probe(zone: &Zone, index: usize, results: &[bool]) {
 }
 
 fn query(name: &str, kind: RecordType, subnet: &str) -> Vec<u8> {
-    let (mut message, mut edns) = (Message::query(), Edns::new());
+    let mut message = Message::query();
+    let mut edns = Edns::new();
     edns.options_mut()
         .insert(EdnsOption::Subnet(subnet.parse().unwrap()));
     message
@@ -269,7 +270,8 @@ fn names_and_types_have_standard_responses() {
         (".", NS, Refused, "", 0),
     ] {
         let response = send(&zone, &query(name, kind, "10.2.0.0/24")).unwrap();
-        let (metadata, is_in_zone) = (response.metadata, code != Refused);
+        let metadata = response.metadata;
+        let is_in_zone = code != Refused;
         let found: String = response
             .answers
             .iter()
@@ -349,7 +351,8 @@ async fn nodes_replicate_drains_and_accept_the_names_of_the_zone() {
         .tables(tables)
         .start_with_bucket()
         .await;
-    let (eu, us) = (&cluster[0], cluster.node("us-1"));
+    let eu = &cluster[0];
+    let us = cluster.node("us-1");
     us.s3("PUT /photos/cat", &[], "meow").await.expect(200);
     for (host, path) in [
         ("photos.s3.atoll.test", "/cat"),
@@ -360,7 +363,8 @@ async fn nodes_replicate_drains_and_accept_the_names_of_the_zone() {
         let response = exchange(us, host, request.body(Body::empty()).unwrap()).await;
         assert_eq!(response.expect(200).body, "meow");
     }
-    let (increment, expects_us) = ("POST /v1/data/shop/counters/n", [("atoll-expect-region", "us")]);
+    let increment = "POST /v1/data/shop/counters/n";
+    let expects_us = [("atoll-expect-region", "us")];
     eu.api(increment, &expects_us, r#"{"add": 1}"#)
         .await
         .problem(421, "wrong_region");

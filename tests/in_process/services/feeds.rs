@@ -58,7 +58,9 @@ async fn changed_keys(node: &ClusterNode, query: &str) -> Vec<Value> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_follows_conflicts_across_a_regional_failover() {
     let cluster = TestCluster::two_regions().start().await;
-    let (eu, us, mut replica) = (cluster.node("eu-2"), cluster.node("us-1"), Replica::default());
+    let eu = cluster.node("eu-2");
+    let us = cluster.node("us-1");
+    let mut replica = Replica::default();
     cluster.assert_writes_replicate("linked").await;
     write_all_types(eu, "k", "old").await;
     replica.catch_up(eu, "shop").await;
@@ -101,7 +103,8 @@ async fn stream_includes_partitions_on_other_nodes_and_resolves_their_timestamps
     })
     .await;
     node.rows("shop").await;
-    let (mut body, mut last) = (follow(node, "heartbeat_ms=100").await, Value::Null);
+    let mut body = follow(node, "heartbeat_ms=100").await;
+    let mut last = Value::Null;
     for number in 0..20 {
         let key = format!("k{number}");
         cluster[1]

@@ -89,15 +89,14 @@ async fn read_all_types(node: &ClusterNode, key: &str) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writes_of_a_partitioned_region_are_erased_and_later_writes_survive() {
     let cluster = TestCluster::two_regions().start().await;
-    let (eu, us) = (cluster.node("eu-2"), cluster.node("us-1"));
+    let eu = cluster.node("eu-2");
+    let us = cluster.node("us-1");
     cluster.assert_writes_replicate("linked").await;
     write_all_types(eu, "other", "kept").await;
     write_all_types(eu, "user-1", SECRET).await;
     cluster.converge().await;
-    let (absent, other) = (
-        read_all_types(eu, "nobody").await,
-        read_all_types(eu, "other").await,
-    );
+    let absent = read_all_types(eu, "nobody").await;
+    let other = read_all_types(eu, "other").await;
     us.set_partitioned("eu", true).await;
     for key in ["user-1", "user-2", "user-3"] {
         write_all_types(us, key, &format!("{SECRET} in us")).await;
@@ -252,7 +251,8 @@ async fn a_newer_concurrent_value_survives_in_the_same_row() {
         .call("POST /v1/cluster/erasures?namespace=shop&key=k")
         .await
         .expect(202);
-    let (field, value) = (SubKey::new("field").unwrap(), "1".into());
+    let field = SubKey::new("field").unwrap();
+    let value = "1".into();
     server
         .remote_change("eu-west", "k", Delta::FieldPut { field, value })
         .await;

@@ -36,11 +36,10 @@ struct Webhook {
 impl Webhook {
     /// Starts a server, and returns it with its `[[sink]]` table.
     async fn start(options: &str) -> (Arc<Self>, String) {
-        let (listener, webhook) = (
-            TcpListener::bind("127.0.0.1:0").await.unwrap(),
-            Arc::<Self>::default(),
-        );
-        let (address, server) = (listener.local_addr().unwrap(), Arc::clone(&webhook));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let webhook = Arc::<Self>::default();
+        let address = listener.local_addr().unwrap();
+        let server = Arc::clone(&webhook);
         let service = service_fn(move |request| Arc::clone(&server).respond(request));
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -92,7 +91,8 @@ async fn notifications_survive_an_outage_and_the_eviction_of_their_origin() {
         .region("eu", 1)
         .region("us", 1);
     let mut cluster = regions.tables(&table).start_with_bucket().await;
-    let (eu, us) = (cluster.node("eu-1"), cluster.node("us-1"));
+    let eu = cluster.node("eu-1");
+    let us = cluster.node("us-1");
     us.s3("PUT /photos/before-the-rule.jpg", &[], "v")
         .await
         .expect(200);
@@ -191,7 +191,8 @@ async fn only_the_regions_of_a_placement_deliver_its_events() {
     let (webhook, table) =
         Webhook::start("namespaces = ['users']\ndelivery = 'every_region'\nmax_attempts = 1").await;
     let cluster = placed::start(placed::regions().tables(&table)).await;
-    let (de, us) = (cluster.node("de-1"), cluster.node("us-1"));
+    let de = cluster.node("de-1");
+    let us = cluster.node("us-1");
     de.s3("PUT /photos", &[], placed::BUCKET_IN_EU).await.expect(200);
     de.s3("PUT /photos?notification", &[], RULE).await.expect(200);
     let mut replica = Replica::default();

@@ -91,9 +91,10 @@ impl AccessLogBuffer {
     pub(super) fn push(&self, stream: &AccessLogStream, source: Source, line: &str) {
         let State { tenants, bytes } = &mut *self.state.lock();
         let tenant = tenants.entry(source.bucket.tenant()).or_default();
-        let limit = match *bytes < SHARED_BYTES_MAX {
-            true => TENANT_BYTES_MAX,
-            false => TENANT_RESERVED_BYTES,
+        let limit = if *bytes < SHARED_BYTES_MAX {
+            TENANT_BYTES_MAX
+        } else {
+            TENANT_RESERVED_BYTES
         };
         if tenant.bytes + line.len() > limit {
             self.counts().overflowed.increment();
@@ -126,7 +127,8 @@ impl AccessLogBuffer {
     /// Returns the due batches for one round. With `is_flush`, every batch is due. The batches stay
     /// in the buffer until [`Self::finish`], so a canceled round loses nothing.
     pub(super) fn round(&self, is_flush: bool) -> Vec<Arc<AccessLogBatch>> {
-        let (now, mut round) = (Instant::now(), Vec::new());
+        let now = Instant::now();
+        let mut round = Vec::new();
         for TenantBatches { open, sealed, .. } in self.state.lock().tenants.values_mut() {
             for (stream, batch) in std::mem::take(open) {
                 if is_flush || batch.opened + self.interval <= now {
@@ -214,7 +216,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_tenants_drop_only_their_own_records() {
         let buffer = AccessLogBuffer::new(&ObjectsOptions::default(), Arc::default());
-        let (line, tenants) = ("x".repeat(TENANT_BYTES_MAX), SHARED_BYTES_MAX / TENANT_BYTES_MAX);
+        let line = "x".repeat(TENANT_BYTES_MAX);
+        let tenants = SHARED_BYTES_MAX / TENANT_BYTES_MAX;
         for index in 0..tenants {
             push(&buffer, &format!("tenant{index}"), &line);
             push(&buffer, &format!("tenant{index}"), "dropped\n");

@@ -86,7 +86,8 @@ async fn deliver_round(api: &S3Api, is_flush: bool) -> Result<(), RequestError> 
 
 /// Attempts to deliver a batch, and then removes it or schedules a retry.
 async fn attempt(api: &S3Api, batch: &Arc<AccessLogBatch>) -> Result<(), RequestError> {
-    let (buffer, counts) = (&api.access_logs, api.access_logs.counts());
+    let buffer = &api.access_logs;
+    let counts = api.access_logs.counts();
     let result = timeout(ATTEMPT_TIMEOUT, Box::pin(deliver(api, batch))).await;
     let result =
         result.unwrap_or_else(|_| Err(RequestError::unavailable("an access log delivery timed out")));
@@ -154,7 +155,8 @@ async fn put(
         writer: bucket.tenant(),
         kind: UploadKind::Object { keeps_versions },
     };
-    let (size, mut sums) = (body.len() as u64, BodyHasher::new([Algorithm::Crc64Nvme]));
+    let size = body.len() as u64;
+    let mut sums = BodyHasher::new([Algorithm::Crc64Nvme]);
     let body = stream::iter([Ok::<_, Infallible>(body)]);
     let on_data = |bytes: &[u8]| sums.update(bytes);
     let protection = Protection::from_bucket_default(api, (bucket, settings), &admission).await?;

@@ -86,11 +86,15 @@ impl<'a> LoggedBucket<'a> {
 
     fn log(self, call: &Call, record: &Record<'_>) {
         let time = format_wall_time(call.now().minus(record.elapsed.unwrap_or_default()));
-        let (owner, name) = (&self.settings.owner, self.name.unqualified_name());
+        let owner = &self.settings.owner;
+        let name = self.name.unqualified_name();
         let line = format!("{owner} {name} [{}] {}\n", log_time(&time), record.fields(call));
         let format = self.logging.format.unwrap_or(KeyFormat::Simple);
-        let region = self.settings.documents.get(LOCATION);
-        let region = region.map_or(LOCATION_DEFAULT, String::as_str);
+        let region = self
+            .settings
+            .documents
+            .get(LOCATION)
+            .map_or(LOCATION_DEFAULT, String::as_str);
         let stream = AccessLogStream {
             target: self.logging.target,
             partition: (format != KeyFormat::Simple).then(|| format!("{owner}/{region}/{name}/")),
@@ -106,7 +110,9 @@ impl<'a> LoggedBucket<'a> {
 
 impl Record<'_> {
     fn set_response(&mut self, call: &Call, operation: &str, response: &Response<Body>) {
-        let (status, headers, request) = (response.status(), response.headers(), &call.head.headers);
+        let status = response.status();
+        let headers = response.headers();
+        let request = &call.head.headers;
         let length = number(headers, "content-length").or_else(|| response.body().size_hint().exact());
         let is_partial = status == StatusCode::OK && headers.contains_key(header::CONTENT_RANGE);
         let has_body = call.head.method != Method::HEAD && status != StatusCode::NOT_MODIFIED;
@@ -204,9 +210,10 @@ fn redact(target: &str) -> String {
             Some(rest) => !PUBLIC_PARAMETERS.contains(&rest),
             None => matches!(decoded, "signature" | "webidentitytoken"),
         };
-        match is_secret {
-            true => format!("{name}=XXXX"),
-            false => pair.to_owned(),
+        if is_secret {
+            format!("{name}=XXXX")
+        } else {
+            pair.to_owned()
         }
     });
     format!("{path}?{}", pairs.collect::<Vec<_>>().join("&"))
@@ -216,8 +223,9 @@ fn redact(target: &str) -> String {
 /// API, or empty if the request was rejected before its operation was determined.
 fn operation_name(method: &Method, operation: &str, has_key: bool) -> String {
     let mut resources = RESOURCES.split(' ').filter_map(|entry| entry.split_once('='));
-    let resource = resources.find(|(suffix, _)| operation.ends_with(suffix));
-    let resource = resource.map_or(if has_key { "OBJECT" } else { "BUCKET" }, |(_, name)| name);
+    let resource = resources
+        .find(|(suffix, _)| operation.ends_with(suffix))
+        .map_or(if has_key { "OBJECT" } else { "BUCKET" }, |(_, name)| name);
     match operation {
         "CopyObject" | "UploadPartCopy" => format!("REST.COPY.{resource}"),
         _ => format!("REST.{method}.{resource}"),
@@ -255,7 +263,8 @@ impl<'a> PendingRecord<'a> {
         let Some(bucket) = call.logged_bucket() else {
             return;
         };
-        let (head, identified) = (&call.head, call.trail.lock().identified.clone());
+        let head = &call.head;
+        let identified = call.trail.lock().identified.clone();
         let operation = identified
             .as_ref()
             .map_or("", |(requested, _)| &requested.operation);
@@ -331,8 +340,10 @@ impl Call {
         context.permission.is_some_and(|permission| {
             let request =
                 AccessRequest::for_namespace(permission, bucket, Some(key).filter(|key| !key.is_empty()));
-            let (caller, policy) = (&authorized.caller, self.api.namespaces.policy(bucket));
-            let (budget, identity) = (PolicyBudget::default(), (caller.principal, Some(&caller.grant)));
+            let caller = &authorized.caller;
+            let policy = self.api.namespaces.policy(bucket);
+            let budget = PolicyBudget::default();
+            let identity = (caller.principal, Some(&caller.grant));
             let authorizer = &self.api.security.authorizer;
             let is_denied = authorizer.evaluate(&budget, identity, &context, |requester| {
                 !requester.is_allowed(&request, policy.as_ref())

@@ -170,10 +170,8 @@ async fn start(request: &AuthRequest<'_>, destination: Destination) -> HttpResul
         destination,
         until: request.now().plus(LOGIN_TIMEOUT),
     };
-    let (ticket, mut response) = (
-        login.seal(request.auth_key()?),
-        Redirect::to(url.as_str()).into_response(),
-    );
+    let ticket = login.seal(request.auth_key()?);
+    let mut response = Redirect::to(url.as_str()).into_response();
     cookies::LOGIN.write(request.parts, response.headers_mut(), Some(&ticket));
     Ok(response)
 }
@@ -218,7 +216,8 @@ async fn finish(request: &AuthRequest<'_>, login: Login) -> HttpResult {
 }
 
 async fn redeem(request: &AuthRequest<'_>, Approved { login, code }: &Approved) -> Result<SignedIn, Problem> {
-    let (name, now) = (login.provider.as_str(), request.now());
+    let name = login.provider.as_str();
+    let now = request.now();
     let exchange = async {
         if login.until <= now {
             return Err(unknown_login());

@@ -58,11 +58,11 @@ pub(super) async fn create(request: &AuthRequest<'_>) -> HttpResult {
         .settings
         .s3_url
         .as_deref()
-        .and_then(|url| Url::parse(url).ok());
-    let base =
-        base.ok_or_else(|| Problem::invalid("this node does not serve S3: set `s3` for it in regions.toml"))?;
+        .and_then(|url| Url::parse(url).ok())
+        .ok_or_else(|| Problem::invalid("this node does not serve S3: set `s3` for it in regions.toml"))?;
     let (Credentials { id, secret, token }, seconds) = signing_key(request, &caller, seconds)?;
-    let (expires, version_id) = (seconds.to_string(), version_id.unwrap_or_default());
+    let expires = seconds.to_string();
+    let version_id = version_id.unwrap_or_default();
     let mut parameters = vec![
         ("X-Amz-Expires", expires.as_str()),
         ("X-Amz-Security-Token", token.as_str()),

@@ -63,7 +63,8 @@ impl AuthRequest<'_> {
     /// Authenticates the caller. Only rejected bearer tokens are audited, because a console that is
     /// signed out keeps polling.
     pub(super) async fn authenticate(&self) -> Result<Verified, Problem> {
-        let (headers, writes) = (&self.parts.headers, !self.parts.method.is_safe());
+        let headers = &self.parts.headers;
+        let writes = !self.parts.method.is_safe();
         let result = credentials::authenticate(self.security, headers, writes).await;
         if let (Err(problem), Some(authorization)) = (&result, headers.get(header::AUTHORIZATION)) {
             let claimed_key = access::bearer(authorization).map(|(id, _)| id);

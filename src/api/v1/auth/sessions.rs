@@ -60,7 +60,9 @@ pub(super) struct SessionInfo {
 }
 
 fn describe(request: &AuthRequest<'_>, caller: &Caller) -> SessionInfo {
-    let (access, grant, session) = (&request.security.access, &caller.grant, caller.session.as_deref());
+    let access = &request.security.access;
+    let grant = &caller.grant;
+    let session = caller.session.as_deref();
     let user = session.and_then(Session::user);
     let (kind, name) = match caller.principal {
         Principal::Key(id) => ("access_key", access.name_of(id).map(|(name, _)| name)),
@@ -108,7 +110,8 @@ async fn renew(request: &AuthRequest<'_>, response: &mut HeaderMap) -> Result<Ve
 }
 
 pub(super) async fn options(request: &AuthRequest<'_>) -> HttpResult {
-    let (rules, mut headers) = (&request.security.access.rules, HeaderMap::new());
+    let rules = &request.security.access.rules;
+    let mut headers = HeaderMap::new();
     let signed_in = renew(request, &mut headers).await.is_ok();
     let providers = rules.providers.interactive().map(|provider| SignInProvider {
         name: provider.config.name.to_string(),

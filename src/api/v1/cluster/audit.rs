@@ -55,7 +55,8 @@ pub struct AuditEntries {
 }
 
 pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (query, tenant) = (http.query, http.caller.grant.tenant);
+    let query = http.query;
+    let tenant = http.caller.grant.tenant;
     let limit = query.limit(ENTRIES_DEFAULT, ENTRIES_MAX)?;
     // A position in the shared log would reveal the activity of other tenants.
     let sealing = tenant

@@ -349,10 +349,8 @@ pub struct JobProgress {
 
 impl From<&Report> for JobProgress {
     fn from(report: &Report) -> Self {
-        let (done, seconds) = (
-            report.done.min(report.total),
-            report.elapsed.as_secs_f64().max(0.001),
-        );
+        let done = report.done.min(report.total);
+        let seconds = report.elapsed.as_secs_f64().max(0.001);
         Self {
             phase: report.phase.clone(),
             percent: (done * 100).checked_div(report.total),
@@ -399,7 +397,9 @@ async fn describe(config: &BackupConfig, is_name_only: bool) -> Backup {
 }
 
 async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (backups, region, is_name_only) = (&api.backups, api.identity.region, http.query.flag("names_only")?);
+    let backups = &api.backups;
+    let region = api.identity.region;
+    let is_name_only = http.query.flag("names_only")?;
     // A region outside a placement needs no access to the placement's backups.
     let outside = |config: &BackupConfig| {
         config

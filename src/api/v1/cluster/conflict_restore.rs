@@ -149,15 +149,18 @@ impl Restore<'_> {
             timestamp: lost.version,
             tags: lost.tags,
         };
-        match self.write(operation, Some(bucket)).await? {
-            true => Ok(()),
-            false => Err(not_restorable("the tagged object version no longer exists")),
+        if self.write(operation, Some(bucket)).await? {
+            Ok(())
+        } else {
+            Err(not_restorable("the tagged object version no longer exists"))
         }
     }
 
     /// Copies a version's chunks to a majority of the partition's nodes, and pins the chunks.
     async fn pin(&self, lost: &Arc<ObjectVersion>, keeps_versions: bool) -> Result<Stored, Problem> {
-        let (objects, bucket, key) = (&self.api.objects, &self.record.namespace, &self.record.key);
+        let objects = &self.api.objects;
+        let bucket = &self.record.namespace;
+        let key = &self.record.key;
         let readable = objects.check_readable(bucket, key, lost, &self.admission).await;
         readable.map_err(|error| match error {
             RequestError::Unavailable { .. } => not_restorable(
@@ -179,7 +182,9 @@ impl Restore<'_> {
 
     /// Executes `operation` as the caller. Returns whether it changed the record.
     async fn write(&self, operation: Operation, bucket: Option<&Bucket>) -> Result<bool, Problem> {
-        let (api, namespace, key) = (self.api, &self.record.namespace, &self.record.key);
+        let api = self.api;
+        let namespace = &self.record.namespace;
+        let key = &self.record.key;
         let mut write = WriteRequest::new(namespace.clone(), key.clone(), Precondition::None, operation);
         if let Some((bucket, event)) = bucket.zip(EventType::for_operation(&write.operation)) {
             write.notifications = Notification::matching(bucket, key, event, Cause::default);

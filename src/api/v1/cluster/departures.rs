@@ -173,7 +173,8 @@ async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn decommission(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (region, deadline) = (path::region(http.params[0])?, regions::deadline(api, http)?);
+    let region = path::region(http.params[0])?;
+    let deadline = regions::deadline(api, http)?;
     api.departures
         .decommission(region, successor(http)?, deadline)
         .await?;
@@ -184,7 +185,8 @@ async fn decommission(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn cancel(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (region, deadline) = (path::region(http.params[0])?, regions::deadline(api, http)?);
+    let region = path::region(http.params[0])?;
+    let deadline = regions::deadline(api, http)?;
     api.departures
         .cancel(region, http.query.flag("force")?, deadline)
         .await?;
@@ -192,7 +194,8 @@ async fn cancel(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (region, successor) = (path::region(http.params[0])?, successor(http)?);
+    let region = path::region(http.params[0])?;
+    let successor = successor(http)?;
     let is_forced = http.query.flag("force")?;
     if is_forced {
         Box::pin(api.placements.check_eviction(region)).await?;
@@ -224,7 +227,8 @@ async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn readmit(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (region, deadline) = (path::region(http.params[0])?, regions::deadline(api, http)?);
+    let region = path::region(http.params[0])?;
+    let deadline = regions::deadline(api, http)?;
     api.departures
         .readmit(region, regions::nodes(http)?, deadline)
         .await?;

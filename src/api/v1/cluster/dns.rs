@@ -143,7 +143,8 @@ async fn report(server: &NameServerConfig) -> NameServer {
 
 async fn set_drained(api: &ClusterApi, http: &HttpRequest<'_>, drained: bool) -> HttpResult {
     let region = path::region(http.params[0])?;
-    let (regions, drains) = (routed_regions(api), &api.namespaces.dns_drains);
+    let regions = routed_regions(api);
+    let drains = &api.namespaces.dns_drains;
     if !regions.contains(&region) {
         return Err(Problem::not_found(format!(
             "DNS does not route to region {region}: use a region from `atoll region list` that the [dns] table includes"

@@ -109,7 +109,8 @@ impl Erasure {
 }
 
 fn scope(http: &HttpRequest<'_>) -> Result<ErasureScope, Problem> {
-    let (query, admin) = (http.query, &http.caller.grant);
+    let query = http.query;
+    let admin = &http.caller.grant;
     let invalid = |name: &str, error: &dyn std::fmt::Display| {
         Problem::invalid(format!("in the query parameter {name:?}: {error}"))
     };

@@ -81,11 +81,16 @@ pub struct UnconfirmedRegion {
 
 /// Converts an access key to its API representation, with names relative to `admin`'s tenant.
 fn describe_key(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey {
-    let (key, unconfirmed) = (view.key, view.unconfirmed.into_iter());
+    let key = view.key;
+    let unconfirmed = view.unconfirmed.into_iter();
     let expirations = key.secrets.iter().filter_map(|secret| secret.until);
     let tenant = key.grant.tenant.filter(|_| admin.tenant.is_none());
-    let policies = key.grant.policies.iter().map(|policy| policy.text().to_owned());
-    let policies = policies.filter_map(|text| RawValue::from_string(text).ok());
+    let policies = key
+        .grant
+        .policies
+        .iter()
+        .map(|policy| policy.text().to_owned())
+        .filter_map(|text| RawValue::from_string(text).ok());
     let names = |namespaces: BTreeSet<Namespace>| {
         let names = namespaces.iter().filter_map(|namespace| admin.name_of(namespace));
         names.map(str::to_owned).collect()
@@ -258,15 +263,16 @@ pub(super) fn tenant(http: &HttpRequest<'_>) -> Result<Option<Tenant>, Problem> 
              your own tenant",
         ));
     }
-    let tenant = name.parse::<Tenant>();
-    let tenant = tenant.map_err(|error| Problem::invalid(format!("in the query: {error}")))?;
+    let tenant = name
+        .parse::<Tenant>()
+        .map_err(|error| Problem::invalid(format!("in the query: {error}")))?;
     Ok(Some(tenant))
 }
 
 /// Resolves comma-separated namespace names relative to the tenant of `grant`.
 fn namespaces(grant: &Grant, names: &str) -> Result<BTreeSet<Namespace>, Problem> {
-    let namespaces = names.split(',').map(|name| grant.namespace(name));
-    let namespaces: Result<BTreeSet<Namespace>, _> = namespaces.collect();
+    let namespaces: Result<BTreeSet<Namespace>, _> =
+        names.split(',').map(|name| grant.namespace(name)).collect();
     let namespaces = namespaces
         .map_err(|error| Problem::invalid(format!("in the query parameter \"namespaces\": {error}")))?;
     // The limit is inclusive.
@@ -294,7 +300,8 @@ fn parse_rate_limit(query: &QueryParams) -> Result<Option<RateLimit>, Problem> {
             ))
         })
     };
-    let (rate, burst) = (number("rate")?, number("burst")?);
+    let rate = number("rate")?;
+    let burst = number("burst")?;
     if rate == 0 && burst > 0 {
         return Err(Problem::invalid(
             "the query parameter \"burst\" has no effect without a rate: add \"rate\"",
@@ -304,7 +311,8 @@ fn parse_rate_limit(query: &QueryParams) -> Result<Option<RateLimit>, Problem> {
 }
 
 pub(super) async fn limit(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (admin, limit) = (&http.caller.grant, parse_rate_limit(http.query)?);
+    let admin = &http.caller.grant;
+    let limit = parse_rate_limit(http.query)?;
     let update = api
         .access_keys
         .update(admin, id(http)?, |key| key.set_limit(limit, admin));
@@ -344,7 +352,8 @@ pub(super) async fn rotate(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
             limits::KEY_OVERLAP_SECONDS_MAX
         )));
     }
-    let (admin, overlap) = (&http.caller.grant, Duration::from_secs(overlap));
+    let admin = &http.caller.grant;
+    let overlap = Duration::from_secs(overlap);
     let rotated = api.access_keys.rotate(admin, id, overlap).await?;
     Ok(changed_key_response(api, StatusCode::OK, rotated))
 }

@@ -129,14 +129,16 @@ async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (tenant, name) = (tenant(http)?, path::name(http.params[0])?);
+    let tenant = tenant(http)?;
+    let name = path::name(http.params[0])?;
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let key = api.kms_keys.create(tenant, name, &admission).await?;
     Ok(responses::json(&describe(api, tenant, &key)))
 }
 
 async fn set_disabled(api: &ClusterApi, http: &HttpRequest<'_>, is_disabled: bool) -> HttpResult {
-    let (tenant, name) = (tenant(http)?, path::name(http.params[0])?);
+    let tenant = tenant(http)?;
+    let name = path::name(http.params[0])?;
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     api.kms_keys
         .set_disabled(tenant, name, is_disabled, &admission)
@@ -145,7 +147,8 @@ async fn set_disabled(api: &ClusterApi, http: &HttpRequest<'_>, is_disabled: boo
 }
 
 async fn destroy(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (tenant, name) = (tenant(http)?, path::name(http.params[0])?);
+    let tenant = tenant(http)?;
+    let name = path::name(http.params[0])?;
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     api.kms_keys.destroy(tenant, name, &admission).await?;
     Ok(responses::no_content())

@@ -181,7 +181,9 @@ async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn add(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (tenant, name, module) = (tenant(http)?, module_name(http)?, http.body);
+    let tenant = tenant(http)?;
+    let name = module_name(http)?;
+    let module = http.body;
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     api.merge_handlers
         .add(tenant, name, module.clone(), &admission)
@@ -197,14 +199,16 @@ async fn add(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn remove(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (tenant, name) = (tenant(http)?, module_name(http)?);
+    let tenant = tenant(http)?;
+    let name = module_name(http)?;
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     api.merge_handlers.remove(tenant, name, &admission).await?;
     Ok(responses::no_content())
 }
 
 async fn test(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (tenant, name) = (tenant(http)?, path::decode_segment("handler", http.params[0])?);
+    let tenant = tenant(http)?;
+    let name = path::decode_segment("handler", http.params[0])?;
     let handler = name
         .parse::<MergeHandler>()
         .map_err(|error| Problem::invalid(error.to_string()))?;

@@ -79,8 +79,12 @@ fn decode_cursor(cursor: &str) -> Result<ScanPosition, Problem> {
 }
 
 pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let after = http.query.text("after").filter(|text| !text.is_empty());
-    let after = after.map(decode_cursor).transpose()?;
+    let after = http
+        .query
+        .text("after")
+        .filter(|text| !text.is_empty())
+        .map(decode_cursor)
+        .transpose()?;
     let limit = http
         .query
         .limit(limits::OBJECT_LISTING_MAX, limits::OBJECT_LISTING_MAX)?;

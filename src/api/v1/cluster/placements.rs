@@ -173,8 +173,14 @@ fn describe(api: &ClusterApi, placement: &placement::PlacementRecord) -> Placeme
 }
 
 async fn list(api: &ClusterApi) -> HttpResult {
-    let placements = api.placement_admin.peers.list().placements().iter();
-    let placements = placements.map(|placement| describe(api, placement)).collect();
+    let placements = api
+        .placement_admin
+        .peers
+        .list()
+        .placements()
+        .iter()
+        .map(|placement| describe(api, placement))
+        .collect();
     Ok(responses::json(&Placements { placements }))
 }
 
@@ -184,16 +190,12 @@ async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn put(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (name, body) = (
-        path::name(http.params[0])?,
-        parse_object::<PlacementDefinition>(http.body)?,
-    );
+    let name = path::name(http.params[0])?;
+    let body = parse_object::<PlacementDefinition>(http.body)?;
     let timeout = DataHeaders::parse(&api.sessions, http)?.timeout;
     let deadline = Instant::now() + timeout.unwrap_or(CREATE_TIMEOUT);
-    let (regions, options) = (
-        body.regions.into_iter().collect(),
-        (body.transit, body.partitions),
-    );
+    let regions = body.regions.into_iter().collect();
+    let options = (body.transit, body.partitions);
     api.placement_admin.put(name, &regions, options, deadline).await?;
     get(api, http).await
 }
@@ -234,7 +236,8 @@ async fn open(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn add_region(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (name, region) = (path::name(http.params[0])?, path::region(http.params[1])?);
+    let name = path::name(http.params[0])?;
+    let region = path::region(http.params[1])?;
     let previous = api.placement_admin.get(name)?.id;
     api.placement_admin
         .add_region(name, region, deadline(api, http)?)
@@ -250,8 +253,10 @@ async fn add_region(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn remove_region(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (name, region) = (path::name(http.params[0])?, path::region(http.params[1])?);
-    let (is_forced, deadline) = (http.query.flag("force")?, deadline(api, http)?);
+    let name = path::name(http.params[0])?;
+    let region = path::region(http.params[1])?;
+    let is_forced = http.query.flag("force")?;
+    let deadline = deadline(api, http)?;
     if is_forced {
         Box::pin(api.placements.check_forced_removal(name)).await?;
     }

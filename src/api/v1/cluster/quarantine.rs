@@ -37,12 +37,15 @@ pub struct QuarantinedData {
 
 impl From<QuarantineReport> for Quarantine {
     fn from(report: QuarantineReport) -> Self {
-        let held = report.held.into_iter().filter(|(_, amount)| amount.count > 0);
-        let held = held.map(|(kind, amount)| QuarantinedData {
-            kind: kind.to_string(),
-            count: amount.count,
-            bytes: amount.bytes,
-        });
+        let held = report
+            .held
+            .into_iter()
+            .filter(|(_, amount)| amount.count > 0)
+            .map(|(kind, amount)| QuarantinedData {
+                kind: kind.to_string(),
+                count: amount.count,
+                bytes: amount.bytes,
+            });
         Self {
             held: held.collect(),
             adopted: report.adopted,

@@ -87,10 +87,12 @@ pub(super) fn for_new_region(
 }
 
 async fn set_role(api: &ClusterApi, http: &HttpRequest<'_>, is_secondary: bool) -> HttpResult {
-    let (region, deadline) = (path::region(http.params[0])?, regions::deadline(api, http)?);
-    let (secondary, is_forced) = match is_secondary {
-        true => (Some(settings(http)?), false),
-        false => (None, http.query.flag("force")?),
+    let region = path::region(http.params[0])?;
+    let deadline = regions::deadline(api, http)?;
+    let (secondary, is_forced) = if is_secondary {
+        (Some(settings(http)?), false)
+    } else {
+        (None, http.query.flag("force")?)
     };
     api.region_admin
         .set_role(region, secondary, is_forced, deadline)

@@ -86,7 +86,8 @@ fn partitions_by_name(replicas: &BTreeMap<PartitionId, Vec<impl ToString>>) -> B
 }
 
 fn scrub(api: &ClusterApi, progress: &ScrubProgress) -> Scrub {
-    let (corrupt, undecided) = (progress.corrupt.iter(), progress.undecided.iter());
+    let corrupt = progress.corrupt.iter();
+    let undecided = progress.undecided.iter();
     let differing = api.partitions.differing_from_leaders();
     Scrub {
         differing_from_leader: differing.iter().map(|partition| partition.0).collect(),

@@ -20,7 +20,8 @@ pub struct Tenants {
 }
 
 pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (admin, access) = (&http.caller.grant, &api.security.access);
+    let admin = &http.caller.grant;
+    let access = &api.security.access;
     let mut tenants = BTreeSet::from_iter(admin.tenant);
     if admin.tenant.is_none() {
         let mut namespaces = api.inspector.namespaces(&api.admitter.admit_unlimited()?).await?;

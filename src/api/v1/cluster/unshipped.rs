@@ -76,8 +76,7 @@ pub(super) async fn chunk(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResul
     let bytes = HEXLOWER.decode(http.params[1].as_bytes()).ok();
     let id = bytes
         .and_then(|bytes| bytes.try_into().ok())
-        .map(ChunkId::from_bytes);
-    let id = id
+        .map(ChunkId::from_bytes)
         .ok_or_else(|| Problem::invalid("in the path: expected a chunk from the list of unshipped writes"))?;
     let bytes = api.departure_survey.read_chunk(id).await?;
     let content_type = HeaderValue::from_static("application/octet-stream");
@@ -86,7 +85,8 @@ pub(super) async fn chunk(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResul
 
 /// Checks that the path names this node's region, and returns that region.
 fn local_region(api: &ClusterApi, http: &HttpRequest<'_>) -> Result<RegionId, Problem> {
-    let (region, local) = (path::region(http.params[0])?, api.identity.region);
+    let region = path::region(http.params[0])?;
+    let local = api.identity.region;
     if region == local {
         return Ok(region);
     }
@@ -108,8 +108,11 @@ fn parse_cursor(region: RegionId, text: &str) -> Option<(PartitionId, Dot)> {
 /// Renders the changes of a commit, except for internal bookkeeping and dropped namespaces.
 /// Replaying the changes to a dropped namespace would modify its successor.
 fn writes(commit: &Commit, namespaces: &NamespaceCatalog) -> impl Iterator<Item = Map<String, Value>> {
-    let changes = commit.changes.iter().enumerate();
-    let changes = changes.filter(|(_, change)| !namespaces.is_dropped(&change.record.namespace));
+    let changes = commit
+        .changes
+        .iter()
+        .enumerate()
+        .filter(|(_, change)| !namespaces.is_dropped(&change.record.namespace));
     changes.filter_map(|(position, change)| write(change, commit.change_meta(position).version()))
 }
 

@@ -156,12 +156,15 @@ pub(super) fn text_if_large(value: i128) -> Option<String> {
 
 /// Builds the response to a successful batch.
 pub(super) fn render(transaction: &Transaction, applied_writes: &[Applied]) -> Response<Body> {
-    let results = transaction.writes.iter().zip(applied_writes);
-    let results = results.map(|(write, applied)| OperationResult {
-        version: applied.version.map(|version| version.to_string()),
-        etag: applied.tag.as_deref().map(headers::quoted),
-        effect: OperationEffect::new(&write.operation, &applied.effect),
-    });
+    let results = transaction
+        .writes
+        .iter()
+        .zip(applied_writes)
+        .map(|(write, applied)| OperationResult {
+            version: applied.version.map(|version| version.to_string()),
+            etag: applied.tag.as_deref().map(headers::quoted),
+            effect: OperationEffect::new(&write.operation, &applied.effect),
+        });
     responses::json(&BatchResponse {
         results: results.collect(),
     })
@@ -215,7 +218,8 @@ fn check_group(first: &Key, key: &Key) -> Result<(), Problem> {
     if are_colocated(first, key) {
         return Ok(());
     }
-    let (group, first_group) = (hashed_part(key.as_str()), hashed_part(first.as_str()));
+    let group = hashed_part(key.as_str());
+    let first_group = hashed_part(first.as_str());
     Err(Problem::invalid(format!(
         "key {:?} is in group {group:?}, but operations[0] is in group {first_group:?}: all keys \
          of a batch must be in one group; give them the same tag in braces, as in \
@@ -279,8 +283,10 @@ fn operations() -> impl Iterator<Item = (RecordType, &'static str, BuildOperatio
 }
 
 fn unknown_operation(name: &str, op: &str) -> Problem {
-    let known = operations().filter(|(record_type, ..)| record_type.name() == name);
-    let known: Vec<_> = known.map(|(_, op, _)| op).collect();
+    let known: Vec<_> = operations()
+        .filter(|(record_type, ..)| record_type.name() == name)
+        .map(|(_, op, _)| op)
+        .collect();
     Problem::invalid(if known.is_empty() {
         let mut types: Vec<_> = operations().map(|(record_type, ..)| record_type.name()).collect();
         types.dedup();

@@ -51,8 +51,7 @@ impl DataHeaders {
             match name.as_str() {
                 // An idempotency key can contain commas, so it is never split.
                 "idempotency-key" => {
-                    let key = IdempotencyKey::new(text(name, value)?);
-                    let key = key.map_err(|error| {
+                    let key = IdempotencyKey::new(text(name, value)?).map_err(|error| {
                         Problem::invalid(format!("invalid Idempotency-Key header: {error}"))
                     })?;
                     set_once(&mut parsed.idempotency_key, key, name)?;

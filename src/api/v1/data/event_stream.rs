@@ -48,9 +48,10 @@ impl Format {
             .get_all(header::ACCEPT)
             .iter()
             .flat_map(HeaderValue::to_str);
-        match accepted.any(|types| types.contains(Self::ServerSentEvents.content_type())) {
-            true => Self::ServerSentEvents,
-            false => Self::JsonLines,
+        if accepted.any(|types| types.contains(Self::ServerSentEvents.content_type())) {
+            Self::ServerSentEvents
+        } else {
+            Self::JsonLines
         }
     }
 
@@ -230,7 +231,8 @@ impl EventStream {
         let admission = self.admitter.admit(0, self.subscriber.caller.usage.as_ref())?;
         let _permit = admission.acquire(Queue::Scans).await;
         let events = self.feed.read().await?;
-        let (grant, mut output) = (self.subscriber.authorize_feed()?, Vec::new());
+        let grant = self.subscriber.authorize_feed()?;
+        let mut output = Vec::new();
         let namespace = grant
             .name_of(&self.subscriber.selector.namespace)
             .unwrap_or_default();
@@ -248,7 +250,8 @@ impl EventStream {
 
     fn checkpoint(&mut self) -> Result<Bytes, Problem> {
         self.subscriber.authorize_feed()?;
-        let (checkpoint, mut output) = (self.feed.checkpoint()?, Vec::new());
+        let checkpoint = self.feed.checkpoint()?;
+        let mut output = Vec::new();
         self.options
             .format
             .append(&mut output, Some(&checkpoint.cursor), &checkpoint);
@@ -266,7 +269,8 @@ impl EventStream {
 
     /// Returns the event that ends a failed stream, whose status code has already been sent.
     fn fail(&mut self, problem: &Problem) -> Bytes {
-        let (code, mut output) = (problem.code(), Vec::new());
+        let code = problem.code();
+        let mut output = Vec::new();
         let event = json!({"event": "error", "status": code.status().as_u16(), "code": code.name(), "detail": problem.detail()});
         self.options.format.append(&mut output, None, &event);
         self.is_finished = true;

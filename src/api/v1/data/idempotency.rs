@@ -151,7 +151,8 @@ fn canonical_json(text: &[u8]) -> Cow<'_, [u8]> {
 /// different requests the same fingerprint. Parsing is exact for 64-bit integers and for other
 /// numbers of up to 15 digits.
 fn has_rounded_number(json: &[u8]) -> bool {
-    let (mut in_string, mut is_escaped) = (false, false);
+    let mut in_string = false;
+    let mut is_escaped = false;
     let mut numbers = json.split(|byte| {
         let in_number = !in_string && matches!(byte, b'0'..=b'9' | b'-' | b'+' | b'.' | b'e' | b'E');
         in_string ^= *byte == b'"' && !is_escaped;

@@ -169,14 +169,17 @@ fn delete(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 }
 
 fn put_field(input: &OperationInput<'_>) -> Result<Operation, Problem> {
-    let (field, body) = (input.part()?, input.http.body);
+    let field = input.part()?;
+    let body = input.http.body;
     let value = json_fields::value_text(body, field.as_str(), body::parse_json(body)?)?;
-    let (set, remove) = (vec![(field, value)], Vec::new());
+    let set = vec![(field, value)];
+    let remove = Vec::new();
     Ok(Operation::UpdateMap { set, remove })
 }
 
 fn delete_field(input: &OperationInput<'_>) -> Result<Operation, Problem> {
-    let (set, remove) = (Vec::new(), vec![input.part()?]);
+    let set = Vec::new();
+    let remove = vec![input.part()?];
     Ok(Operation::UpdateMap { set, remove })
 }
 

@@ -81,7 +81,8 @@ pub(super) async fn merge(
         .rev()
         .map(|content| content.payload.clone())
         .collect();
-    let (name, deadline) = (handler.to_string(), Instant::now() + request.timeout);
+    let name = handler.to_string();
+    let deadline = Instant::now() + request.timeout;
     let merging = api
         .merge_handlers
         .merge(request.namespace.tenant(), handler, values, admission, deadline);

@@ -384,7 +384,8 @@ struct NamespaceUse {
 async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let data_headers = parse_headers(api, http)?;
     let mut change: NamespaceSettingsChange = body::parse_object(http.body)?;
-    let (placement, placements) = (change.placement.take(), change.placements.take());
+    let placement = change.placement.take();
+    let placements = change.placements.take();
     let max_retention_days = change.max_retention_days;
     let request = change_request(api, http, &data_headers, change.try_into()?)?;
     if let Some(days) = max_retention_days {
@@ -455,8 +456,10 @@ fn change_request(
     data_headers: &DataHeaders,
     change: NamespaceChange,
 ) -> Result<Request, Problem> {
-    let idempotency = data_headers.idempotency_key.as_ref();
-    let idempotency = idempotency.map(|key| request_idempotency(key, http, &data_headers.conditions));
+    let idempotency = data_headers
+        .idempotency_key
+        .as_ref()
+        .map(|key| request_idempotency(key, http, &data_headers.conditions));
     let action = Action::Configure(change, idempotency.transpose()?);
     Ok(Request {
         session: data_headers.session.clone(),
@@ -511,7 +514,8 @@ async fn render(
     result: QueryResult,
     session: &SessionToken,
 ) -> Result<Response<Body>, RequestError> {
-    let (namespace, mut usage) = (&request.namespace, None);
+    let namespace = &request.namespace;
+    let mut usage = None;
     if let Action::Read(Query::Configuration(_)) = &request.action {
         let admission = http.admission();
         let gathering = Box::pin(placed::usage(api, namespace, &admission));
@@ -566,9 +570,10 @@ fn visible_namespaces(
     inventory: &NamespaceInventory,
 ) -> Result<NamespaceNames, RequestError> {
     let caller = http.caller;
-    let visible = inventory.usage.iter();
-    let visible =
-        visible.filter(|(namespace, _)| !namespace.is_system() && caller.grant.name_of(namespace).is_some());
+    let visible = inventory
+        .usage
+        .iter()
+        .filter(|(namespace, _)| !namespace.is_system() && caller.grant.name_of(namespace).is_some());
     let found: Vec<_> = match http.context {
         None => visible.collect(),
         // A key with policies sees only the namespaces that it may read.

@@ -120,9 +120,11 @@ const COMMON_FIELDS: [&str; 7] = [
 /// Returns 400 if the fields do not match `T`.
 fn parse_specific_fields<'a, T: Deserialize<'a>>(entry: &'a RawValue) -> Result<T, Problem> {
     let all: JsonFields<'a> = check_parsed(entry, serde_json::from_str(entry.get()))?;
-    let specific = all.fields().iter();
-    let specific = specific.filter(|(name, _)| !COMMON_FIELDS.contains(&name.as_str()));
-    let specific = specific.map(|(name, value)| (name.as_str(), *value));
+    let specific = all
+        .fields()
+        .iter()
+        .filter(|(name, _)| !COMMON_FIELDS.contains(&name.as_str()))
+        .map(|(name, value)| (name.as_str(), *value));
     let specific: MapDeserializer<'a, _, serde_json::Error> = MapDeserializer::new(specific);
     check_parsed(entry, T::deserialize(specific))
 }

@@ -21,7 +21,8 @@ pub(super) async fn assign(
     placement: Option<String>,
     placements: Option<Option<Vec<String>>>,
 ) -> Result<Location, Problem> {
-    let (router, namespace) = (&api.executor.placements, &request.namespace);
+    let router = &api.executor.placements;
+    let namespace = &request.namespace;
     let local = api.executor.scope.name();
     let requested = match (namespace.is_whole_tenant(), placement, placements) {
         (true, None, None) => return Ok(None),
@@ -106,13 +107,11 @@ pub(super) struct NamespaceInventory {
 impl NamespaceInventory {
     /// Adds the placed namespaces of a tenant, or of all tenants, to the global engine's `usage`.
     pub(super) async fn gather(api: &DataApi, tenant: Option<Tenant>, usage: NamespaceUsage) -> Self {
-        let (router, mut inventory) = (
-            &api.executor.placements,
-            Self {
-                usage,
-                ..Self::default()
-            },
-        );
+        let router = &api.executor.placements;
+        let mut inventory = Self {
+            usage,
+            ..Self::default()
+        };
         if !api.namespaces.bindings.is_used() {
             return inventory;
         }

@@ -181,7 +181,8 @@ fn render_write(
         }
         problem.replayed(is_replay)
     })?;
-    let (write, first) = (&transaction.writes[0], &applied[0]);
+    let write = &transaction.writes[0];
+    let first = &applied[0];
     let mut response = match http.verb {
         _ if is_batch => batch::render(transaction, &applied),
         Verb::Post => responses::json(&OperationEffect::new(&write.operation, &first.effect)),
@@ -259,7 +260,8 @@ impl ReadContext<'_> {
         let Action::Get(row) = &self.request.action else {
             return errors::unexpected_result();
         };
-        let (kind, key) = (row.record.record_type.name(), row.record.key.as_str());
+        let kind = row.record.record_type.name();
+        let key = row.record.key.as_str();
         Problem::not_found(match (row.record.record_type.part_name(), self.part()) {
             (Some(part_name), Some(part)) => {
                 format!("the {kind} {key:?} has no {part_name} {part:?}")

@@ -113,7 +113,9 @@ async fn handle(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     };
     let mut collector = Collector::new(api, http, &search, limit);
     let mut request = collector.first_request(&search)?;
-    let (started, timeout, mut headers) = (Instant::now(), request.timeout, HeaderMap::new());
+    let started = Instant::now();
+    let timeout = request.timeout;
+    let mut headers = HeaderMap::new();
     let mut session = request.session.clone();
     let region = loop {
         let mut attempt = request.clone();
@@ -191,7 +193,8 @@ impl<'a> Collector<'a> {
 
     /// Builds the request for the first page, which is authorized like an S3 listing.
     fn first_request(&self, search: &Search) -> Result<Request, Problem> {
-        let (api, http) = (self.api, self.http);
+        let api = self.api;
+        let http = self.http;
         let headers = DataHeaders::parse(&api.sessions, http)?;
         headers.check_priority(api)?;
         let mut context = http.context.cloned().unwrap_or_default();
@@ -283,7 +286,8 @@ impl<'a> Collector<'a> {
         permission: Permission,
         key: Option<&str>,
     ) -> Result<bool, Problem> {
-        let (authorizer, caller) = (&self.api.authorizer, self.http.caller);
+        let authorizer = &self.api.authorizer;
+        let caller = self.http.caller;
         let access = AccessRequest::for_namespace(permission, self.http.namespace()?, key);
         let identity = (caller.principal, Some(&caller.grant));
         let decision = authorizer.evaluate(&self.budget, identity, context, |requester| {

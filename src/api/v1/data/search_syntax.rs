@@ -26,7 +26,8 @@ const OPERATOR_CHARACTERS: [char; 6] = ['=', '<', '>', '^', '!', '~'];
 /// # Errors
 /// 400 if a condition is malformed or there are too many conditions.
 pub(super) fn parse(text: &str) -> Result<Vec<SearchCondition>, Problem> {
-    let (mut conditions, mut rest) = (Vec::new(), text.trim_start());
+    let mut conditions = Vec::new();
+    let mut rest = text.trim_start();
     while let Some(start) = rest.split_whitespace().next() {
         if conditions.len() == limits::SEARCH_CONDITIONS_MAX {
             let max = limits::SEARCH_CONDITIONS_MAX;
@@ -91,7 +92,9 @@ fn condition(rest: &mut &str) -> Result<SearchCondition, &'static str> {
 /// Consumes text up to unquoted whitespace or an unquoted character in `stops`. Between double
 /// quotes, a backslash escapes the next character.
 fn word(rest: &mut &str, stops: &[char]) -> Result<String, &'static str> {
-    let (mut text, mut is_quoted, mut characters) = (String::new(), false, rest.chars());
+    let mut text = String::new();
+    let mut is_quoted = false;
+    let mut characters = rest.chars();
     loop {
         *rest = characters.as_str();
         match characters.next() {

@@ -152,12 +152,14 @@ fn delete(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 }
 
 fn put_member(input: &OperationInput<'_>) -> Result<Operation, Problem> {
-    let (add, remove) = (vec![input.part()?], Vec::new());
+    let add = vec![input.part()?];
+    let remove = Vec::new();
     Ok(Operation::UpdateSet { add, remove })
 }
 
 fn delete_member(input: &OperationInput<'_>) -> Result<Operation, Problem> {
-    let (add, remove) = (Vec::new(), vec![input.part()?]);
+    let add = Vec::new();
+    let remove = vec![input.part()?];
     Ok(Operation::UpdateSet { add, remove })
 }
 

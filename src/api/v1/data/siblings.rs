@@ -96,8 +96,12 @@ pub fn parse_context(text: &str) -> Option<Vec<Version>> {
     if text == EMPTY_CONTEXT {
         return Some(Vec::new());
     }
-    let versions = text.split('+').take(limits::CONTEXT_VERSIONS_MAX + 1);
-    let versions: Vec<Version> = versions.map(str::parse).collect::<Result<_, _>>().ok()?;
+    let versions: Vec<Version> = text
+        .split('+')
+        .take(limits::CONTEXT_VERSIONS_MAX + 1)
+        .map(str::parse)
+        .collect::<Result<_, _>>()
+        .ok()?;
     (versions.len() <= limits::CONTEXT_VERSIONS_MAX).then_some(versions)
 }
 

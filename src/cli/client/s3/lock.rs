@@ -53,7 +53,8 @@ impl S3Client {
     ) -> Result<(), ClientError> {
         let rule = default.map_or_else(String::new, |default| {
             let unit = if default.is_in_years { "Years" } else { "Days" };
-            let (mode, count) = (default.mode.name(), default.count);
+            let mode = default.mode.name();
+let count = default.count;
             format!("<Rule><DefaultRetention><Mode>{mode}</Mode><{unit}>{count}</{unit}></DefaultRetention></Rule>")
         });
         let path = RequestPath::for_object(bucket, "").query("object-lock", "");
@@ -88,7 +89,8 @@ impl S3Client {
                 bypasses_governance,
             } => {
                 let content = retention.map_or_else(String::new, |retention| {
-                    let (mode, until) = (retention.mode.name(), format_wall_time(retention.until));
+                    let mode = retention.mode.name();
+                    let until = format_wall_time(retention.until);
                     format!("<Mode>{mode}</Mode><RetainUntilDate>{until}</RetainUntilDate>")
                 });
                 (

@@ -244,7 +244,8 @@ impl S3Client {
         request.set_header(RANGE, Some(&range_header))?;
         request.set_header(IF_MATCH, Some(etag))?;
         request.transferred = transferred;
-        let (operation, size) = (|| format!("get {object}"), range.end - range.start);
+        let operation = || format!("get {object}");
+        let size = range.end - range.start;
         let response = self.send(request, size, &operation).await?;
         if response.body.len() as u64 != size {
             let detail = format!("{} bytes instead of {size}", response.body.len());
@@ -340,12 +341,14 @@ impl S3Client {
         let base = &self.client.base;
         request.set_header(HOST, Some(&base.authority()))?;
         if let Some(key) = &self.key {
-            let payload = match base.is_https() {
+            let payload = if base.is_https() {
                 // TLS prevents tampering, and the checksum detects accidental corruption.
-                true => sigv4::UNSIGNED.to_owned(),
-                false => sigv4::hash(&request.body),
+                sigv4::UNSIGNED.to_owned()
+            } else {
+                sigv4::hash(&request.body)
             };
-            let (target, key) = (request.path.to_string(), key.parts());
+            let target = request.path.to_string();
+            let key = key.parts();
             let line = (request.method.as_str(), target.as_str());
             sigv4::sign(line, &mut request.headers, key, &payload, SystemTime::now());
         } else {

@@ -177,7 +177,8 @@ pub(super) fn completion(parts: &[Part]) -> String {
         let checksum = checksum.map_or(Cow::Borrowed(""), |checksum| {
             format!("<ChecksumCRC64NVME>{checksum}</ChecksumCRC64NVME>").into()
         });
-        let (number, etag) = (part.number, quick_xml::escape::escape(part.etag.as_str()));
+        let number = part.number;
+        let etag = quick_xml::escape::escape(part.etag.as_str());
         format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag>{checksum}</Part>")
     });
     let parts: String = parts.collect();

@@ -30,10 +30,13 @@ async fn load_over(
     pause: Duration,
     plan: Plan,
 ) -> (BenchSummary, u64) {
-    let (received_bytes, requests) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-    let (byte_counter, request_counter) = (Arc::clone(&received_bytes), Arc::clone(&requests));
+    let received_bytes = Arc::new(AtomicU64::new(0));
+    let requests = Arc::new(AtomicU64::new(0));
+    let byte_counter = Arc::clone(&received_bytes);
+    let request_counter = Arc::clone(&requests);
     let router = Router::new().fallback(move |method: Method, body: Bytes| {
-        let (byte_counter, request_counter) = (Arc::clone(&byte_counter), Arc::clone(&request_counter));
+        let byte_counter = Arc::clone(&byte_counter);
+        let request_counter = Arc::clone(&request_counter);
         async move {
             byte_counter.fetch_add(body.len() as u64, Ordering::Relaxed);
             if request_counter.fetch_add(1, Ordering::Relaxed) == 9 {

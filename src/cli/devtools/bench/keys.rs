@@ -95,7 +95,8 @@ mod tests {
     use super::*;
 
     fn drawn(distribution: Distribution, count: u64, times: usize) -> Vec<u64> {
-        let (mut keys, random) = (KeyGenerator::new(count, distribution), SeededEntropy::new(1));
+        let mut keys = KeyGenerator::new(count, distribution);
+        let random = SeededEntropy::new(1);
         (0..times).map(|_| keys.next(&random)).collect()
     }
 

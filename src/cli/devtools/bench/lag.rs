@@ -52,7 +52,8 @@ pub(super) fn measure(
     samples: u64,
     pause: Duration,
 ) -> Result<Lags, CliError> {
-    let (mut source, mut target) = (Node::connect(from)?, Node::connect(to)?);
+    let mut source = Node::connect(from)?;
+    let mut target = Node::connect(to)?;
     let namespace = encode_namespace(namespace);
     let lags = Histogram::<u64>::new_with_bounds(1, LAG_US_MAX, 3);
     let mut lags = lags.expect("the histogram bounds are valid");
@@ -104,7 +105,8 @@ impl Node {
     fn send(&mut self, request: &str) -> Result<String, CliError> {
         let failed = |source| CliError::io(format!("send a request to {}", self.address), source);
         self.stream.write_all(request.as_bytes()).map_err(failed)?;
-        let (mut buffer, mut filled) = ([0; 8192], 0);
+        let mut buffer = [0; 8192];
+        let mut filled = 0;
         loop {
             let bytes = self.stream.read(&mut buffer[filled..]).map_err(failed)?;
             if bytes == 0 {

@@ -204,8 +204,11 @@ fn targets(context: &Context) -> Result<Vec<BenchTarget>, CliError> {
 }
 
 fn target(url: &BaseUrl, options: &RequestOptions) -> Result<BenchTarget, CliError> {
-    let found = url.address().to_string().to_socket_addrs();
-    let found = found.map_err(|source| CliError::io(format!("resolve {url}"), source))?;
+    let found = url
+        .address()
+        .to_string()
+        .to_socket_addrs()
+        .map_err(|source| CliError::io(format!("resolve {url}"), source))?;
     let first = found.into_iter().next();
     Ok(BenchTarget {
         address: first.ok_or_else(|| CliError::Usage(format!("{url} has no address")))?,

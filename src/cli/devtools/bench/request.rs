@@ -43,7 +43,8 @@ impl Pool {
 
     /// Returns the bytes of `value` from offset `sent` to the next storage chunk boundary.
     pub(super) fn piece(&self, value: BenchValue, sent: usize) -> &[u8] {
-        let (chunk, within) = (sent / CHUNK_BYTES_MAX, sent % CHUNK_BYTES_MAX);
+        let chunk = sent / CHUNK_BYTES_MAX;
+        let within = sent % CHUNK_BYTES_MAX;
         // Each chunk starts one byte after the previous one in the pool, so the chunks differ.
         let start = (value.start + chunk) % START_OFFSETS + within;
         let length = (value.bytes - sent).min(CHUNK_BYTES_MAX - within);

@@ -57,11 +57,12 @@ impl Receiver {
         }
         self.filled += bytes;
         let Some((status, length)) = parse_head(&self.buffer[..self.filled])? else {
-            return match self.filled < self.buffer.len() {
-                true => Ok(None),
-                false => Err(ResponseParseError::Malformed(
+            return if self.filled < self.buffer.len() {
+                Ok(None)
+            } else {
+                Err(ResponseParseError::Malformed(
                     "the headers are too long".to_owned(),
-                )),
+                ))
             };
         };
         let remaining = length.checked_sub(self.filled).ok_or_else(excess_data_error)?;
@@ -88,8 +89,9 @@ fn excess_data_error() -> ResponseParseError {
 pub(super) fn parse_head(bytes: &[u8]) -> Result<Option<(u16, usize)>, ResponseParseError> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
-    let parsed = response.parse(bytes);
-    let parsed = parsed.map_err(|error| ResponseParseError::Malformed(error.to_string()))?;
+    let parsed = response
+        .parse(bytes)
+        .map_err(|error| ResponseParseError::Malformed(error.to_string()))?;
     let httparse::Status::Complete(head_bytes) = parsed else {
         return Ok(None);
     };
@@ -101,8 +103,8 @@ pub(super) fn parse_head(bytes: &[u8]) -> Result<Option<(u16, usize)>, ResponseP
         .headers
         .iter()
         .find(|header| header.name.eq_ignore_ascii_case("content-length"))
-        .and_then(|header| std::str::from_utf8(header.value).ok()?.parse::<usize>().ok());
-    let length = length.ok_or(ResponseParseError::MissingLength)?;
+        .and_then(|header| std::str::from_utf8(header.value).ok()?.parse::<usize>().ok())
+        .ok_or(ResponseParseError::MissingLength)?;
     Ok(Some((status, head_bytes + length)))
 }
 
@@ -112,7 +114,8 @@ mod tests {
 
     /// Feeds a response to a receiver in fixed-size pieces and returns the parsed statuses.
     fn receive(response: &[u8], piece_bytes: usize) -> Result<Vec<u16>, ResponseParseError> {
-        let (mut receiver, mut statuses) = (Receiver::new(), Vec::new());
+        let mut receiver = Receiver::new();
+        let mut statuses = Vec::new();
         for piece in response.chunks(piece_bytes) {
             let buffer = receiver.read_buffer();
             buffer[..piece.len()].copy_from_slice(piece);

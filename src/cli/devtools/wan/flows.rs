@@ -68,7 +68,8 @@ mod tests {
 
     #[test]
     fn flow_is_found_by_sender() {
-        let (mut flows, now) = (Flows::new(), Instant::now());
+        let mut flows = Flows::new();
+        let now = Instant::now();
         assert_eq!(flows.touch(sender(1), now), None);
         assert_eq!(flows.insert(sender(1), 'a', now), &'a');
         assert_eq!(flows.insert(sender(2), 'b', now), &'b');
@@ -77,7 +78,8 @@ mod tests {
 
     #[test]
     fn full_table_evicts_least_recently_used_flow() {
-        let (mut flows, now) = (Flows::new(), Instant::now());
+        let mut flows = Flows::new();
+        let now = Instant::now();
         let count = u16::try_from(limits::WAN_FLOWS_MAX).unwrap();
         for port in 1..=count {
             flows.insert(sender(port), port, now + Duration::from_millis(port.into()));
@@ -92,7 +94,8 @@ mod tests {
 
     #[test]
     fn insert_expires_idle_flows() {
-        let (mut flows, now) = (Flows::new(), Instant::now());
+        let mut flows = Flows::new();
+        let now = Instant::now();
         let idle = Duration::from_millis(limits::WAN_FLOW_IDLE_MS_MAX);
         flows.insert(sender(1), 'a', now);
         flows.insert(sender(2), 'b', now + Duration::from_millis(1));

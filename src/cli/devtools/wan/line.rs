@@ -232,7 +232,8 @@ mod tests {
 
     #[tokio::test]
     async fn packets_arrive_in_order_after_the_delay_and_are_counted() {
-        let (sender, receiver) = (socket().await, socket().await);
+        let sender = socket().await;
+        let receiver = socket().await;
         let line = Arc::new(line(60.0));
         let delivery = tokio::spawn(Arc::clone(&line).deliver());
         let started = Instant::now();
@@ -260,7 +261,8 @@ mod tests {
 
     #[tokio::test]
     async fn in_flight_bytes_are_bounded() {
-        let (line, outlet) = (line(10_000.0), Outlet::Target(socket().await));
+        let line = line(10_000.0);
+        let outlet = Outlet::Target(socket().await);
         let size_bytes = 60_000;
         let fits = limits::WAN_HELD_BYTES_MAX / (size_bytes + limits::WAN_HELD_PACKET_BYTES);
         let packet = Bytes::from(vec![0; size_bytes]);

@@ -83,9 +83,11 @@ impl WanRelay {
         let needed = targets.iter().map(|(_, nodes)| nodes.len()).sum();
         let mut ports = ports(options.first_port, needed)?.into_iter();
         let lines = lines(cluster, &directions, options.seed);
-        let (mut links, mut listeners) = (Vec::new(), Vec::new());
+        let mut links = Vec::new();
+        let mut listeners = Vec::new();
         for (direction, nodes) in targets {
-            let (forward, reverse) = (&lines[&direction], &lines[&direction.reversed()]);
+            let forward = &lines[&direction];
+            let reverse = &lines[&direction.reversed()];
             let mut paths = Vec::new();
             for (node, port) in nodes.iter().zip(&mut ports) {
                 let address = SocketAddr::new(options.listen, port);

@@ -104,7 +104,8 @@ async fn received(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
 #[tokio::test]
 async fn forwards_packets_and_routes_replies_to_each_sender() {
     let world = world("[[link]]\nbetween = [\"east\", \"west\"]\nround_trip_ms = 40").await;
-    let (first, second) = (world.east().await, world.east().await);
+    let first = world.east().await;
+    let second = world.east().await;
     let started = Instant::now();
     first.send(b"first").await.unwrap();
     let (packet, first_path) = received(&world.west).await;

@@ -44,7 +44,8 @@ pub fn control_instructions(relay: &WanRelay) -> String {
     let Some(first) = links.first() else {
         return "There is only one region, so there are no links to change.".to_owned();
     };
-    let (from, to) = (first.from, first.to);
+    let from = first.from;
+    let to = first.to;
     let advice = if links.iter().all(|link| link.shape == LinkShape::default()) {
         "The configuration has no [[link]] entries, so packets are forwarded without delay. "
     } else {

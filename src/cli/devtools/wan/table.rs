@@ -47,9 +47,10 @@ fn render(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
 
 fn shape_cells(link: &LinkDocument) -> Vec<String> {
     let shape = &link.shape;
-    let bandwidth = match shape.bandwidth_mbit == Bandwidth::default() {
-        true => "-".to_owned(),
-        false => format!("{} Mbit/s", shape.bandwidth_mbit),
+    let bandwidth = if shape.bandwidth_mbit == Bandwidth::default() {
+        "-".to_owned()
+    } else {
+        format!("{} Mbit/s", shape.bandwidth_mbit)
     };
     vec![
         if shape.cut { "cut" } else { "open" }.to_owned(),
@@ -101,7 +102,8 @@ mod tests {
             words.collect::<Vec<_>>().join(" ")
         };
         let shape = "open 80.5 ms 0 ms 0 % 0 % 100 Mbit/s";
-        let (one, two) = (link(json!([path(1)])), link(json!([path(1), path(2)])));
+        let one = link(json!([path(1)]));
+        let two = link(json!([path(1), path(2)]));
         assert_eq!(
             last(table_with_counts(std::slice::from_ref(&two))),
             format!("us-east eu-west {shape} 5 1 3 12")

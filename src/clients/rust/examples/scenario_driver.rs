@@ -67,7 +67,8 @@ async fn run(
     events: &mut Stream<Event>,
 ) -> Result<Value, ClientError> {
     let arguments = &call["arguments"];
-    let (first, second) = (text(&arguments[0]), text(&arguments[1]));
+    let first = text(&arguments[0]);
+let second = text(&arguments[1]);
     let writes = || Vec::from_iter(typed::<Vec<Value>>(arguments).iter().map(write));
     Ok(match text(&call["method"]) {
         "session_token" => json!(client.session_token()),
@@ -151,7 +152,8 @@ fn event(event: Event) -> Value {
 
 /// Converts `[constructor, key, value, options]`.
 fn write(parts: &Value) -> Write {
-    let (key, value) = (text(&parts[1]), &parts[2]);
+    let key = text(&parts[1]);
+let value = &parts[2];
     let write = match text(&parts[0]) {
         "put" => Write::put(key, Vec::from_iter(text(value).chars().map(|c| c as u8))),
         "put_json" => Write::put_json(key, value).expect("JSON values serialize"),

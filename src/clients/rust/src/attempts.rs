@@ -88,7 +88,8 @@ impl<'a> Attempts<'a> {
 
     /// Returns `request` with the headers for the current attempt.
     pub(crate) async fn prepare(&self, request: &Request, scope: &Scope) -> Result<Request, ClientError> {
-        let (mut request, config) = (request.clone(), &self.client.config);
+        let mut request = request.clone();
+let config = &self.client.config;
         if let Some(credentials) = &config.credentials {
             let authorization = credentials.authorization().await;
             request

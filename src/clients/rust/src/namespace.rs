@@ -55,7 +55,8 @@ impl Namespace {
 
     /// Reads a register without running the namespace's merge handler.
     pub async fn get_siblings(&self, key: &str) -> Result<Option<Register>, ClientError> {
-        let (namespace, kind) = (&self.name, RecordKind::Registers);
+        let namespace = &self.name;
+let kind = RecordKind::Registers;
         let request = Request::get(self.path([kind.plural(), key])?.query("siblings", "true"));
         let operation = || RecordName { namespace, key }.describe("get", kind);
         let scope = Scope::of_key(namespace, key);

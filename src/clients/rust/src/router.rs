@@ -73,8 +73,7 @@ impl Router {
         urls: impl IntoIterator<Item: AsRef<str>>,
         config: &Config,
     ) -> Result<Self, ClientError> {
-        let nodes = urls.into_iter().map(|url| node_client(url.as_ref(), config));
-        let nodes: Vec<_> = nodes.collect::<Result<_, _>>()?;
+        let nodes: Vec<_> = urls.into_iter().map(|url| node_client(url.as_ref(), config)).collect::<Result<_, _>>()?;
         if nodes.is_empty() {
             return Err(ClientError::Setup("at least one endpoint is required".to_owned()));
         }

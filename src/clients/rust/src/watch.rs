@@ -159,7 +159,8 @@ impl Watch {
     }
 
     async fn open(&self) -> Result<(FeedResponse, usize), ClientError> {
-        let (client, options) = (&self.namespace.client, &self.options);
+        let client = &self.namespace.client;
+let options = &self.options;
         // A feed is broken after three missed heartbeats.
         let stall_timeout = client.config.attempt_timeout().max(Duration::from_secs(1));
         let (name, start) = match &options.start {

@@ -42,7 +42,8 @@ pub(super) async fn relay(
     }
     // The first echo follows the handshake.
     let (first, _) = next_echo(receiver.as_mut()).await?;
-    let (mut reports, mut copier) = (origin.neighbor.report.subscribe(), Copier::new());
+    let mut reports = origin.neighbor.report.subscribe();
+    let mut copier = Copier::new();
     loop {
         let report = origin.neighbor.report.get();
         if let Some(report) = report.filter(|report| report.heartbeat.ping.boot_id == first.boot_id) {
@@ -111,8 +112,10 @@ impl Copier {
         self.count = self.count.wrapping_add(1);
         let is_full = self.count.is_multiple_of(HEARTBEATS_PER_FULL);
         let vectors = report.vectors.iter();
-        let changed = vectors.filter(|(id, vector)| is_full || !self.sent_vectors.is_current(**id, vector));
-        let changed: Vec<_> = changed.map(|(id, vector)| (*id, vector.clone())).collect();
+        let changed: Vec<_> = vectors
+            .filter(|(id, vector)| is_full || !self.sent_vectors.is_current(**id, vector))
+            .map(|(id, vector)| (*id, vector.clone()))
+            .collect();
         heartbeat.vectors = self.sent_vectors.compress(changed);
         if is_full || heartbeat.leads != self.sent_leads {
             self.sent_leads.clone_from(&heartbeat.leads);
@@ -133,7 +136,8 @@ mod tests {
 
     #[test]
     fn echo_is_attached_only_to_later_heartbeats() {
-        let (mut copier, ping) = (Copier::new(), |tick| Ping { boot_id: 1, tick });
+        let mut copier = Copier::new();
+        let ping = |tick| Ping { boot_id: 1, tick };
         copier.queue((ping(10), Some(ping(1))));
         copier.queue((ping(20), Some(ping(2))));
         for (tick, echo) in [(10, None), (11, Some(1)), (20, Some(1)), (21, Some(2)), (5, None)] {

@@ -115,7 +115,8 @@ impl Tunnels {
         let Some(previous) = previous.filter(|_| is_valid) else {
             return Err(self.rejection("the path is malformed"));
         };
-        let (layout, last) = (&self.peers.routing.layout, path.len() - 1);
+        let layout = &self.peers.routing.layout;
+        let last = path.len() - 1;
         // Only hubs vouch for other nodes, and never for a node that can present its certificate.
         let has_only_hubs = path[1..last].iter().all(|hub| layout.is_hub(hub.region));
         if !has_only_hubs || layout.are_neighbors(path[0].region, path[last].region) {

@@ -25,7 +25,8 @@ pub(super) async fn run(
 ) {
     // The streams outlive the connections, so that a failure never appears as a finished stream.
     let mut streams = FuturesUnordered::new();
-    let (mut closed, mut cut) = (onward.closed(), std::pin::pin!(cut));
+    let mut closed = onward.closed();
+    let mut cut = std::pin::pin!(cut);
     let error = loop {
         tokio::select! {
             biased;

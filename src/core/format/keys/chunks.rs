@@ -118,10 +118,8 @@ mod tests {
 
     #[test]
     fn keys_round_trip_and_fall_in_their_ranges() {
-        let (first, last) = (
-            ChunkId::from_bytes([0; ChunkId::BYTES]),
-            ChunkId::from_bytes([0xff; ChunkId::BYTES]),
-        );
+        let first = ChunkId::from_bytes([0; ChunkId::BYTES]);
+        let last = ChunkId::from_bytes([0xff; ChunkId::BYTES]);
         assert_eq!(
             (chunk(&first)[0], segment(SegmentNumber(1))[0]),
             (1, 2),
@@ -131,7 +129,8 @@ mod tests {
             let key = chunk(&id);
             assert_eq!(decode_chunk(&key), Ok(id));
             assert!(decode_segment(&key).is_err() && decode_chunk(&key[..32]).is_err());
-            let (all, following) = (chunks_after(None), chunks_after(Some(&id)));
+            let all = chunks_after(None);
+            let following = chunks_after(Some(&id));
             assert!(all.from.as_slice() <= &key[..] && &key[..] < all.to.as_slice());
             assert!(&key[..] < following.from.as_slice() && following.to == all.to);
         }

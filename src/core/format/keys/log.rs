@@ -161,7 +161,8 @@ mod tests {
 
     #[test]
     fn ranges_are_half_open() {
-        let (partition, eu) = (PartitionId(3), "eu".parse().unwrap());
+        let partition = PartitionId(3);
+        let eu = "eu".parse().unwrap();
         let range = LogKey::range(partition, LogIndex(5), LogIndex(300));
         let inside = |partition, index| {
             let key = LogKey {

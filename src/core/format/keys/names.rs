@@ -32,9 +32,10 @@ pub struct Listing<'a> {
 fn type_prefix(namespace: &Namespace, record_type: RecordType, is_hidden: bool) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(80);
     push_namespace(&mut bytes, namespace);
-    bytes.push(match is_hidden {
-        true => HIDDEN_OBJECT_TAG,
-        false => record_type.tag(),
+    bytes.push(if is_hidden {
+        HIDDEN_OBJECT_TAG
+    } else {
+        record_type.tag()
     });
     bytes
 }
@@ -179,10 +180,11 @@ mod tests {
 
     #[test]
     fn hidden_objects_are_listed_separately() {
-        let (namespace, object) = ("shop".parse().unwrap(), |key: &str| RecordId {
+        let namespace = "shop".parse().unwrap();
+        let object = |key: &str| RecordId {
             record_type: RecordType::Object,
             ..record("shop", key)
-        });
+        };
         let keys: Vec<_> = NameKey::encode_all(&object("a")).collect();
         for (is_hidden, name_key) in [false, true].into_iter().zip(&keys) {
             assert_eq!(NameKey::decode(name_key), Ok(NameKey(object("a"))));

@@ -19,7 +19,8 @@ fn prefix(tag: u8, partition: PartitionId) -> Vec<u8> {
 }
 
 fn region_prefix(tag: u8, partition: PartitionId, region: RegionId) -> Vec<u8> {
-    let (mut bytes, region) = (prefix(tag, partition), region.as_str().as_bytes());
+    let mut bytes = prefix(tag, partition);
+    let region = region.as_str().as_bytes();
     bytes.push(u8::try_from(region.len()).expect("region names have at most 24 bytes"));
     bytes.extend_from_slice(region);
     bytes

@@ -96,7 +96,8 @@ impl RaftEntryKey {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = KeyReader::new("a Raft entry key", bytes);
         reader.tag(GROUP_MARKER)?;
-        let (first, last) = (PartitionId(reader.u16()?), PartitionId(reader.u16()?));
+        let first = PartitionId(reader.u16()?);
+        let last = PartitionId(reader.u16()?);
         let group = GroupId { first, last };
         reader.tag(ENTRY_TAG)?;
         let index = RaftIndex(reader.u64()?);
@@ -122,7 +123,8 @@ fn partition_key(partition: PartitionId, tag: u8) -> [u8; 3] {
 }
 
 fn group_key(group: GroupId, tag: u8) -> [u8; 6] {
-    let (first, last) = (group.first.0.to_be_bytes(), group.last.0.to_be_bytes());
+    let first = group.first.0.to_be_bytes();
+    let last = group.last.0.to_be_bytes();
     [GROUP_MARKER, first[0], first[1], last[0], last[1], tag]
 }
 
@@ -131,7 +133,8 @@ mod tests {
     use super::*;
 
     fn group(first: u16, last: u16) -> GroupId {
-        let (first, last) = (PartitionId(first), PartitionId(last));
+        let first = PartitionId(first);
+        let last = PartitionId(last);
         GroupId { first, last }
     }
 

@@ -159,9 +159,10 @@ pub fn terms_of(bucket: &Namespace, object: &FoundObject) -> Terms {
         .collect();
     let overhead = posting_key(bucket, &[], object.key.as_str()).len();
     let bytes: usize = terms.iter().map(|term| term.len() + overhead).sum();
-    match bytes <= limits::SEARCH_POSTINGS_BYTES_MAX {
-        true => terms,
-        false => Terms::from([OVERSIZED_TERM.to_vec()]),
+    if bytes <= limits::SEARCH_POSTINGS_BYTES_MAX {
+        terms
+    } else {
+        Terms::from([OVERSIZED_TERM.to_vec()])
     }
 }
 
@@ -202,8 +203,10 @@ pub fn term_range(bucket: &Namespace, term: &[u8], prefix: &str, after: Option<&
 pub fn condition_range(bucket: &Namespace, condition: &SearchCondition) -> KeyRange {
     let start = |value: &[u8]| posting_key(bucket, &term(&condition.attribute, value), "");
     let end_of_extensions = |start: &[u8]| end_of_prefix(&start[..start.len() - 1]);
-    let (first, equal) = (start(&[]), start(&condition.operand));
-    let (greater, end) = (end_of_prefix(&equal), end_of_extensions(&first));
+    let first = start(&[]);
+    let equal = start(&condition.operand);
+    let greater = end_of_prefix(&equal);
+    let end = end_of_extensions(&first);
     let (from, to) = match condition.comparison {
         Comparison::Equal => (equal, greater),
         Comparison::StartsWith => (equal.clone(), end_of_extensions(&equal)),
@@ -233,7 +236,8 @@ mod tests {
         );
         for comparison in [Equal, StartsWith, Less, AtMost, Greater, AtLeast] {
             for operand in &values {
-                let (attribute, operand) = (Attribute::Tag("a".to_owned()), operand.clone());
+                let attribute = Attribute::Tag("a".to_owned());
+                let operand = operand.clone();
                 let condition = SearchCondition {
                     attribute,
                     comparison,

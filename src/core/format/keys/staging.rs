@@ -130,10 +130,8 @@ mod tests {
             (Staged::Snapshot, progress(partition), Staged::Rows),
             (Staged::Rows, joining(partition), Staged::Snapshot),
         ] {
-            let (whole, chunks) = (
-                staged_range(partition, staged),
-                ChunkKey::range(partition, staged),
-            );
+            let whole = staged_range(partition, staged);
+            let chunks = ChunkKey::range(partition, staged);
             for key in [chunk(255, staged, 0), chunk(255, staged, u32::MAX)] {
                 assert!(whole.from <= key && key < whole.to);
                 assert!(chunks.from <= key && key < chunks.to);

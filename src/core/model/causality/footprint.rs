@@ -53,10 +53,10 @@ impl Footprint {
     /// Keeps the `count` latest partitions of the selected regions. The bounds of the remaining
     /// partitions then apply to all partitions.
     pub fn truncate(&mut self, count: usize, is_selected: impl Fn(RegionId) -> bool) {
-        let selected = self
+        let mut selected: Vec<_> = self
             .iter()
-            .filter(|((region, partition), _)| partition.is_some() && is_selected(*region));
-        let mut selected: Vec<_> = selected.collect();
+            .filter(|((region, partition), _)| partition.is_some() && is_selected(*region))
+            .collect();
         selected.sort_by_key(|(_, timestamp)| *timestamp);
         for (access, timestamp) in selected.into_iter().rev().skip(count) {
             self.0.remove(&access);

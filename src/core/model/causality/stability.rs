@@ -120,8 +120,9 @@ mod tests {
         local: Entries<'_>,
         reports: &[(&str, Option<Entries<'_>>)],
     ) -> (VersionVector, String) {
-        let reports = reports.iter();
-        let reports = reports.map(|(region, report)| (region.parse().unwrap(), report.map(vector)));
+        let reports = reports
+            .iter()
+            .map(|(region, report)| (region.parse().unwrap(), report.map(vector)));
         let stable = stability.observe(&vector(local), reports.collect());
         let blocked_by: Vec<_> = stable.blocked_by.iter().map(ToString::to_string).collect();
         (stable.vector, blocked_by.join(","))

@@ -112,7 +112,8 @@ impl HubLayout {
     /// Returns whether nodes of the two regions connect directly. True for a region and itself.
     #[must_use]
     pub fn are_neighbors(&self, one: RegionId, other: RegionId) -> bool {
-        let (above_one, above_other) = (self.hubs_of(one), self.hubs_of(other));
+        let above_one = self.hubs_of(one);
+        let above_other = self.hubs_of(other);
         (above_one.is_empty() && above_other.is_empty())
             || one == other
             || above_one.contains(&other)

@@ -103,7 +103,8 @@ mod tests {
 
     #[test]
     fn node_with_slow_clock_can_undo_observed_pause() {
-        let (mut ahead, mut behind) = (LinkPauses::default(), LinkPauses::default());
+        let mut ahead = LinkPauses::default();
+        let mut behind = LinkPauses::default();
         let pause = ahead.decide(eu(), true, at(9_000), node(1));
         assert!(behind.merge(eu(), pause) && behind.is_paused(&eu()));
         let resumed = behind.decide(eu(), false, at(20), node(2));

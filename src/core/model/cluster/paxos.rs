@@ -69,7 +69,8 @@ impl Acceptor {
     /// a value was chosen therefore still reports that value. Their promises are honored too, because
     /// this region may have made the same promises before a rollback.
     pub fn vote(&mut self, proposal: &Proposal, replicated: &[Self]) -> Vote {
-        let (instance, ballot) = (proposal.instance, proposal.ballot);
+        let instance = proposal.instance;
+        let ballot = proposal.ballot;
         if instance < self.instance {
             return Vote::Superseded(self.instance);
         }

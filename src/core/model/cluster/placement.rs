@@ -46,7 +46,8 @@ impl CopyId {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (name, joined) = text.rsplit_once('-')?;
-        let (name, joined) = (name.parse().ok()?, Epoch(joined.parse().ok()?));
+        let name = name.parse().ok()?;
+        let joined = Epoch(joined.parse().ok()?);
         Some(Self { name, joined }).filter(|id| id.to_string() == text)
     }
 }
@@ -137,7 +138,8 @@ impl PlacementRecord {
     /// Returns the copy that `region` stores, if it is a member.
     #[must_use]
     pub fn copy_in(&self, region: &RegionId) -> Option<CopyId> {
-        let (name, joined) = (self.id.name, self.member(region)?.joined);
+        let name = self.id.name;
+        let joined = self.member(region)?.joined;
         Some(CopyId { name, joined })
     }
 

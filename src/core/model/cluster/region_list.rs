@@ -415,9 +415,10 @@ impl RegionList {
         let next = list.amend(region, |entry| {
             (entry.state, entry.nodes, entry.joined) = (MemberState::Joining, nodes, self.epoch.next());
         })?;
-        match next.is_within_limits() {
-            true => Ok(next),
-            false => Err(RegionListError::TooMany),
+        if next.is_within_limits() {
+            Ok(next)
+        } else {
+            Err(RegionListError::TooMany)
         }
     }
 
@@ -452,9 +453,10 @@ impl RegionList {
 
     fn require_other_active(&self, region: RegionId) -> Result<(), RegionListError> {
         let remains = |entry: &RegionEntry| entry.id != region && entry.state == MemberState::Active;
-        match self.entries.iter().any(remains) {
-            true => Ok(()),
-            false => Err(RegionListError::LastRegion(region)),
+        if self.entries.iter().any(remains) {
+            Ok(())
+        } else {
+            Err(RegionListError::LastRegion(region))
         }
     }
 }

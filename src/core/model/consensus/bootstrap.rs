@@ -482,9 +482,10 @@ impl Bootstrap {
             if Some(response.member) != expected {
                 waiting.insert(node, BootstrapWaitReason::MemberMismatch(response.member));
             } else if response.state.record().is_none() {
-                let reason = match response.nodes == self.nodes {
-                    true => BootstrapWaitReason::RecordNotStored,
-                    false => BootstrapWaitReason::NodeSetMismatch(response.nodes.clone()),
+                let reason = if response.nodes == self.nodes {
+                    BootstrapWaitReason::RecordNotStored
+                } else {
+                    BootstrapWaitReason::NodeSetMismatch(response.nodes.clone())
                 };
                 waiting.insert(node, reason);
             }
@@ -524,7 +525,8 @@ impl Bootstrap {
         if record.member(self.local.node) == Some(self.local) {
             return Ok(());
         }
-        let (local, members) = (self.local, record.members.clone());
+        let local = self.local;
+        let members = record.members.clone();
         Err(BootstrapError::CannotFinish { local, members })
     }
 }

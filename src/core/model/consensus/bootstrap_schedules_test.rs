@@ -96,10 +96,8 @@ impl World {
     }
 
     fn query(&mut self, from: usize, to: usize, crash_point: CrashPoint) {
-        let (boot_id, requester) = (
-            self.machines[from].boot_id,
-            member(from + 1, self.machines[from].incarnation),
-        );
+        let boot_id = self.machines[from].boot_id;
+        let requester = member(from + 1, self.machines[from].incarnation);
         if from == to || self.machines[from].running.is_err() {
             return;
         }
@@ -176,8 +174,11 @@ impl World {
             }
         }
         self.now = self.now.plus_millis(50);
-        let records = self.machines.iter().filter_map(|machine| machine.disk.record());
-        let records: Vec<&BootstrapRecord> = records.collect();
+        let records: Vec<&BootstrapRecord> = self
+            .machines
+            .iter()
+            .filter_map(|machine| machine.disk.record())
+            .collect();
         assert!(
             records.windows(2).all(|pair| pair[0] == pair[1]),
             "two records: {records:?}"

@@ -46,7 +46,8 @@ fn non_voter_never_campaigns() {
 
 #[test]
 fn elected_leader_resets_timer() {
-    let (mut candidacy, [_, second, _]) = (Candidacy::default(), members());
+    let mut candidacy = Candidacy::default();
+    let [_, second, _] = members();
     assert!(!candidacy.is_due(at(0), second, &members(), |_| false));
     candidacy.on_leader_elected();
     assert!(!candidacy.is_due(at(400), second, &members(), |_| false));
@@ -55,7 +56,8 @@ fn elected_leader_resets_timer() {
 
 #[test]
 fn granting_vote_delays_campaign() {
-    let (mut candidacy, [_, second, _]) = (Candidacy::default(), members());
+    let mut candidacy = Candidacy::default();
+    let [_, second, _] = members();
     assert!(!candidacy.is_due(at(0), second, &members(), |_| false));
     candidacy.on_voted(at(290));
     assert!(!candidacy.is_due(at(300), second, &members(), |_| false));
@@ -76,7 +78,8 @@ fn campaigns_stay_staggered_after_simultaneous_votes() {
 
 #[test]
 fn campaigns_only_once_after_process_pause() {
-    let (mut candidacy, [first, ..]) = (Candidacy::default(), members());
+    let mut candidacy = Candidacy::default();
+    let [first, ..] = members();
     assert!(candidacy.is_due(at(0), first, &members(), |_| false));
     assert!(candidacy.is_due(at(60_000), first, &members(), |_| false));
     assert!(!candidacy.is_due(at(60_100), first, &members(), |_| false));
@@ -84,7 +87,8 @@ fn campaigns_only_once_after_process_pause() {
 
 #[test]
 fn candidate_with_stale_log_backs_off() {
-    let (mut candidacy, [first, ..]) = (Candidacy::default(), members());
+    let mut candidacy = Candidacy::default();
+    let [first, ..] = members();
     assert!(candidacy.is_due(at(0), first, &members(), |_| false));
     candidacy.on_rejected_for_stale_log();
     assert!(!candidacy.is_due(at(2690), first, &members(), |_| false));

@@ -20,9 +20,11 @@ impl World {
     }
 
     fn heartbeat(&mut self, index: usize) {
-        let (is_leading, bug) = (self.nodes[index].leads().is_some(), self.bug);
+        let is_leading = self.nodes[index].leads().is_some();
+        let bug = self.bug;
         let is_hung = self.hung == Some(index);
-        let (now, wall) = (self.nodes[index].tick(self.now), self.nodes[index].wall(self.now));
+        let now = self.nodes[index].tick(self.now);
+        let wall = self.nodes[index].wall(self.now);
         let id = self.nodes[index].id;
         let process = self.nodes[index].process.as_mut().unwrap();
         let mut requested = Hlc::ZERO;
@@ -265,10 +267,11 @@ impl World {
         }
         let (_, floors) = process.campaign.take().unwrap();
         let is_reported = self.bug != InjectedBug::FloorNotReported;
-        let reported = floors
+        let reported: Vec<Hlc> = floors
             .into_iter()
-            .filter(|(voter, _)| is_reported || *voter == node.id);
-        let reported: Vec<Hlc> = reported.map(|(_, floor)| floor).collect();
+            .filter(|(voter, _)| is_reported || *voter == node.id)
+            .map(|(_, floor)| floor)
+            .collect();
         process.won = Some((epoch, reported.iter().copied().max().unwrap()));
         let is_adopted = self.bug != InjectedBug::FloorNotAdopted;
         let step = is_adopted.then(|| process.floor.adopt(reported)).flatten();

@@ -29,7 +29,8 @@ pub fn cover(
     if !missing.is_empty() {
         return Err(Box::new(missing));
     }
-    let (mut remaining, mut assignments) = (partitions, BTreeMap::new());
+    let mut remaining = partitions;
+    let mut assignments = BTreeMap::new();
     while !remaining.is_empty() {
         let mut best: Option<(NodeId, PartitionSet)> = None;
         for (node, held) in &by_node {

@@ -125,7 +125,8 @@ mod tests {
         }
         for given in [2, 4, 6] {
             let message = factor(given, 9).unwrap_err().to_string();
-            let (below, above) = (given - 1, given + 1);
+            let below = given - 1;
+            let above = given + 1;
             assert!(message.contains(&format!("use {below} or {above}")), "{message}");
         }
         for (nodes, most) in [(1, 1), (2, 1), (3, 3), (4, 3)] {

@@ -24,7 +24,8 @@ fn epoch(term: u64, node: usize) -> LeaderEpoch {
 #[test]
 fn writes_before_mark_are_in_flight_until_finished() {
     let mut writes = HomeWrites::default();
-    let (first, second) = (writes.start(P, epoch(1, 0)), writes.start(P, epoch(1, 0)));
+    let first = writes.start(P, epoch(1, 0));
+    let second = writes.start(P, epoch(1, 0));
     let mark = writes.mark();
     writes.finish(&second);
     assert!(writes.is_in_flight(P, epoch(1, 0), mark));
@@ -233,9 +234,10 @@ impl World {
         let step = match (step, led) {
             (Step::New, Some(epoch)) => {
                 if self.omitted == OmittedRule::RegisterBeforeCheck {
-                    match self.is_home {
-                        true => Step::HomeChecked(epoch, None),
-                        false => return,
+                    if self.is_home {
+                        Step::HomeChecked(epoch, None)
+                    } else {
+                        return;
                     }
                 } else {
                     Step::Registered(self.trackers[node].start(P, epoch))

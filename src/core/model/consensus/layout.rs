@@ -66,9 +66,10 @@ impl GroupId {
 impl fmt::Display for GroupId {
     /// Formats the ID as a range such as `1-21`, or as one number for a single partition.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.first == self.last {
-            true => write!(f, "{}", self.first),
-            false => write!(f, "{}-{}", self.first, self.last),
+        if self.first == self.last {
+            write!(f, "{}", self.first)
+        } else {
+            write!(f, "{}-{}", self.first, self.last)
         }
     }
 }

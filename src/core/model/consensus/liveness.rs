@@ -267,8 +267,9 @@ impl Liveness {
     /// recently marked as slow move to the end, with the most recently marked member last.
     #[must_use]
     pub fn fastest_first(&self, now: Tick, order: &[MemberId]) -> Vec<MemberId> {
-        let reachable = order.iter().copied();
-        let mut reachable: Vec<MemberId> = reachable
+        let mut reachable: Vec<MemberId> = order
+            .iter()
+            .copied()
             .filter(|member| self.is_mutually_reachable(now, *member))
             .collect();
         // The sort is stable, so all other members keep their order.

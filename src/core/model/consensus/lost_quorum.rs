@@ -161,10 +161,8 @@ impl RegionSurvey {
         );
         self.check_named(named, &survivors, &lost)?;
 
-        let (term, placement) = (
-            self.new_term(),
-            MembershipPlan::new(self.layout, self.factor, members, &self.zones),
-        );
+        let term = self.new_term();
+        let placement = MembershipPlan::new(self.layout, self.factor, members, &self.zones);
         let mut groups = Vec::new();
         for group in self.layout.groups() {
             let replicas = self.replicas(group, &survivors)?;
@@ -219,11 +217,15 @@ impl RegionSurvey {
                 return Err(RecoverError::NotAMember(node));
             }
         }
-        let unnamed = lost.iter().map(|member| member.node);
-        let unnamed: BTreeSet<NodeId> = unnamed.filter(|node| !named.contains(node)).collect();
-        match unnamed.is_empty() {
-            true => Ok(()),
-            false => Err(RecoverError::Unnamed(unnamed)),
+        let unnamed: BTreeSet<NodeId> = lost
+            .iter()
+            .map(|member| member.node)
+            .filter(|node| !named.contains(node))
+            .collect();
+        if unnamed.is_empty() {
+            Ok(())
+        } else {
+            Err(RecoverError::Unnamed(unnamed))
         }
     }
 
@@ -239,7 +241,8 @@ impl RegionSurvey {
     /// Returns the report of every survivor, because any of them may have the best replica.
     fn replicas(&self, group: GroupId, survivors: &BTreeSet<MemberId>) -> Result<Replicas<'_>, RecoverError> {
         let replica = |member: &MemberId| {
-            let (node, report) = (member.node, self.reports[member].get(&group));
+            let node = member.node;
+            let report = self.reports[member].get(&group);
             Ok((*member, report.ok_or(RecoverError::NotRunning { node, group })?))
         };
         survivors.iter().map(replica).collect()

@@ -156,7 +156,8 @@ fn named_nodes_must_be_exactly_the_unreachable_members() {
     );
     survey.reachable.clear();
     survey.reports.get_mut(&member("b")).unwrap().remove(&DATA);
-    let (node, group) = (node("b"), DATA);
+    let node = node("b");
+    let group = DATA;
     assert_eq!(
         survey.plan(&nodes("d e")),
         Err(RecoverError::NotRunning { node, group })
@@ -166,7 +167,8 @@ fn named_nodes_must_be_exactly_the_unreachable_members() {
 #[test]
 fn stopped_region_group_is_not_mistaken_for_a_quorum() {
     let mut survey = survey([("a", replica("a d e", 5, 5))]);
-    let (node, group) = (member("a").node, REGION_GROUP);
+    let node = member("a").node;
+    let group = REGION_GROUP;
     survey.reports.get_mut(&member("a")).unwrap().remove(&group);
     assert_eq!(
         survey.plan(&nodes("d e")),
@@ -183,8 +185,11 @@ fn lost_nodes_stay_in_the_rebuilt_region_group_until_they_have_left_all_groups()
     let [region, data] = plan.groups.as_slice() else {
         panic!("{plan:?}");
     };
-    let leaving = region.rebuild.members.iter();
-    let leaving = leaving.filter(|(_, role)| **role == NodeRole::Leaving);
+    let leaving = region
+        .rebuild
+        .members
+        .iter()
+        .filter(|(_, role)| **role == NodeRole::Leaving);
     assert!(leaving.map(|(member, _)| member).eq(&members("b c d e")));
     assert!(data.rebuild.members.keys().eq(&members("a")));
     assert_eq!(Term(data.rebuild.epoch.term).incarnation(), Incarnation(101));

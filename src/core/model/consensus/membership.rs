@@ -285,12 +285,16 @@ fn learners(
     members: &Members,
     zones: &BTreeMap<NodeId, Zone>,
 ) -> BTreeMap<GroupId, Vec<MemberId>> {
-    let remaining = members.iter().filter(|(_, role)| **role != NodeRole::Leaving);
-    let remaining: Vec<MemberId> = remaining.map(|(member, _)| *member).collect();
+    let remaining: Vec<MemberId> = members
+        .iter()
+        .filter(|(_, role)| **role != NodeRole::Leaving)
+        .map(|(member, _)| *member)
+        .collect();
     let is_drained = |member: &MemberId| members.get(member) == Some(&NodeRole::Drained);
-    let mut learners = match remaining.iter().any(is_drained) {
-        true => replicas(layout, factor, &remaining, zones),
-        false => BTreeMap::new(),
+    let mut learners = if remaining.iter().any(is_drained) {
+        replicas(layout, factor, &remaining, zones)
+    } else {
+        BTreeMap::new()
     };
     for holders in learners.values_mut() {
         holders.retain(is_drained);
@@ -306,7 +310,8 @@ fn placement_members(members: &Members, factor: usize) -> (Vec<MemberId>, Vec<Me
         let found = members.iter().filter(move |(_, role)| **role == target);
         found.map(|(member, _)| *member).collect::<Vec<_>>()
     };
-    let (mut active, mut drained) = (with_role(NodeRole::Active), with_role(NodeRole::Drained));
+    let mut active = with_role(NodeRole::Active);
+    let mut drained = with_role(NodeRole::Drained);
     if active.is_empty() {
         // Partitions must be placed somewhere, so fall back to the drained nodes.
         active = std::mem::take(&mut drained);

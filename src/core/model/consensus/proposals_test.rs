@@ -127,7 +127,8 @@ fn differences(fates: &[(Fate, bool)], bug: InjectedBug) -> usize {
     };
     let mut differences = 0;
     for term in 1..=u64::try_from(fates.len()).unwrap() {
-        let (id, mut open) = (ProposalId(term), OpenProposal::default());
+        let id = ProposalId(term);
+        let mut open = OpenProposal::default();
         // The leader proposes right after applying its barrier.
         open.on_proposed(id, epoch(term), id);
         let barrier = log

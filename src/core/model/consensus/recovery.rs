@@ -175,9 +175,10 @@ impl RecoverySurvey {
         }
         // A candidacy that this node has forgotten must not be repeated in the same term.
         let has_forgotten_candidacy = leader == self.local.into() && (term, leader) > local_vote;
-        let vote = match has_forgotten_candidacy {
-            true => (Term(term.0.saturating_add(1)), RaftNodeId::default()),
-            false => (term, leader),
+        let vote = if has_forgotten_candidacy {
+            (Term(term.0.saturating_add(1)), RaftNodeId::default())
+        } else {
+            (term, leader)
         };
         let required_log = self.required_log();
         Some(Rejoin { vote, required_log })
@@ -188,17 +189,21 @@ impl RecoverySurvey {
     /// the clock is behind, `random` determines how many incarnation numbers to skip.
     #[must_use]
     pub fn start_incarnation(&self, earliest: Incarnation, random: u64) -> Rejoin {
-        let used = self.reports.values().map(|report| report.last_incarnation).max();
-        let used = used
+        let used = self
+            .reports
+            .values()
+            .map(|report| report.last_incarnation)
+            .max()
             .unwrap_or(Incarnation::FIRST)
             .skip_if_ahead_of(earliest, random);
         let unused = Incarnation(used.0.saturating_add(1));
         let first = (Term::first_of(earliest.max(unused)), RaftNodeId::default());
         let (term, _) = self.highest_vote();
         // Nodes that restart together choose the same term, which then need not be incremented.
-        let vote = match self.highest_vote() <= first {
-            true => first,
-            false => (Term(term.0.saturating_add(1)), RaftNodeId::default()),
+        let vote = if self.highest_vote() <= first {
+            first
+        } else {
+            (Term(term.0.saturating_add(1)), RaftNodeId::default())
         };
         let required_log = self.required_log();
         Rejoin { vote, required_log }

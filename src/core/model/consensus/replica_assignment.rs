@@ -103,7 +103,8 @@ fn rank(layout: Layout, nodes: &[ReplicaAssignmentNode]) -> Vec<Ranking> {
             }
         }
         ranking.sort_by_key(|candidate| Reverse(candidate.weight));
-        let (mut zone_sizes, mut rank_in_zone) = (vec![0; nodes.len()], vec![0; nodes.len()]);
+        let mut zone_sizes = vec![0; nodes.len()];
+        let mut rank_in_zone = vec![0; nodes.len()];
         for candidate in &ranking {
             rank_in_zone[candidate.node] = zone_sizes[candidate.zone];
             zone_sizes[candidate.zone] += 1;

@@ -38,7 +38,10 @@ proptest! {
 
 #[test]
 fn simulation_exercises_whole_protocol() {
-    let (mut elections, mut leased, mut commits, mut runs_with_closed_timestamp) = (0, 0, 0, 0);
+    let mut elections = 0;
+    let mut leased = 0;
+    let mut commits = 0;
+    let mut runs_with_closed_timestamp = 0;
     for seed in 0..20 {
         let world = run(seed, 3, InjectedBug::None);
         elections += world.elections;

@@ -22,8 +22,9 @@ impl Generations {
     pub fn current(&self, namespace: &Namespace) -> Hlc {
         let name = namespace.plain_name();
         let tenant = name.find('/').map(|slash| &name[..=slash]);
-        let drops = std::iter::once(name).chain(tenant);
-        let drops = drops.filter_map(|name| self.0.get(name).copied());
+        let drops = std::iter::once(name)
+            .chain(tenant)
+            .filter_map(|name| self.0.get(name).copied());
         drops.max().unwrap_or(Hlc::ZERO)
     }
 
@@ -61,8 +62,11 @@ impl Generations {
         let Some(tenant) = namespace.whole_tenant() else {
             return 0;
         };
-        let names = self.0.range(tenant.to_string()..).map(|(name, _)| name.as_str());
-        let names = names.take_while(|name| name.starts_with(tenant.as_str()));
+        let names = self
+            .0
+            .range(tenant.to_string()..)
+            .map(|(name, _)| name.as_str())
+            .take_while(|name| name.starts_with(tenant.as_str()));
         names.filter(|name| *name != namespace.plain_name()).count()
     }
 }

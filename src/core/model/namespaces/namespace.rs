@@ -243,12 +243,15 @@ impl NamespaceConfiguration {
     /// Returns the approximate memory that the configuration uses on each node.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
-        let documents = self.bucket.iter().flat_map(|bucket| &bucket.documents);
-        let documents = documents.map(|(name, text)| match name.as_str() {
-            // Only policies are also kept in parsed form.
-            bucket::POLICY => name.len() + text.len() * limits::POLICY_MEMORY_FACTOR,
-            _ => name.len() + text.len(),
-        });
+        let documents =
+            self.bucket
+                .iter()
+                .flat_map(|bucket| &bucket.documents)
+                .map(|(name, text)| match name.as_str() {
+                    // Only policies are also kept in parsed form.
+                    bucket::POLICY => name.len() + text.len() * limits::POLICY_MEMORY_FACTOR,
+                    _ => name.len() + text.len(),
+                });
         limits::SETTINGS_BYTES + documents.sum::<usize>()
     }
 }

@@ -256,9 +256,10 @@ fn quota_message(is_tenant_quota: bool, usage: Usage, quota: Quota) -> String {
         format_usage(usage.bytes, quota.bytes, "bytes"),
     ];
     let totals = totals.into_iter().flatten().collect::<Vec<_>>().join(", ");
-    let (owner, admin) = match is_tenant_quota {
-        true => ("the tenant", "a cluster admin"),
-        false => ("the namespace", "an admin"),
+    let (owner, admin) = if is_tenant_quota {
+        ("the tenant", "a cluster admin")
+    } else {
+        ("the namespace", "an admin")
     };
     let overhead = usage.overhead_bytes();
     let overhead_max = quota.bytes.map(|bytes| usage.overhead_bytes_max(bytes));
@@ -416,7 +417,8 @@ mod tests {
             size: u64::MAX,
             ..ObjectVersion::default()
         }));
-        let (mut row, deps) = (FieldRow::default(), VersionVector::new());
+        let mut row = FieldRow::default();
+        let deps = VersionVector::new();
         for region in ["eu", "us"] {
             let replica = ReplicaId {
                 region: region.parse().unwrap(),
@@ -429,7 +431,8 @@ mod tests {
             };
             row.put(&object, &change);
         }
-        let (row, key) = (Row::Object(row), Key::new("k").unwrap());
+        let row = Row::Object(row);
+        let key = Key::new("k").unwrap();
         let id = RecordId::new(shop.clone(), RecordType::Object, key).sub_row(null_version());
         let after = |before: &NamespaceUsage, growth: Growth| {
             let mut changes = UsageChanges::default();

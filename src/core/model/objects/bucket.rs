@@ -312,8 +312,10 @@ impl ObjectQuery {
             Self::Search(search) => search.is_bounded(),
             Self::Upload { id, limit, .. } => is_valid_limit(*limit) && is_valid_name(id),
             Self::Listing(listing) => {
-                let after = listing.after.iter();
-                let mut after = after.flat_map(|position| [Some(&position.name), position.id.as_ref()]);
+                let mut after = listing
+                    .after
+                    .iter()
+                    .flat_map(|position| [Some(&position.name), position.id.as_ref()]);
                 is_valid_limit(listing.limit)
                     && is_valid_name(&listing.prefix)
                     && is_valid_name(&listing.delimiter)

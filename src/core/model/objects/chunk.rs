@@ -89,7 +89,8 @@ impl ChunkId {
     /// Returns the highest possible address for a chunk of `owner`.
     #[must_use]
     pub fn upper_bound(owner: ChunkOwner) -> Self {
-        let (guest, hash) = ([u8::MAX; 4], [u8::MAX; 32]);
+        let guest = [u8::MAX; 4];
+        let hash = [u8::MAX; 32];
         let scope = ChunkScope { owner, guest };
         Self { scope, hash }
     }
@@ -190,7 +191,8 @@ mod tests {
 
     #[test]
     fn equal_content_has_a_different_address_in_every_scope() {
-        let (mut hashes, tenants) = (BTreeSet::new(), ["acme", "other"]);
+        let mut hashes = BTreeSet::new();
+        let tenants = ["acme", "other"];
         for tenant in tenants {
             let bucket: Namespace = format!("{tenant}/photos").parse().unwrap();
             let owner = ChunkOwner::for_namespace(&bucket.whole_tenant().unwrap());

@@ -194,7 +194,8 @@ impl<'a> ExpirationCandidate<'a> {
         minimum: TransitionMinimum,
         now: WallTime,
     ) -> Option<StorageClass> {
-        let (size, written) = (self.version.size, self.version.version.hlc.wall());
+        let size = self.version.size;
+        let written = self.version.version.hlc.wall();
         let mut classes = Vec::new();
         for rule in rules
             .iter()
@@ -346,7 +347,8 @@ mod tests {
 
     #[test]
     fn version_expires_at_midnight_set_by_rule() {
-        let (object, marker) = (written(10, false), written(10, true));
+        let object = written(10, false);
+        let marker = written(10, true);
         let tags = [("a", "1"), ("b", "2")].map(|(name, value)| (name.to_owned(), value.to_owned()));
         let current = |version| ExpirationCandidate::next(&mut None, "a/b", version, false);
         let old = |version, newer| ExpirationCandidate {
@@ -471,9 +473,8 @@ mod tests {
         };
         let rules = [ExpirationRule::default(), rule("a", "a", 9), rule("b", "a/b", 3)];
         for (key, expires_at) in [("b", None), ("a/c", Some((20, "a"))), ("a/b", Some((14, "b")))] {
-            let found = earliest_expiration(&rules, (key, 5, &[]), at(10, 15));
-            let found =
-                found.map(|(expires_at, rule)| (expires_at.as_micros() / DAY_MICROS, rule.id.as_str()));
+            let found = earliest_expiration(&rules, (key, 5, &[]), at(10, 15))
+                .map(|(expires_at, rule)| (expires_at.as_micros() / DAY_MICROS, rule.id.as_str()));
             assert_eq!(found, expires_at, "{key}");
         }
     }

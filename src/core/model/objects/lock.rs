@@ -280,7 +280,8 @@ mod tests {
 
     #[test]
     fn concurrent_locks_merge_to_the_later_date_and_the_stricter_mode() {
-        let (one, other) = (retained(Compliance, 10), retained(Governance, 20));
+        let one = retained(Compliance, 10);
+        let other = retained(Governance, 20);
         assert_eq!(one.merge(other), retained(Compliance, 20));
         assert_eq!(other.merge(one), retained(Compliance, 20));
         assert_eq!(Lock::default().merge(one), one);

@@ -141,8 +141,10 @@ impl MissingChunks {
     /// Returns how long the oldest chunk has been missing, or 0 if no chunk is missing.
     #[must_use]
     pub fn oldest_age_ms(&self, now: Tick) -> u64 {
-        let times = self.chunks.values();
-        let times = times.map(|missing| now.millis_since(missing.since));
+        let times = self
+            .chunks
+            .values()
+            .map(|missing| now.millis_since(missing.since));
         times.max().unwrap_or_default()
     }
 

@@ -52,9 +52,10 @@ impl EventType {
     pub fn for_operation(operation: &Operation) -> Option<Self> {
         match operation {
             Operation::PutObject { version, .. } | Operation::RestoreObject { version, .. } => {
-                Some(match version.is_delete_marker {
-                    true => Self::DeleteMarkerCreated,
-                    false => Self::Put,
+                Some(if version.is_delete_marker {
+                    Self::DeleteMarkerCreated
+                } else {
+                    Self::Put
                 })
             }
             Operation::RemoveObjectVersion { .. } => Some(Self::Delete),

@@ -173,8 +173,10 @@ impl ObjectVersion {
     /// [`UPLOAD`], without the release mark and the [storage class](Self::storage), and without the
     /// encryption headers that a multipart upload stores for policy conditions.
     pub fn visible_headers(&self) -> impl Iterator<Item = &(String, String)> {
-        let headers = self.headers.iter();
-        let headers = headers.filter(|(name, _)| !name.starts_with(sse::HEADER));
+        let headers = self
+            .headers
+            .iter()
+            .filter(|(name, _)| !name.starts_with(sse::HEADER));
         headers.filter(|(name, _)| {
             ![
                 ACL,

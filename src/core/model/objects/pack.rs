@@ -108,7 +108,8 @@ impl Stripe {
         let size = self.shard_bytes;
         (0..u32::from(self.scheme.data)).filter_map(move |index| {
             let start = index * size;
-            let (from, to) = (range.start.max(start), range.end.min(start + size));
+            let from = range.start.max(start);
+            let to = range.end.min(start + size);
             (from < to).then(|| (index as usize, from - start..to - start))
         })
     }

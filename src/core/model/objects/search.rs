@@ -153,8 +153,12 @@ impl FoundObject {
     /// Returns the approximate size in memory.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
-        let pairs = self.tags.iter().chain(&self.metadata);
-        let pairs: usize = pairs.map(|(name, value)| name.len() + value.len() + 48).sum();
+        let pairs: usize = self
+            .tags
+            .iter()
+            .chain(&self.metadata)
+            .map(|(name, value)| name.len() + value.len() + 48)
+            .sum();
         pairs + self.key.as_str().len() + self.content_type.len() + self.acl.as_ref().map_or(0, String::len)
     }
 }

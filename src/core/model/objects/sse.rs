@@ -122,8 +122,8 @@ impl KmsKeyId {
 pub fn key_name(key_id: &str) -> &str {
     let resource = key_id
         .strip_prefix("arn:")
-        .and_then(|arn| arn.splitn(5, ':').nth(4));
-    let resource = resource.unwrap_or(key_id);
+        .and_then(|arn| arn.splitn(5, ':').nth(4))
+        .unwrap_or(key_id);
     let name = resource
         .strip_prefix("key/")
         .or_else(|| resource.strip_prefix("alias/"));

@@ -201,8 +201,11 @@ impl StripeLayout {
         let is_lost = |index: usize| health[index] == ShardHealth::Lost;
         let holder = |index: usize| stripe.shards[index].node;
         let mut indexes: Vec<usize> = (0..stripe.shards.len()).collect();
-        let holders = indexes.iter().filter(|index| !is_lost(**index));
-        let holders: Vec<NodeId> = holders.map(|index| holder(*index)).collect();
+        let holders: Vec<NodeId> = indexes
+            .iter()
+            .filter(|index| !is_lost(**index))
+            .map(|index| holder(*index))
+            .collect();
         let mut free = self.select(pack, stripe.scheme, &holders, !rebalances);
         if free.len() < stripe.shards.len() {
             free = self.select(pack, stripe.scheme, &holders, true);
@@ -315,7 +318,8 @@ mod tests {
 
     #[test]
     fn new_node_receives_its_share_and_nothing_else_moves() {
-        let (before, after) = (layout("abcabcabcabc"), layout("abcabcabcabca"));
+        let before = layout("abcabcabcabc");
+        let after = layout("abcabcabcabca");
         let mut moved = 0;
         for pack in (0..1000).map(PackId) {
             let stripe = stripe(&before, pack);
@@ -346,11 +350,17 @@ mod tests {
         for pack in (0..100).map(PackId) {
             let stripe = stripe(&layout, pack);
             let failed = layout.nodes.remove(1);
-            let health = stripe.shards.iter().map(|shard| match shard.node == failed.node {
-                true => ShardHealth::Lost,
-                false => ShardHealth::Healthy,
-            });
-            let health: Vec<_> = health.collect();
+            let health: Vec<_> = stripe
+                .shards
+                .iter()
+                .map(|shard| {
+                    if shard.node == failed.node {
+                        ShardHealth::Lost
+                    } else {
+                        ShardHealth::Healthy
+                    }
+                })
+                .collect();
             assert_eq!(layout.plan(pack, &stripe, &health, false), []);
             layout.nodes.insert(1, failed);
             let plan = layout.plan(pack, &stripe, &health, false);

@@ -155,7 +155,8 @@ impl DigestTree {
 
     /// Adds a row that the digest does not include yet.
     pub fn insert(&mut self, hasher: &RowHasher, key: &[u8], row: &[u8]) {
-        let (before, after) = (None, Some(row));
+        let before = None;
+        let after = Some(row);
         self.update(hasher, &DigestUpdate { key, before, after });
     }
 

@@ -162,7 +162,8 @@ impl PartitionState {
         count: PartitionCount,
         commit: &Commit,
     ) -> Result<(), CommitRejection> {
-        let (origin, first) = (commit.origin, commit.change_meta(0).dot);
+        let origin = commit.origin;
+        let first = commit.change_meta(0).dot;
         let applied = self.vector.get(&origin);
         // A restored region recovers the changes of its other incarnations from its peers. Those
         // incarnations can be later than the current one if the clock was restored along with the
@@ -187,7 +188,8 @@ impl PartitionState {
     /// Records `commit` as the next applied log entry, with a size of `size_bytes`. A rejected
     /// commit leaves the state unchanged.
     pub fn advance(&mut self, commit: &Commit, size_bytes: u64) -> Result<LogIndex, CommitRejection> {
-        let (origin, first) = (commit.origin, commit.change_meta(0).dot);
+        let origin = commit.origin;
+        let first = commit.change_meta(0).dot;
         let applied = self.vector.get(&origin);
         if first.seq > applied + 1 && !mutation::is_on(Mutation::SkipGap) {
             return Err(CommitRejection::Gap { first, applied });

@@ -141,10 +141,8 @@ mod tests {
 
     #[test]
     fn only_minority_replica_is_repaired() {
-        let (divergent, correct) = (
-            [("a", "1"), ("b", "wrong"), ("d", "4")],
-            [("a", "1"), ("b", "2"), ("c", "3")],
-        );
+        let divergent = [("a", "1"), ("b", "wrong"), ("d", "4")];
+        let correct = [("a", "1"), ("b", "2"), ("c", "3")];
         let result = reconcile(
             region("ap"),
             &rows(&divergent),
@@ -170,7 +168,8 @@ mod tests {
 
     #[test]
     fn two_regions_need_a_trusted_region() {
-        let (one, two) = ([("a", "1")], [("a", "2")]);
+        let one = [("a", "1")];
+        let two = [("a", "2")];
         let compare = |local, local_rows: &[_], remote, remote_rows: &[_], trusted| {
             reconcile(
                 region(local),

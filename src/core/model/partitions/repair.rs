@@ -90,13 +90,14 @@ pub fn repair(corruption: LeafCorruption, local: &EncodedRows, remote: &EncodedR
     let total_delta = keys.iter().map(|key| hash_delta(key)).fold(0, u128::wrapping_add);
     // Some rows may differ only because of replication lag, so fall back to a single row that
     // explains the difference.
-    let corrupt = match total_delta == corruption.difference.0 {
-        true => keys,
-        false => vec![
+    let corrupt = if total_delta == corruption.difference.0 {
+        keys
+    } else {
+        vec![
             *keys
                 .iter()
                 .find(|key| hash_delta(key) == corruption.difference.0)?,
-        ],
+        ]
     };
     let rows = corrupt.into_iter().map(|key| RowRepair {
         key: key.clone(),
@@ -276,10 +277,8 @@ mod tests {
     #[test]
     fn repairs_sum_when_rows_are_correct() {
         let (leaf, [a, ..]) = keys();
-        let (now, before) = (
-            rows(&[(&a, "1")]),
-            rows(&[(&a, "corrupted and then overwritten")]),
-        );
+        let now = rows(&[(&a, "1")]);
+        let before = rows(&[(&a, "corrupted and then overwritten")]);
         let corruption = corruption(leaf, &before, &now);
         assert_eq!(repair(corruption, &now, &now), Some(Repair::Sum(corruption)));
     }

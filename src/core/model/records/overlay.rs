@@ -265,15 +265,19 @@ impl<'a, S: RowSource> Workspace<'a, S> {
         if record.record_type == RecordType::Object {
             return self.update_object_summary(id, after);
         }
-        let (has_parts, needs_undo) = (record.record_type.has_parts(), self.undo.is_some());
+        let has_parts = record.record_type.has_parts();
+        let needs_undo = self.undo.is_some();
         // Overwriting a part usually leaves the counts unchanged.
         let counts = PartCounts::for_row(after);
         if has_parts && row_before.counts == counts {
             return Ok(());
         }
-        let stored = |source: &S| match has_parts {
-            true => source.summary(record),
-            false => Ok(row_before.summary),
+        let stored = |source: &S| {
+            if has_parts {
+                source.summary(record)
+            } else {
+                Ok(row_before.summary)
+            }
         };
         let entry = self.summary(record, stored)?;
         let old = needs_undo.then(|| entry.after.clone());
@@ -367,8 +371,12 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             let after = self.overlay.rows.get(id).and_then(|row| row.after.as_ref());
             growth += Growth::for_row(id, before.as_ref(), after);
         }
-        let records = undo.summaries.iter().rev();
-        let records: BTreeMap<_, _> = records.map(|(id, before)| (id, before)).collect();
+        let records: BTreeMap<_, _> = undo
+            .summaries
+            .iter()
+            .rev()
+            .map(|(id, before)| (id, before))
+            .collect();
         for (id, before) in records {
             let after = self.overlay.summaries.get(id);
             let after = after.and_then(|summary| summary.after.as_ref());

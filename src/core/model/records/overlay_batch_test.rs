@@ -21,12 +21,13 @@ fn execute_after(
     vector.advance(origin, seq);
     let mut preparation = Preparation::begin(origin, &vector, Hlc(1000), WallTime::default());
     let mut workspace = Workspace::new(tables);
-    let outcomes = batches.iter();
-    let outcomes = outcomes.map(|batch| {
-        let result = preparation.execute_all(&mut workspace, batch, &[]).unwrap();
-        result.unwrap()
-    });
-    let outcomes = outcomes.collect();
+    let outcomes = batches
+        .iter()
+        .map(|batch| {
+            let result = preparation.execute_all(&mut workspace, batch, &[]).unwrap();
+            result.unwrap()
+        })
+        .collect();
     (outcomes, preparation.finish(), workspace.into_overlay())
 }
 
@@ -170,7 +171,8 @@ fn exhausted_quota_only_allows_batches_without_growth() {
         bytes: Some(2),
     };
     let exceeded = QuotaExceeded::new(&"shop".parse().unwrap(), usage, quota);
-    let (origin, mut vector) = (replica("us"), VersionVector::new());
+    let origin = replica("us");
+    let mut vector = VersionVector::new();
     vector.advance(origin, 1);
     let mut preparation = Preparation::begin(origin, &vector, Hlc(2000), WallTime::default());
     let mut workspace = Workspace::new(&tables);

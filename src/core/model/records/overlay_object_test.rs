@@ -65,7 +65,8 @@ fn has_only_a_tombstone(region: &Region) -> bool {
 #[test]
 fn an_expiration_beats_only_concurrent_writes_older_than_the_expired_version() {
     for (is_newer, etag) in [(false, None), (true, Some("concurrent"))] {
-        let (mut region, null) = (Region::new(), null_version());
+        let mut region = Region::new();
+        let null = null_version();
         let expired = region
             .execute_one(put("expired", false))
             .unwrap()
@@ -82,7 +83,8 @@ fn an_expiration_beats_only_concurrent_writes_older_than_the_expired_version() {
             etag: "concurrent".to_owned(),
             ..ObjectVersion::default()
         }));
-        let (record, delta) = (record(RecordType::Object), Delta::ObjectPut { part: null, value });
+        let record = record(RecordType::Object);
+        let delta = Delta::ObjectPut { part: null, value };
         region.receive("eu", hlc, vec![Change { record, delta }]);
         let current_version = match region.summary(RecordType::Object) {
             Some(Summary::Object(current_version)) => Some(current_version.etag.as_str()),
@@ -153,7 +155,8 @@ fn removing_version_drops_tags_and_acl_and_reports_delete_marker() {
 
 #[test]
 fn unversioned_expiration_deletes_object_unless_overwritten() {
-    let (mut region, null) = (Region::new(), null_version());
+    let mut region = Region::new();
+    let null = null_version();
     let first = region.execute_one(put("a", false)).unwrap().version.unwrap();
     let again = region.execute_one(put("a", false)).unwrap().version.unwrap();
     assert_eq!(
@@ -227,9 +230,10 @@ fn noncurrent_version_expires_unless_current_again() {
 fn concurrent_remote_write_survives_expiration() {
     fn put_in(region: &mut Region, name: &str, hlc: u64, keeps_versions: bool) -> (SubKey, Version) {
         let written = version(name, hlc);
-        let id = match keeps_versions {
-            true => version_id(written),
-            false => null_version(),
+        let id = if keeps_versions {
+            version_id(written)
+        } else {
+            null_version()
         };
         let delta = Delta::ObjectPut {
             part: id.clone(),
@@ -279,17 +283,15 @@ fn exhausted_quota_allows_upload_completion_and_deletes() {
     ];
     let mut region = Region::new();
     region.execute(&[upload(&[0], &[]), add_part(1), add_part(2)]);
-    let (usage, quota) = (
-        Usage {
-            records: 1,
-            bytes: 1,
-            footprint: 1,
-        },
-        Quota {
-            records: None,
-            bytes: Some(1),
-        },
-    );
+    let usage = Usage {
+        records: 1,
+        bytes: 1,
+        footprint: 1,
+    };
+    let quota = Quota {
+        records: None,
+        bytes: Some(1),
+    };
     let exceeded = QuotaExceeded::new(&"shop".parse().unwrap(), usage, quota);
     let mut preparation = Preparation::begin(replica("us"), &region.vector, Hlc(1 << 40), NOW);
     let mut workspace = Workspace::new(&region.tables);

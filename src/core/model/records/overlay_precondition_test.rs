@@ -197,7 +197,8 @@ fn tags_match_across_regions_exactly_when_rows_match() {
                 ..commit
             }
         };
-        let (mut local_region, mut remote_region) = (Region::new(), Region::new());
+        let mut local_region = Region::new();
+        let mut remote_region = Region::new();
         let local = local_region.execute(std::slice::from_ref(&request)).1.unwrap();
         let id = request.row().unwrap();
         let tag_in = |region: &Region| region.tables.rows[&id].entity_tag(NOW).unwrap();

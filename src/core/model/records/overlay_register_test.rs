@@ -82,8 +82,12 @@ fn with_siblings(count: usize) -> (Region, Vec<Version>) {
         };
         region.receive(&format!("r{number}"), 100, vec![change]);
     }
-    let versions = region.register().versions().iter();
-    let versions = versions.map(RegisterVersion::version).collect();
+    let versions = region
+        .register()
+        .versions()
+        .iter()
+        .map(RegisterVersion::version)
+        .collect();
     (region, versions)
 }
 
@@ -424,10 +428,15 @@ fn summary_tracks_visible_version_across_expirations() {
             panic!("expected a register summary")
         };
         for now in (1000..10_000).step_by(500).map(WallTime::from_millis) {
-            let visible = region.register().visible(now).next();
-            let visible = visible.map(|(version, content)| (version.version(), content.payload.len() as u64));
-            let listed = listed.iter().find(|version| !version.is_expired(now));
-            let listed = listed.map(|version| (version.version, version.size_bytes));
+            let visible = region
+                .register()
+                .visible(now)
+                .next()
+                .map(|(version, content)| (version.version(), content.payload.len() as u64));
+            let listed = listed
+                .iter()
+                .find(|version| !version.is_expired(now))
+                .map(|version| (version.version, version.size_bytes));
             assert_eq!(listed, visible, "{versions:?} at {now:?}");
         }
     }

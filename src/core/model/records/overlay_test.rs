@@ -96,8 +96,8 @@ impl Region {
         self.hlc = self.hlc.plus(10_000);
         let mut preparation = Preparation::begin(replica("us"), &self.vector, self.hlc, now);
         let mut workspace = Workspace::new(&self.tables);
-        let results = requests.iter();
-        let results = results
+        let results = requests
+            .iter()
             .map(|r| preparation.execute(&mut workspace, r).unwrap())
             .collect();
         let overlay = workspace.into_overlay();
@@ -457,7 +457,8 @@ fn request_size_bounds_size_of_changes() {
     let long = "x".repeat(300);
     let context = vec![version("eu", 1); 20];
     // The sixth change below creates this version.
-    let (null, written) = (null_version(), version("us", 11_005));
+    let null = null_version();
+    let written = version("us", 11_005);
     for request in [
         put(&long),
         put_with_context(&long, context),
@@ -484,7 +485,8 @@ fn request_size_bounds_size_of_changes() {
         let tagged = region.execute_one(objects::tag(&null, written, ""));
         assert!(tagged.unwrap().version.is_some());
         region.execute_one(objects::set_acl(&null, written, "")).unwrap();
-        let (estimate, changes_max) = (request.size_bytes(), request.operation.changes_max());
+        let estimate = request.size_bytes();
+        let changes_max = request.operation.changes_max();
         let commit = region.execute(&[request]).1.unwrap();
         let actual: usize = commit.changes.iter().map(Change::size_bytes).sum();
         assert!(actual <= estimate, "{actual} > {estimate} for {commit:?}");

@@ -44,7 +44,8 @@ impl CatchUpRate {
     /// samples span too little time.
     #[must_use]
     pub fn remaining_ms(&self, behind_changes: u64) -> Option<u64> {
-        let ((first_at, first), (last_at, last)) = (self.samples.front()?, self.samples.back()?);
+        let (first_at, first) = self.samples.front()?;
+        let (last_at, last) = self.samples.back()?;
         let span_ms = last_at.millis_since(*first_at);
         let applied = first.checked_sub(*last).filter(|applied| *applied > 0)?;
         if behind_changes == 0 || span_ms < SPAN_MS_MIN {

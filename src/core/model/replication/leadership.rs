@@ -63,8 +63,8 @@ pub fn leader<'a>(
     reports: impl Iterator<Item = &'a LeadershipClaim>,
     partition: PartitionId,
 ) -> Option<usize> {
-    let claims = reports.enumerate();
-    let claims: Vec<(usize, Term)> = claims
+    let claims: Vec<(usize, Term)> = reports
+        .enumerate()
         .filter_map(|(node, leads)| Some((node, leads.term(partition)?)))
         .collect();
     // A term has one leader, so a tie means that two misconfigured nodes both claim every

@@ -595,8 +595,10 @@ mod tests {
 
     #[test]
     fn in_flight_commits_are_resent_to_new_leader() {
-        let (local, now) = ("a".parse().unwrap(), Tick::default());
-        let (mut old, mut new) = (Outbox::new(2), Outbox::new(2));
+        let local = "a".parse().unwrap();
+        let now = Tick::default();
+        let mut old = Outbox::new(2);
+        let mut new = Outbox::new(2);
         assert!(new.route(P, false));
         assert!(!new.route(P, false), "the routing is unchanged");
         assert!(!new.may_send(P, now) && new.pending_changes(P, &[local], &vector(9)) == 0);
@@ -629,7 +631,8 @@ mod tests {
 
     #[test]
     fn not_leader_hold_lifts_on_next_report() {
-        let (local, now) = ("a".parse().unwrap(), Tick::from_millis(1_000_000));
+        let local = "a".parse().unwrap();
+        let now = Tick::from_millis(1_000_000);
         let mut outbox = Outbox::new(2);
         outbox.sent(P, dot(7), 7, 100);
         outbox.rewind(P, Some(ShippingPause::NotLeader));
@@ -656,7 +659,8 @@ mod tests {
 
     #[test]
     fn in_flight_commits_fit_peer_inbox() {
-        let (mut outbox, now) = (Outbox::new(2), Tick::default());
+        let mut outbox = Outbox::new(2);
+        let now = Tick::default();
         let waiting =
             |outbox: &Outbox| outbox.pending_changes(P, &["a".parse().unwrap()], &vector(1_000_000));
         for seq in 1..=limits::UNACKED_COMMITS_MAX as u64 {

@@ -42,23 +42,27 @@ pub fn decide_initial_resync(local: RegionId, reported: &[(RegionId, PeerReport)
         PeerReport::Vector(vector) => Some(vector),
         PeerReport::NeedsResync | PeerReport::NoResponse => None,
     });
-    let acknowledged = vectors.flat_map(VersionVector::iter);
-    let acknowledged: VersionVector = acknowledged.filter(|dot| dot.replica.region == local).collect();
+    let acknowledged: VersionVector = vectors
+        .flat_map(VersionVector::iter)
+        .filter(|dot| dot.replica.region == local)
+        .collect();
     let source = best_source(reported, |vector| vector.covers_all(&acknowledged))
         .or_else(|| best_source(reported, |_| true));
     if let Some(source) = source {
         let has_rows =
             |reported: &PeerReport| matches!(reported, PeerReport::Vector(vector) if !vector.is_empty());
         // No transfer is needed if the peers started empty and still have no changes.
-        return match reported.iter().any(|(_, reported)| has_rows(reported)) {
-            true => ResyncDecision::From(source),
-            false => ResyncDecision::Empty,
+        return if reported.iter().any(|(_, reported)| has_rows(reported)) {
+            ResyncDecision::From(source)
+        } else {
+            ResyncDecision::Empty
         };
     }
-    let unresponsive = reported
+    let unresponsive: Vec<RegionId> = reported
         .iter()
-        .filter(|(_, reported)| *reported == PeerReport::NoResponse);
-    let unresponsive: Vec<RegionId> = unresponsive.map(|(region, _)| *region).collect();
+        .filter(|(_, reported)| *reported == PeerReport::NoResponse)
+        .map(|(region, _)| *region)
+        .collect();
     if unresponsive.is_empty() {
         ResyncDecision::Empty
     } else {
@@ -80,11 +84,13 @@ fn best_source(
     reported: &[(RegionId, PeerReport)],
     is_eligible: impl Fn(&VersionVector) -> bool,
 ) -> Option<RegionId> {
-    let vectors = reported.iter().filter_map(|(region, reported)| match reported {
-        PeerReport::Vector(vector) => Some((*region, vector)),
-        PeerReport::NeedsResync | PeerReport::NoResponse => None,
-    });
-    let vectors: Vec<_> = vectors.collect();
+    let vectors: Vec<_> = reported
+        .iter()
+        .filter_map(|(region, reported)| match reported {
+            PeerReport::Vector(vector) => Some((*region, vector)),
+            PeerReport::NeedsResync | PeerReport::NoResponse => None,
+        })
+        .collect();
     let mut all = VersionVector::new();
     vectors.iter().for_each(|(_, vector)| all.merge(vector));
     let behind = |vector: &VersionVector| all.changes_beyond(vector) / limits::RESYNC_SOURCE_LAG_CHANGES_MAX;
@@ -167,7 +173,8 @@ impl ResyncProgress {
     #[must_use]
     pub fn describe(&self, now: Tick) -> Option<String> {
         let run = self.current?;
-        let (missing, partitions) = (self.missing, self.partitions);
+        let missing = self.missing;
+        let partitions = self.partitions;
         let mut text = format!("{missing} of {partitions} partitions need a resync from other regions");
         if !self.waiting_for.is_empty() {
             let names: Vec<String> = self.waiting_for.iter().map(ToString::to_string).collect();
@@ -185,7 +192,8 @@ impl ResyncProgress {
         }
         let ms = now.millis_since(run.started_at);
         if run.completed > 0 && ms > 0 {
-            let (rows, mib) = (self.rows - run.rows, (self.bytes - run.bytes) >> 20);
+            let rows = self.rows - run.rows;
+            let mib = (self.bytes - run.bytes) >> 20;
             let rate = rows.saturating_mul(1000) / ms;
             let remaining_s = ms.saturating_mul(missing as u64) / run.completed / 1000;
             text.push_str(&format!(
@@ -224,7 +232,8 @@ mod tests {
 
     #[test]
     fn partition_starts_empty_only_if_no_peer_has_data() {
-        let (a, b) = (region("a"), region("b"));
+        let a = region("a");
+        let b = region("b");
         let decide =
             |report_a, report_b| super::decide_initial_resync(region("own"), &[(a, report_a), (b, report_b)]);
         assert_eq!(
@@ -255,7 +264,8 @@ mod tests {
 
     #[test]
     fn prefers_nearest_source_unless_far_behind() {
-        let (a, b) = (region("a"), region("b"));
+        let a = region("a");
+        let b = region("b");
         let near = limits::RESYNC_SOURCE_LAG_CHANGES_MAX;
         let decide = |reported: &[_]| super::decide_initial_resync(region("own"), reported);
         assert_eq!(
@@ -276,7 +286,8 @@ mod tests {
 
     #[test]
     fn source_must_cover_truncated_changes() {
-        let (a, b) = (region("a"), region("b"));
+        let a = region("a");
+        let b = region("b");
         let reported = [(a, report(5)), (b, report(7))];
         assert_eq!(catch_up_source(&reported, &vector(5)), Some(a));
         assert_eq!(catch_up_source(&reported, &vector(6)), Some(b));
@@ -285,7 +296,8 @@ mod tests {
 
     #[test]
     fn progress_reports_volume_rate_and_time_remaining() {
-        let (mut progress, at) = (ResyncProgress::default(), Tick::from_millis);
+        let mut progress = ResyncProgress::default();
+        let at = Tick::from_millis;
         progress.update(64, 64, true, at(1000));
         progress.waiting_for = vec![region("eu"), region("us")];
         assert!(

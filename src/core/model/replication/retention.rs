@@ -28,9 +28,10 @@ const SMALL_TRUNCATIONS_MAX: u16 = 4;
 /// while readers wait.
 pub fn truncation_bytes_min(partition: PartitionId, count: PartitionCount, round: u32) -> u64 {
     let period = count.get().div_ceil(SMALL_TRUNCATIONS_MAX);
-    match u32::from(partition.0 % period) == round % u32::from(period) {
-        true => 1,
-        false => TRUNCATION_BYTES_MIN,
+    if u32::from(partition.0 % period) == round % u32::from(period) {
+        1
+    } else {
+        TRUNCATION_BYTES_MIN
     }
 }
 
@@ -118,7 +119,8 @@ impl LogAges {
         const RESOLUTION: u64 = 8;
         self.0.push_back((now, last_indexes));
         for middle in (1..self.0.len() - 1).rev() {
-            let (older, newer) = (self.0[middle - 1].0, self.0[middle + 1].0);
+            let older = self.0[middle - 1].0;
+            let newer = self.0[middle + 1].0;
             if newer.millis_since(older) * RESOLUTION < now.millis_since(newer) {
                 self.0.remove(middle);
             }
@@ -221,9 +223,8 @@ mod tests {
 
     #[test]
     fn log_ages_never_overestimate_and_need_few_samples() {
-        let (mut ages, at) = (LogAges::default(), |second: u64| {
-            Tick::from_micros(second * 1_000_000)
-        });
+        let mut ages = LogAges::default();
+        let at = |second: u64| Tick::from_micros(second * 1_000_000);
         for second in 0..=10_000 {
             ages.record(at(second), vec![LogIndex(second)]);
         }

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn incremental_stream_omits_unchanged_regions() {
-        let (mut sender, mut receiver) = (VectorStream::new(true), VectorStream::default());
+        let mut sender = VectorStream::new(true);
+        let mut receiver = VectorStream::default();
         for (a, b, sent) in [(1, 1, 2), (1, 2, 1), (1, 2, 1), (1, 1, 2)] {
             let vectors = vec![(
                 PartitionId(7),
@@ -107,7 +108,8 @@ mod tests {
 
     #[test]
     fn earlier_incarnations_are_sent_only_when_they_change() {
-        let (mut sender, mut receiver) = (VectorStream::default(), VectorStream::default());
+        let mut sender = VectorStream::default();
+        let mut receiver = VectorStream::default();
         // The sequence numbers of three incarnations, and the number of entries that are sent.
         for (seqs, sent) in [
             ([4, 0, 0], 1),

@@ -278,7 +278,8 @@ mod tests {
 
     #[test]
     fn names_resolve_relative_to_tenant() {
-        let (cluster, acme) = (Grant::for_role(Role::Reader), tenant_grant(Role::Reader, "acme"));
+        let cluster = Grant::for_role(Role::Reader);
+        let acme = tenant_grant(Role::Reader, "acme");
         let namespace = acme.namespace("shop").unwrap();
         assert_eq!(cluster.namespace("acme/shop").as_ref(), Ok(&namespace));
         assert_eq!(acme.name_of(&namespace), Some("shop"));

@@ -153,7 +153,8 @@ pub fn expire(batches: &mut Vec<BackupBatch>, timeline: &mut Timeline, cutoff: H
     let Some(kept_from) = kept_from.or(timeline.newest()) else {
         return false;
     };
-    let (bases, count) = (bases_at(batches, kept_from), batches.len());
+    let bases = bases_at(batches, kept_from);
+    let count = batches.len();
     let first_base = bases.values().copied().min().unwrap_or(0);
     let mut indexes = 0..;
     batches.retain(|batch| {

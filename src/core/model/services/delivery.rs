@@ -114,11 +114,11 @@ impl<M> DeliveryQueue<M> {
             .iter()
             .filter(|(_, pending)| keys.insert(&pending.key) && !pending.is_in_flight && pending.due <= now);
         // Probes rotate, because the failures may be caused by the messages.
-        let (&number, _) = match is_probe {
-            true => due
-                .filter(|_| now >= self.probe_at)
-                .min_by_key(|(_, pending)| pending.failures)?,
-            false => due.next()?,
+        let (&number, _) = if is_probe {
+            due.filter(|_| now >= self.probe_at)
+                .min_by_key(|(_, pending)| pending.failures)?
+        } else {
+            due.next()?
         };
         self.mark_in_flight(number);
         Some((number, &self.pending.get(&number)?.message))
@@ -176,8 +176,10 @@ mod tests {
     /// Adds one message per second for 700 seconds, with ten keys. `respond` receives the time and
     /// the message. Returns the delivered messages, the dead letters and the number of failures.
     fn run(respond: impl Fn(u64, u64) -> Option<FailureKind>) -> (Vec<u64>, Vec<u64>, u32) {
-        let (mut queue, mut delivered, mut dead, mut failures) =
-            (DeliveryQueue::new(3), Vec::new(), Vec::new(), 0);
+        let mut queue = DeliveryQueue::new(3);
+        let mut delivered = Vec::new();
+        let mut dead = Vec::new();
+        let mut failures = 0;
         for second in 0..700 {
             let now = Tick::from_micros(second * 1_000_000);
             queue.push((second % 10).to_string(), second);

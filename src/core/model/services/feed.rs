@@ -121,7 +121,9 @@ impl Effect {
         let expires_at = delta.expires_at();
         let object = |part: &SubKey, value: &ObjectValue, written| {
             let version = Arc::clone(value.version()?);
-            let (id, tags, acl) = (part.clone(), version.tags.clone(), None);
+            let id = part.clone();
+            let tags = version.tags.clone();
+            let acl = None;
             Some(Value::Object(ObjectView {
                 id,
                 written,

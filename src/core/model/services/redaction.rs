@@ -443,8 +443,11 @@ impl PendingErasure {
 
     /// Describes the nodes that are at the lowest stage, because the other nodes wait for them.
     fn unfinished_nodes(&self, nodes: &BTreeSet<NodeId>) -> Vec<String> {
-        let lowest = nodes.iter().map(|node| self.stage(*node)).min();
-        let lowest = lowest.filter(|stage| *stage < Stage::Compacted);
+        let lowest = nodes
+            .iter()
+            .map(|node| self.stage(*node))
+            .min()
+            .filter(|stage| *stage < Stage::Compacted);
         let behind = nodes.iter().filter(|node| Some(self.stage(**node)) == lowest);
         let describe = |node: &NodeId| match self.nodes.get(node) {
             Some(progress) => format!("node {node}: {}", progress.detail),

@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn durations_are_never_negative() {
-        let (early, late) = (Tick::from_millis(1), Tick::from_millis(5));
+        let early = Tick::from_millis(1);
+        let late = Tick::from_millis(5);
         assert_eq!(late.millis_since(early), 4);
         assert_eq!(early.millis_since(late), 0);
         assert_eq!(late.duration_since(early), Duration::from_millis(4));

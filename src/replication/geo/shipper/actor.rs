@@ -62,7 +62,8 @@ impl Actor for ShipperActor {
         self.link.set_needs_resync(false);
         let interval = self.shared.replication.heartbeat_interval;
         drop(myself.send_interval(interval, || ShipperMessage::Heartbeat));
-        let (peer, link) = (Arc::clone(&self.peer), Arc::clone(&self.link));
+        let peer = Arc::clone(&self.peer);
+        let link = Arc::clone(&self.link);
         Ok(Shipper::new(myself, Arc::clone(&self.shared), peer, link))
     }
 

@@ -115,7 +115,8 @@ impl BatchBudget {
 
     /// Appends `entry` to `commits` and deducts its size. Returns `false` if it does not fit.
     fn push(&mut self, entry: LogEntry, commits: &mut Vec<ReadyCommit>) -> bool {
-        let (changes, bytes) = (entry.header.changes, entry.commit);
+        let changes = entry.header.changes;
+        let bytes = entry.commit;
         if (changes > self.changes || bytes.len() > self.bytes) && !commits.is_empty() {
             return false;
         }
@@ -350,7 +351,9 @@ fn read_interleaved(
     part: &PartitionSpans,
     mut remaining: BatchBudget,
 ) -> Result<ReadOutcome, ReadError> {
-    let (mut commits, mut heads, mut unread) = (Vec::new(), BTreeMap::new(), part.spans.clone());
+    let mut commits = Vec::new();
+    let mut heads = BTreeMap::new();
+    let mut unread = part.spans.clone();
     loop {
         for span in unread.drain(..) {
             let mut head = None;
@@ -385,7 +388,8 @@ fn read_replica(
     remaining: &mut BatchBudget,
     commits: &mut Vec<ReadyCommit>,
 ) -> Result<bool, ReadError> {
-    let (mut next, mut is_full) = (wanted.first.seq, false);
+    let mut next = wanted.first.seq;
+    let mut is_full = false;
     commits_from(store, partition, wanted.first, |entry| {
         let last = entry.header.last();
         if entry.header.first_seq != next || last.seq > wanted.last_seq {
@@ -418,9 +422,9 @@ mod tests {
     fn rotation_puts_every_partition_first() {
         for (lanes, count) in [(4, 64), (1, 64), (3, 10), (16, 5)] {
             let batches = 0..lanes * count;
-            let first = batches
-                .filter_map(|batch| lane_partitions(batch % lanes, lanes, count, batch % count).next());
-            let first: BTreeSet<PartitionId> = first.collect();
+            let first: BTreeSet<PartitionId> = batches
+                .filter_map(|batch| lane_partitions(batch % lanes, lanes, count, batch % count).next())
+                .collect();
             assert_eq!(first.len(), usize::from(count), "{lanes} lanes");
         }
     }

@@ -88,7 +88,9 @@ impl HeartbeatSender {
         let claims = leading::leader_claims(&shared.groups, ids, through);
         self.count = self.count.wrapping_add(1);
         let is_full = self.count.is_multiple_of(HEARTBEATS_PER_FULL);
-        let (mut vectors, mut busy, mut sums) = (Vec::new(), Vec::new(), Vec::new());
+        let mut vectors = Vec::new();
+        let mut busy = Vec::new();
+        let mut sums = Vec::new();
         for partition in shared.identity.partitions.ids() {
             shared.partitions.read(partition, |view| {
                 // A dropped replica has an empty version vector, which must not retract an earlier

@@ -224,11 +224,9 @@ impl Shipper {
     /// Announces the current routes to a neighbor. On a hub, also adopts the neighbor's
     /// subscriptions.
     fn follow_routes(&mut self) {
-        let (peers, local, peer) = (
-            &self.shared.peers,
-            self.shared.identity.region,
-            self.peer.region(),
-        );
+        let peers = &self.shared.peers;
+        let local = self.shared.identity.region;
+        let peer = self.peer.region();
         if peers.routing.layout.is_mesh() || self.is_tunneled {
             return;
         }
@@ -253,10 +251,11 @@ impl Shipper {
         self.led = self.shared.groups.led();
         let is_alone = self.shared.groups.is_single_node();
         let ids = self.shared.identity.partitions.ids();
-        let led_by_peer = self
+        let mut led_by_peer = self
             .peer
-            .led_by(&self.link, self.shared.identity.partitions.ids());
-        let mut led_by_peer = led_by_peer.into_iter().peekable();
+            .led_by(&self.link, self.shared.identity.partitions.ids())
+            .into_iter()
+            .peekable();
         let mut is_new = false;
         for partition in ids {
             // Both iterators are in ascending order.

@@ -392,8 +392,9 @@ async fn handshake_detects_data_loss_only_in_single_node_region() {
         }
         let _link = TestShipper::start(&node, "eu-1", vec![(P, vector(&[dot("us", 4)]))]).await;
         let messages = node.drain_messages(P).await;
-        let catch_ups = messages.iter();
-        let catch_ups = catch_ups.filter(|message| matches!(message, PartitionMessage::CatchUp { .. }));
+        let catch_ups = messages
+            .iter()
+            .filter(|message| matches!(message, PartitionMessage::CatchUp { .. }));
         assert_eq!(catch_ups.count(), expected, "{nodes} nodes");
     }
 }
@@ -412,7 +413,8 @@ async fn restarted_shipper_resumes_on_the_next_connection() {
     node.write(P, local_dots(3..=3));
     let applied = vec![(P, vector(&[dot("us", 1)]))];
     let connect = async || {
-        let ((control, mut far_control), (lane, far_lane)) = (memory_stream(), memory_stream());
+        let (control, mut far_control) = memory_stream();
+        let (lane, far_lane) = memory_stream();
         let vectors = Message::Acknowledge(applied.clone()).encode();
         far_control.sender.send(vectors).await.unwrap();
         let shipper = link.actor.clone();

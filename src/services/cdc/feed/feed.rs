@@ -104,7 +104,8 @@ impl Feed {
         selector.namespace = feeds.namespaces.stored_name(&selector.namespace);
         let watch = log.partitions.watchers.watch(Some(selector.namespace.clone()));
         log.partitions.ids().for_each(|partition| watch.mark(partition));
-        let (started_at, frontier) = (log.clock.now(), Arc::new(log.frontier().await?));
+        let started_at = log.clock.now();
+        let frontier = Arc::new(log.frontier().await?);
         let mut feed = Self {
             feeds: Arc::clone(feeds),
             cursor: Cursor {
@@ -269,7 +270,8 @@ impl Feed {
         let Some(partition) = self.watch.take_after(self.last_read) else {
             return Ok(Vec::new());
         };
-        let (index, replica) = (usize::from(partition.0), log.usable_replica(partition));
+        let index = usize::from(partition.0);
+        let replica = log.usable_replica(partition);
         let filter = LogFilter::Events(self.selector.clone());
         let page = self
             .request(
@@ -320,7 +322,8 @@ impl Feed {
     fn skip_unrelated_changes(&mut self) {
         let log = &self.feeds.log;
         for (index, partition) in log.partitions.ids().enumerate() {
-            let (position, replica) = (&mut self.cursor.position[index], self.read_locally[index]);
+            let position = &mut self.cursor.position[index];
+            let replica = self.read_locally[index];
             if replica.is_some() && replica == log.groups.replica_generation(partition) {
                 log.partitions.read(partition, |view| {
                     if view.vector != *position && !self.watch.is_marked(partition) {
@@ -363,7 +366,8 @@ impl Feed {
 
     /// Encodes the cursor without the retired incarnations that every region can restore.
     fn encode_cursor(&self) -> String {
-        let (log, mut cursor) = (&self.feeds.log, Cow::Borrowed(&self.cursor));
+        let log = &self.feeds.log;
+        let mut cursor = Cow::Borrowed(&self.cursor);
         for (index, partition) in log.partitions.ids().enumerate() {
             let lineage = log.partitions.read(partition, |view| view.lineage.clone());
             if !lineage.is_empty() {

@@ -281,10 +281,8 @@ impl Feeds {
                 "the cursor is longer than {STORED_CURSOR_BYTES_MAX} bytes"
             )));
         }
-        let (cursor, id) = (
-            self.decode_cursor(namespace, text)?,
-            ConsumerId::Feed(namespace.clone(), name),
-        );
+        let cursor = self.decode_cursor(namespace, text)?;
+        let id = ConsumerId::Feed(namespace.clone(), name);
         let is_of_tenant = |other: &&ConsumerRecord| match &other.id {
             ConsumerId::Feed(owner, _) => {
                 owner.whole_tenant() == namespace.whole_tenant() && !is_dropped(&self.namespaces, other)
@@ -353,7 +351,8 @@ impl Worker for FrontierWorker {
         }
         let current = log.frontier().await.map(Arc::new);
         let previous = std::mem::replace(&mut *frontier.lock(), current.clone().ok());
-        let (current, mut next) = (current.map_err(external)?, Next::Scheduled);
+        let current = current.map_err(external)?;
+        let mut next = Next::Scheduled;
         for partition in log
             .partitions
             .ids()

@@ -206,8 +206,10 @@ impl SinkService {
         sink: SinkName,
         letters: &[DeadLetterRecord],
     ) -> Result<Vec<Result<(), String>>, RequestError> {
-        let (config, started) = (self.config(sink)?, Instant::now());
-        let (mut destinations, mut results) = (BTreeMap::new(), Vec::new());
+        let config = self.config(sink)?;
+        let started = Instant::now();
+        let mut destinations = BTreeMap::new();
+        let mut results = Vec::new();
         let mut unavailable: BTreeMap<(RegionId, Option<Tenant>), String> = BTreeMap::new();
         for letter in letters {
             let tenant = letter

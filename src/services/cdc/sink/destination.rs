@@ -116,7 +116,8 @@ impl Destination {
     }
 
     async fn connect(&self) -> Result<Client, SendError> {
-        let (config, url) = (&self.config, self.config.url(self.region)?);
+        let config = &self.config;
+        let url = self.config.url(self.region)?;
         let host = url.host_str().unwrap_or_default();
         let is_encrypted = url.scheme() == "https" || url.scheme().ends_with("+tls");
         let tls = is_encrypted
@@ -247,10 +248,10 @@ impl Destination {
             .list_topics()
             .await?
             .into_iter()
-            .find(|found| found.name == topic && !found.partitions.is_empty());
-        let found = found.ok_or_else(|| {
-            SendError::unavailable(format!("the Kafka topic {topic:?} does not exist: create it"))
-        })?;
+            .find(|found| found.name == topic && !found.partitions.is_empty())
+            .ok_or_else(|| {
+                SendError::unavailable(format!("the Kafka topic {topic:?} does not exist: create it"))
+            })?;
         let connecting = found
             .partitions
             .into_iter()
@@ -298,12 +299,13 @@ struct Webhook {
 }
 
 fn signing_key(secret: &str) -> Result<hmac::Key, SendError> {
-    let bytes = BASE64.decode(secret.trim().trim_start_matches("whsec_").as_bytes());
-    let bytes = bytes.map_err(|_| {
-        SendError::unavailable(
-            "the secret_file of a webhook must contain `whsec_` followed by Base64".to_owned(),
-        )
-    })?;
+    let bytes = BASE64
+        .decode(secret.trim().trim_start_matches("whsec_").as_bytes())
+        .map_err(|_| {
+            SendError::unavailable(
+                "the secret_file of a webhook must contain `whsec_` followed by Base64".to_owned(),
+            )
+        })?;
     Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes))
 }
 

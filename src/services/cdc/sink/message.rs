@@ -66,8 +66,10 @@ fn s3_record(
     change: ChangeId,
     event_id: &str,
 ) -> serde_json::Value {
-    let (namespace, cause) = (row.record.namespace.without_generation(), &notification.cause);
-    let (bucket, name) = (namespace.unqualified_name(), <&str>::from(notification.event));
+    let namespace = row.record.namespace.without_generation();
+    let cause = &notification.cause;
+    let bucket = namespace.unqualified_name();
+    let name = <&str>::from(notification.event);
     // AWS encodes the key like a form value, but keeps its slashes.
     let key: String = form_urlencoded::byte_serialize(row.record.key.as_str().as_bytes()).collect();
     let mut object = json!({"key": key.replace("%2F", "/"), "sequencer": format!("{:016X}", change.hlc.0)});

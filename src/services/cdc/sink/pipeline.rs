@@ -443,8 +443,10 @@ impl SinkService {
     /// Sends a message, unless it announces an object whose data cannot be read in this region yet.
     async fn send(&self, destination: &Destination, message: &SinkMessage) -> Result<(), SendError> {
         if let Some(Value::Object(object)) = &message.event.value {
-            let (record, admission) = (&message.event.row.record, self.admitter.admit_unlimited()?);
-            let (bucket, key) = (record.namespace.without_generation(), record.key.clone());
+            let record = &message.event.row.record;
+            let admission = self.admitter.admit_unlimited()?;
+            let bucket = record.namespace.without_generation();
+            let key = record.key.clone();
             if let Err(error) = self
                 .objects
                 .check_readable(&bucket, &key, &object.version, &admission)

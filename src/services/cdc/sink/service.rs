@@ -45,10 +45,8 @@ pub struct SinkService {
 impl SinkService {
     pub fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         for config in &self.configs {
-            let (spec, argument) = (
-                Spec::new("sink").key(config.name),
-                (Arc::clone(self), config.clone()),
-            );
+            let spec = Spec::new("sink").key(config.name);
+            let argument = (Arc::clone(self), config.clone());
             supervisor.spawn_periodic(
                 spec,
                 Schedule::every(POLL_INTERVAL),
@@ -105,7 +103,8 @@ impl SinkService {
     /// Returns the regions for which this node delivers. The first voter inherits the undelivered
     /// events of removed regions.
     fn regions(&self, config: &SinkConfig) -> Result<BTreeSet<RegionId>, RequestError> {
-        let (list, local) = (self.log.peers.list(), self.log.identity.region);
+        let list = self.log.peers.list();
+        let local = self.log.identity.region;
         if !self.log.groups.leads(SYSTEM_PARTITION) || !list.is_voter(&local) {
             return Ok(BTreeSet::new());
         }

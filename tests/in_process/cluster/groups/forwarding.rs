@@ -15,7 +15,8 @@ async fn eventual_reads_return_the_writes_that_the_node_acknowledged() {
     for round in 0..3 {
         for node in cluster.nodes() {
             let name = format!("{}-{round}", node.id);
-            let (listed, new) = (format!("{name}-key"), format!("{name}-new"));
+            let listed = format!("{name}-key");
+            let new = format!("{name}-new");
             let registers = "/v1/data/shop/registers";
             for (written, read, expected) in [
                 (path.clone(), path.as_str(), &name),

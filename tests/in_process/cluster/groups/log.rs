@@ -34,7 +34,8 @@ async fn writes_during_a_slow_snapshot_do_not_cause_another_snapshot() {
     settle(&cluster).await;
     let stall = start_stalled_snapshot(&mut cluster).await;
     // Exceed the log's entry limit, and span several of the once-per-second compactions.
-    let (started, mut rounds) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut rounds = 0;
     while rounds < 30 || started.elapsed() < Duration::from_secs(3) {
         join_all(GROUP.partitions().map(|id| write(&cluster[0], id, "value"))).await;
         rounds += 1;

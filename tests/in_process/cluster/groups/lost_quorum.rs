@@ -179,7 +179,8 @@ async fn two_of_three_are_lost_and_are_fenced_when_they_return() {
 async fn group_without_replicas_resyncs_from_another_region() {
     let mut cluster = start(5).await;
     let groups = voters(&cluster, 5).await;
-    let (index, lost) = (groups.len() - 1, groups.last().unwrap());
+    let index = groups.len() - 1;
+    let lost = groups.last().unwrap();
     let partition = cluster.config.partitions.ids().nth(index).unwrap();
     let others = cluster.nodes_of("eu").iter();
     for node in others.filter(|node| !lost.contains(&node.id.to_string())) {

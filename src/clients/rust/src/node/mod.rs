@@ -174,10 +174,8 @@ impl NodeClient {
         request: Request,
         operation: DescribeOperation<'_>,
     ) -> Result<BufferedResponse, ClientError> {
-        let (transferred, timeout) = (
-            request.transferred.clone(),
-            request.timeout.unwrap_or(self.timeout),
-        );
+        let transferred = request.transferred.clone();
+let timeout = request.timeout.unwrap_or(self.timeout);
         let http_request = self.http_request(request)?;
         let round_trip = async {
             let result = self.http.request(http_request).await;
@@ -279,7 +277,8 @@ impl NodeClient {
         error: &(dyn Error + 'static),
         operation: DescribeOperation<'_>,
     ) -> ClientError {
-        let (endpoint, reason) = (self.endpoint.clone(), root_reason(error));
+        let endpoint = self.endpoint.clone();
+let reason = root_reason(error);
         let connect_error = error
             .source()
             .and_then(|source| source.downcast_ref::<ConnectError>());
@@ -335,10 +334,11 @@ pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
 fn escape(text: &str) -> String {
     let mut escaped = String::new();
     for c in text.chars() {
-        match c == '\\' || c.is_control() {
-            true => escaped.extend(c.escape_default()),
-            false => escaped.push(c),
-        }
+        if c == '\\' || c.is_control() {
+escaped.extend(c.escape_default())
+} else {
+escaped.push(c)
+}
     }
     escaped
 }

@@ -205,8 +205,10 @@ impl RegionList {
     /// such region by name. Returns `region` if there is none.
     #[must_use]
     pub fn choose_successor(&self, region: RegionId, preferred: RegionId) -> RegionId {
-        let candidates = self.entries.iter();
-        let candidates = candidates.filter(|entry| entry.state == MemberState::Active && entry.id != region);
+        let candidates = self
+            .entries
+            .iter()
+            .filter(|entry| entry.state == MemberState::Active && entry.id != region);
         let best =
             candidates.min_by_key(|entry| (entry.secondary.is_some(), entry.id != preferred, entry.id));
         best.map_or(region, |entry| entry.id)
@@ -217,8 +219,9 @@ impl RegionList {
     #[must_use]
     pub fn successor(&self, region: RegionId) -> RegionId {
         let departure = self.entry(&region).and_then(|entry| entry.departure);
-        let recorded = departure.map(|departure| departure.successor);
-        let recorded = recorded.filter(|successor| self.is_voter(successor));
+        let recorded = departure
+            .map(|departure| departure.successor)
+            .filter(|successor| self.is_voter(successor));
         recorded.unwrap_or_else(|| self.choose_successor(region, region))
     }
 

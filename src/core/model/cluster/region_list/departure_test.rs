@@ -163,7 +163,8 @@ fn home_is_repaired_only_if_it_depends_on_a_removed_region() {
 
 #[test]
 fn node_that_missed_its_removal_stays_removed() {
-    let (current, eu) = (readmitted(), id("eu"));
+    let current = readmitted();
+    let eu = id("eu");
     assert!(current.has_readmitted(&eu, &initial()) && !current.has_readmitted(&id("us"), &initial()));
     assert!(!current.has_readmitted(&eu, &current) && !removed().has_readmitted(&eu, &initial()));
     let own = current.before_readmission(&eu, &initial());

@@ -360,8 +360,8 @@ fn withdraw(
     let member = placement
         .members
         .iter_mut()
-        .find(|member| member.region == region);
-    let member = member.ok_or(PlacementError::NotMember(name, region))?;
+        .find(|member| member.region == region)
+        .ok_or(PlacementError::NotMember(name, region))?;
     let state = if is_forced || !member.state.is_voter() {
         Evicting
     } else {

@@ -109,9 +109,10 @@ fn outdated_lists_never_undo_a_change() {
     let (mut cluster, mut engine, id) = placed_in(&[a]);
     let mut history = Vec::new();
     for is_member in [true, false, true, false] {
-        cluster = match is_member {
-            true => cluster.add_to_placement(id.name, b).unwrap(),
-            false => cluster.remove_from_placement(id.name, b, false).unwrap(),
+        cluster = if is_member {
+            cluster.add_to_placement(id.name, b).unwrap()
+        } else {
+            cluster.remove_from_placement(id.name, b, false).unwrap()
         };
         assert!(
             history

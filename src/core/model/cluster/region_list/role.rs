@@ -74,8 +74,9 @@ impl RegionList {
         let secondary = self.secondary(&region);
         let preferred = secondary.and_then(|secondary| secondary.primary);
         let entries = self.entries.iter();
-        let primaries = entries.filter(move |entry| secondary.is_some() && entry.is_active_primary());
-        let primaries = primaries.map(|entry| entry.id);
+        let primaries = entries
+            .filter(move |entry| secondary.is_some() && entry.is_active_primary())
+            .map(|entry| entry.id);
         let others = primaries.clone().filter(move |id| Some(*id) != preferred);
         primaries.filter(move |id| Some(*id) == preferred).chain(others)
     }
@@ -134,9 +135,10 @@ impl RegionList {
 
     pub(super) fn require_other_primary(&self, region: RegionId) -> Result<(), RoleError> {
         let remains = |entry: &RegionEntry| entry.id != region && entry.is_active_primary();
-        match self.entries.iter().any(remains) {
-            true => Ok(()),
-            false => Err(RoleError::LastPrimary(region)),
+        if self.entries.iter().any(remains) {
+            Ok(())
+        } else {
+            Err(RoleError::LastPrimary(region))
         }
     }
 
@@ -162,9 +164,10 @@ impl RegionList {
                 return Err(RoleError::Chain { region, primary });
             }
         }
-        match self.entries.iter().any(RegionEntry::is_active_primary) {
-            true => Ok(()),
-            false => Err(RoleError::NoPrimary),
+        if self.entries.iter().any(RegionEntry::is_active_primary) {
+            Ok(())
+        } else {
+            Err(RoleError::NoPrimary)
         }
     }
 }

@@ -52,9 +52,10 @@ impl<S: RowSource> Workspace<'_, S> {
                 // A row that is at least as new as before is still the newest. Newer versions sort
                 // first.
                 let is_newest = |changed: &ObjectSummary| changed.sort_key() <= current.sort_key();
-                match changed.as_ref().is_some_and(is_newest) {
-                    true => None,
-                    false => self.newest_excluding(id)?,
+                if changed.as_ref().is_some_and(is_newest) {
+                    None
+                } else {
+                    self.newest_excluding(id)?
                 }
             }
             other => other.clone(),
@@ -73,7 +74,8 @@ impl<S: RowSource> Workspace<'_, S> {
     /// Returns the newest version of an object, ignoring row `id`. That row must have held the
     /// object's newest version until now.
     pub(super) fn newest_excluding(&self, id: &RowId) -> Result<Option<ObjectSummary>, S::Error> {
-        let (record, rows) = (&id.record, &self.overlay.rows);
+        let record = &id.record;
+        let rows = &self.overlay.rows;
         let summarize = |id: &RowId, row: &Row| ObjectSummary::from_row(id.sub_key.as_ref()?, row);
         let null = record.clone().sub_row(null_version());
         let mut versions = Vec::new();
@@ -90,8 +92,9 @@ impl<S: RowSource> Workspace<'_, S> {
             record: record.clone(),
             sub_key: after.clone(),
         };
-        let changed = rows.range((Bound::Excluded(first), Bound::Excluded(null.clone())));
-        let mut changed = changed.filter_map(|(id, entry)| summarize(id, entry.after.as_ref()?));
+        let mut changed = rows
+            .range((Bound::Excluded(first), Bound::Excluded(null.clone())))
+            .filter_map(|(id, entry)| summarize(id, entry.after.as_ref()?));
         versions.extend(changed.next());
         while let Some((part, row)) = self.source.next_row(record, after.as_ref())? {
             let id = record.clone().sub_row(part);

@@ -176,20 +176,23 @@ impl Preparation {
         }
         match &request.operation {
             Operation::UpdateSet { add, remove } => {
-                let (add, remove) = (add.iter().cloned(), remove.iter().cloned());
+                let add = add.iter().cloned();
+                let remove = remove.iter().cloned();
                 let removals = remove.map(|member| Delta::MemberRemove { member });
                 let additions = add.map(|member| Delta::MemberAdd { member }.until(request.expires_at));
                 self.write_parts(workspace, request, removals.chain(additions))
             }
             Operation::UpdateMap { set, remove } => {
-                let (set, remove) = (set.iter().cloned(), remove.iter().cloned());
+                let set = set.iter().cloned();
+                let remove = remove.iter().cloned();
                 let removals = remove.map(|field| Delta::FieldRemove { field });
                 let additions =
                     set.map(|(field, value)| Delta::FieldPut { field, value }.until(request.expires_at));
                 self.write_parts(workspace, request, removals.chain(additions))
             }
             Operation::UpdateUpload { set, remove } => {
-                let (set, remove) = (set.iter().cloned(), remove.iter().cloned());
+                let set = set.iter().cloned();
+                let remove = remove.iter().cloned();
                 let removals = remove.map(|part| Delta::UploadRemove { part });
                 let additions = set.map(|(part, value)| Delta::UploadPut { part, value });
                 self.write_parts(workspace, request, removals.chain(additions))
@@ -199,9 +202,10 @@ impl Preparation {
                 keeps_versions,
             } => {
                 let change_context = self.commit.change_meta(self.commit.changes.len());
-                let part = match keeps_versions {
-                    true => version_id(change_context.version()),
-                    false => null_version(),
+                let part = if keeps_versions {
+                    version_id(change_context.version())
+                } else {
+                    null_version()
                 };
                 let value = ObjectValue::Version(Arc::clone(version));
                 self.write_parts(workspace, request, once(Delta::ObjectPut { part, value }))
@@ -268,7 +272,8 @@ impl Preparation {
         let version = is_stored
             .then(|| self.push(workspace, record, delta))
             .transpose()?;
-        let (tag, effect) = (None, WriteEffect::Written);
+        let tag = None;
+        let effect = WriteEffect::Written;
         Ok(Ok(Applied { version, tag, effect }))
     }
 
@@ -339,7 +344,8 @@ impl Preparation {
             }
             version = Some(self.push(workspace, id.record, delta)?);
         }
-        let (tag, effect) = (None, WriteEffect::Written);
+        let tag = None;
+        let effect = WriteEffect::Written;
         Ok(Ok(Applied { version, tag, effect }))
     }
 
@@ -352,7 +358,8 @@ impl Preparation {
         change: LockChange,
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let row = workspace.row(&request.record().sub_row(id.clone()))?;
-        let (old, mut put) = (Lock::of_row(row), None);
+        let old = Lock::of_row(row);
+        let mut put = None;
         if let Some(Row::Object(row)) = row
             && let Some(visible) = row.visible()
             && let Some(version) = visible.value.version()
@@ -365,7 +372,8 @@ impl Preparation {
                     return Ok(Err(LockRejection::NotLockable.into()));
                 }
                 Ok(new) => {
-                    let (part, hlc) = (id.clone(), visible.hlc);
+                    let part = id.clone();
+                    let hlc = visible.hlc;
                     let value = ObjectValue::Version(Arc::new(version.with_lock(new)));
                     put = Some(Delta::ObjectRestore { part, hlc, value });
                 }
@@ -403,14 +411,16 @@ impl Preparation {
             merged if merged == version.lock() => Arc::clone(version),
             merged => Arc::new(version.with_lock(merged)),
         };
-        let (part, value) = (id.clone(), ObjectValue::Version(version));
+        let part = id.clone();
+        let value = ObjectValue::Version(version);
         // Last-writer-wins converges only if a write outranks the versions that it replaces, and if
         // later writes outrank it.
         let needs_new_timestamp = *id == null_version()
             && (hlc >= self.commit.hlc || workspace.row(&request.record().sub_row(id.clone()))?.is_some());
-        let put = match needs_new_timestamp {
-            true => Delta::ObjectPut { part, value },
-            false => Delta::ObjectRestore { part, hlc, value },
+        let put = if needs_new_timestamp {
+            Delta::ObjectPut { part, value }
+        } else {
+            Delta::ObjectRestore { part, hlc, value }
         };
         self.write_parts(workspace, request, once(put).chain(attribute_removals(id)))
     }
@@ -536,7 +546,8 @@ impl Preparation {
         request: &WriteRequest,
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let record = request.record();
-        let (id, empty_row) = (record.clone().row(), Row::empty(record.record_type));
+        let id = record.clone().row();
+        let empty_row = Row::empty(record.record_type);
         let row = match workspace.row(&id)? {
             Some(row) if row.record_type() == record.record_type => row,
             _ => &empty_row,
@@ -573,7 +584,9 @@ impl Preparation {
         deltas: impl Iterator<Item = Delta>,
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let record = request.record();
-        let (mut added, mut removed, mut version) = (0, 0, None);
+        let mut added = 0;
+        let mut removed = 0;
+        let mut version = None;
         for delta in deltas {
             let part = delta
                 .part()

@@ -33,7 +33,8 @@ impl<S: RowSource> Workspace<'_, S> {
         if matches!(writes, [only] if only.operation.changes_max() <= 1) {
             return Ok(None);
         }
-        let (mut counted, mut bytes) = (BTreeSet::new(), 0);
+        let mut counted = BTreeSet::new();
+        let mut bytes = 0;
         for (position, write) in writes.iter().enumerate() {
             for id in limited_rows(write) {
                 let row_bytes = self.row_entry(&id)?.before.as_ref().map_or(0, Row::stored_bytes);

@@ -211,7 +211,8 @@ fn request(world: &World, action: &Action, value: &str) -> WriteRequest {
         ),
         Action::Reset(key) => (*key, ConflictPolicy::Lww, Operation::ResetCounter),
         Action::Set(key, add, remove) => {
-            let (add, remove) = (parts(add), parts(remove));
+            let add = parts(add);
+            let remove = parts(remove);
             (*key, ConflictPolicy::Lww, Operation::UpdateSet { add, remove })
         }
         Action::Map(key, set, remove) => {
@@ -299,8 +300,9 @@ fn version(world: &World, key: u8, reader: &Index, version_index: &Index) -> (Su
     let reader = &world.replicas[reader.index(world.replicas.len())];
     let record = record(RecordType::Object, key);
     let rows = reader.tables.rows.keys().filter(|id| id.record == record);
-    let ids = rows.filter_map(|id| parse_version_id(id.sub_key.as_ref()?.as_str()));
-    let ids: Vec<SubKey> = ids.collect();
+    let ids: Vec<SubKey> = rows
+        .filter_map(|id| parse_version_id(id.sub_key.as_ref()?.as_str()))
+        .collect();
     if ids.is_empty() {
         return (null_version(), None);
     }

@@ -197,7 +197,8 @@ impl Ledger {
         if to.region == from.region || !self.owners().any(|owner| owner == to) {
             return 0;
         }
-        let (own, theirs) = (self.usable(from), self.usable(to));
+        let own = self.usable(from);
+        let theirs = self.usable(to);
         let share = ((own - theirs) / 2).min(self.remaining() / self.accounts.len() as i128);
         share.max(i128::from(needed) - theirs).clamp(0, own)
     }
@@ -214,7 +215,8 @@ impl Ledger {
             .keys()
             .copied()
             .find(|opened| opened.replica == origin);
-        let (mut entries, mut absorbed) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut absorbed = Vec::new();
         match operation {
             BoundedOperation::Add(amount) => {
                 let spent = -i128::from(amount);
@@ -266,8 +268,13 @@ impl Ledger {
     /// Sums entries by holder. If a region has only one account after the update, its owner replaces
     /// the region's retired incarnations, so that restarts do not grow the row.
     fn consolidate(&self, entries: Vec<(ReplicaId, i128)>, origin: ReplicaId, absorbed: &[Dot]) -> Balances {
-        let kept = self.accounts.keys().filter(|opened| !absorbed.contains(opened));
-        let kept: BTreeSet<ReplicaId> = kept.map(|opened| opened.replica).chain([origin]).collect();
+        let kept: BTreeSet<ReplicaId> = self
+            .accounts
+            .keys()
+            .filter(|opened| !absorbed.contains(opened))
+            .map(|opened| opened.replica)
+            .chain([origin])
+            .collect();
         let mut balances = Balances::new();
         for (holder, amount) in entries {
             let mut owners = kept.iter().filter(|owner| owner.region == holder.region);
@@ -319,10 +326,8 @@ fn join_maps<V: Clone>(
             merge(local, other);
         }
     }
-    let (local, remote) = (
-        Vec::from_iter(std::mem::take(target)),
-        Vec::from_iter(source.clone()),
-    );
+    let local = Vec::from_iter(std::mem::take(target));
+    let remote = Vec::from_iter(source.clone());
     target.extend(vectors.join(local, remote, |(dot, _)| *dot));
 }
 

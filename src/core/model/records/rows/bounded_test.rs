@@ -37,7 +37,8 @@ impl Replica {
     }
 
     fn execute(&mut self, operation: BoundedOperation) -> Result<(), WriteRejection> {
-        let (shop, key) = ("shop".parse().unwrap(), Key::new("k").unwrap());
+        let shop = "shop".parse().unwrap();
+        let key = Key::new("k").unwrap();
         let write = WriteRequest::new(shop, key, Precondition::None, Operation::Bounded(operation));
         if let Some(delta) = self.row.prepare(&write, self.id)? {
             self.apply(

@@ -101,8 +101,9 @@ fn assert_summaries_match_rows(world: &World) {
         };
         recomputed.insert(id.record.clone(), summary);
     }
-    let stored = tables.summaries.iter();
-    let stored: BTreeMap<_, _> = stored
+    let stored: BTreeMap<_, _> = tables
+        .summaries
+        .iter()
         .map(|(id, bytes)| (id.clone(), values::decode_summary(bytes).unwrap()))
         .collect();
     assert_eq!(stored, recomputed);
@@ -194,7 +195,8 @@ fn assert_rows_match_specification(world: &World) {
     let replica = &world.replicas[0];
     let mut expected: BTreeSet<RowId> = BTreeSet::new();
     for (id, events) in world.events() {
-        let (exists, row) = (replica.row(&id).is_some(), replica.row(&id));
+        let exists = replica.row(&id).is_some();
+        let row = replica.row(&id);
         let should_exist = match row {
             Some(Row::Register(row)) => {
                 let versions = row.versions().iter().map(|v| (v.version(), v.dot));
@@ -210,8 +212,13 @@ fn assert_rows_match_specification(world: &World) {
                 true
             }
             Some(row @ (Row::Field(_) | Row::Object(_) | Row::Upload(_))) => {
-                let versions = row.rules().values().into_iter().map(|(version, _)| version);
-                let versions: Vec<_> = versions.zip(row.dots()).collect();
+                let versions: Vec<_> = row
+                    .rules()
+                    .values()
+                    .into_iter()
+                    .map(|(version, _)| version)
+                    .zip(row.dots())
+                    .collect();
                 assert_eq!(versions, specified_parts(world, &events), "{id:?}");
                 !versions.is_empty()
             }

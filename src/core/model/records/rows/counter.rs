@@ -112,7 +112,8 @@ impl Contribution {
     }
 
     fn value(&self) -> i128 {
-        let (totals, floor) = (self.totals, self.floor());
+        let totals = self.totals;
+        let floor = self.floor();
         let own = i128::from(totals.0.saturating_sub(floor.0)) - i128::from(totals.1.saturating_sub(floor.1));
         let folded = self.folded.filter(|folded| floor < folded.totals);
         own.saturating_add(folded.map_or(0, |folded| folded.value))
@@ -188,8 +189,10 @@ impl CounterRow {
         }
         let mut hasher = blake3::Hasher::new_derive_key(TAG_CONTEXT);
         for contribution in self.live() {
-            let (Dot { replica, seq }, totals) = (contribution.first, contribution.totals);
-            let (region, floor) = (replica.region.as_str().as_bytes(), contribution.floor());
+            let Dot { replica, seq } = contribution.first;
+            let totals = contribution.totals;
+            let region = replica.region.as_str().as_bytes();
+            let floor = contribution.floor();
             hasher.update(&(region.len() as u64).to_le_bytes());
             hasher.update(region);
             for number in [
@@ -313,10 +316,10 @@ impl CounterRow {
     #[must_use]
     pub fn plan_fold(&self, origin: ReplicaId) -> Option<Delta> {
         self.regions_to_fold().find(|region| *region == origin.region)?;
-        let retired = self
+        let retired: Vec<&Contribution> = self
             .permanent(origin.region)
-            .filter(|live| live.first.replica != origin);
-        let retired: Vec<&Contribution> = retired.collect();
+            .filter(|live| live.first.replica != origin)
+            .collect();
         let (&target, sources) = retired.split_last()?;
         let counts = retired
             .iter()
@@ -374,9 +377,10 @@ impl CounterRow {
     fn merge_floors(&mut self, floors: &[ReplicaTotals], change: &ChangeMeta<'_>) {
         for (replica, increments, decrements) in floors {
             if let Some(observed) = self.observed_mut(*replica, change) {
-                let floor = match mutation::is_on(Mutation::ResetUnseen) {
-                    true => observed.totals,
-                    false => (*increments, *decrements),
+                let floor = if mutation::is_on(Mutation::ResetUnseen) {
+                    observed.totals
+                } else {
+                    (*increments, *decrements)
                 };
                 observed.raise_floor(Some((floor, change.dot)));
             }
@@ -481,9 +485,10 @@ impl RowRules for CounterRow {
             .live()
             .filter_map(|live| Some(live.with_replica(live.expired_floor(now)?)));
         let floors: Vec<ReplicaTotals> = expired.collect();
-        match floors.is_empty() {
-            true => Purge::plan(self, id, now, stable).map(Delta::Purge),
-            false => Some(Delta::CounterFloors { floors }),
+        if floors.is_empty() {
+            Purge::plan(self, id, now, stable).map(Delta::Purge)
+        } else {
+            Some(Delta::CounterFloors { floors })
         }
     }
 

@@ -21,7 +21,8 @@ impl Counter {
     }
 
     fn apply(&mut self, (delta, dot, deps): &Change) {
-        let (dot, hlc) = (*dot, Hlc::ZERO);
+        let dot = *dot;
+        let hlc = Hlc::ZERO;
         self.row.merge(delta, &ChangeMeta { dot, hlc, deps }).unwrap();
         self.applied = self
             .applied
@@ -85,7 +86,8 @@ fn entity_tag_never_repeats() {
 
 #[test]
 fn entity_tag_is_order_independent() {
-    let (mut one, mut other) = (Counter::default(), Counter::default());
+    let mut one = Counter::default();
+    let mut other = Counter::default();
     one.add("a", 2);
     one.add("a", 1);
     one.add("b", -9);
@@ -144,7 +146,8 @@ fn fold_commutes_with_concurrent_changes_and_resyncs() {
     for incarnation in 1..=4 {
         base.apply(&addition_by(&base, incarnation, 10, None));
     }
-    let (fold, later) = (fold_by(&base, 5).unwrap(), WallTime::from_millis(1));
+    let fold = fold_by(&base, 5).unwrap();
+    let later = WallTime::from_millis(1);
     for (case, concurrent, value) in [
         ("addition", addition_by(&base, 6, 1, None), 41),
         ("reset", base.reset("b"), 0),
@@ -154,7 +157,8 @@ fn fold_commutes_with_concurrent_changes_and_resyncs() {
         ("late addition to the target", addition_by(&base, 4, 1, None), 41),
         ("late addition to a source", addition_by(&base, 2, 1, None), 40),
     ] {
-        let (mut one, mut other) = (base.clone(), base.clone());
+        let mut one = base.clone();
+        let mut other = base.clone();
         one.apply(&fold);
         other.apply(&concurrent);
         let joined = [(&one, &other), (&other, &one)].map(|(target, source)| {

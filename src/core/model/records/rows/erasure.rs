@@ -33,7 +33,8 @@ impl Row {
                 })
             }
             _ => {
-                let (mut expired, tombstones) = (self.dots(), self.rules().tombstones());
+                let mut expired = self.dots();
+                let tombstones = self.rules().tombstones();
                 expired.retain(|dot| cutoff.covers(dot) && !tombstones.contains(dot));
                 (!expired.is_empty()).then(|| {
                     Delta::Purge(Purge {

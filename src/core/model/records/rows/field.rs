@@ -195,11 +195,11 @@ impl<V: FieldValue> FieldRow<V> {
     #[must_use]
     pub fn entity_tag(&self) -> Option<String> {
         let versions = self.versions.iter().enumerate().rev();
-        let versions = versions.filter(|(index, version)| {
-            let mut higher = self.versions[index + 1..].iter();
-            !higher.any(|higher| higher.value == version.value)
-        });
         let versions: Vec<_> = versions
+            .filter(|(index, version)| {
+                let mut higher = self.versions[index + 1..].iter();
+                !higher.any(|higher| higher.value == version.value)
+            })
             .map(|(_, version)| version.version().to_string())
             .collect();
         (!versions.is_empty()).then(|| versions.join("+"))

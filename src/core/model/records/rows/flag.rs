@@ -128,7 +128,8 @@ mod tests {
     use crate::model::request::Precondition;
 
     fn write(world: &mut World, replica: usize, operation: Operation) {
-        let (namespace, key) = ("shop".parse().unwrap(), Key::new("k").unwrap());
+        let namespace = "shop".parse().unwrap();
+        let key = Key::new("k").unwrap();
         let request = WriteRequest::new(namespace, key, Precondition::None, operation);
         world.write(replica, &[request]);
     }
@@ -160,10 +161,8 @@ mod tests {
 
     #[test]
     fn enable_wins_only_over_concurrent_disable() {
-        let (on, off) = (
-            Operation::PutFlag { enabled: true },
-            Operation::PutFlag { enabled: false },
-        );
+        let on = Operation::PutFlag { enabled: true };
+        let off = Operation::PutFlag { enabled: false };
         for (before, local, remote, expected) in [
             (&off, &on, &off, Some(true)),
             (&on, &on, &off, Some(true)),

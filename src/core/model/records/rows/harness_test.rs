@@ -189,8 +189,8 @@ impl Replica {
         let hlc = self.clock.reserve(wall, count.max(1) as u64);
         let mut preparation = Preparation::begin(self.id, &self.state.vector, hlc, wall);
         let mut workspace = Workspace::new(&self.tables);
-        let outcomes = requests.iter();
-        let outcomes = outcomes
+        let outcomes = requests
+            .iter()
             .map(|request| preparation.execute(&mut workspace, request).unwrap())
             .collect();
         let prepared = effects(&workspace.into_overlay());
@@ -374,9 +374,10 @@ impl World {
 
     /// Returns whether `earlier` happened before `later`.
     pub(super) fn has_observed(&self, later: &Event<'_>, earlier: &Event<'_>) -> bool {
-        match later.commit == earlier.commit {
-            true => earlier.position < later.position,
-            false => self.seen[later.commit].contains(&earlier.commit),
+        if later.commit == earlier.commit {
+            earlier.position < later.position
+        } else {
+            self.seen[later.commit].contains(&earlier.commit)
         }
     }
 

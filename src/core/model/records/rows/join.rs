@@ -24,7 +24,8 @@ impl JoinedVectors<'_> {
     /// Returns the versions that survive the join, in unspecified order.
     pub(super) fn join<V>(&self, target: Vec<V>, source: Vec<V>, dot_of: impl Fn(&V) -> Dot) -> Vec<V> {
         let dots = |versions: &[V]| versions.iter().map(&dot_of).collect::<Vec<Dot>>();
-        let (target_dots, source_dots) = (dots(&target), dots(&source));
+        let target_dots = dots(&target);
+        let source_dots = dots(&source);
         let is_unseen = |dot: &Dot| !self.source.covers(dot) && !mutation::is_on(Mutation::JoinUnseen);
         let is_new = |dot: &Dot| !self.target.covers(dot) || mutation::is_on(Mutation::JoinRemoved);
         let should_retain = |dot: &Dot| source_dots.contains(dot) || is_unseen(dot);
@@ -55,8 +56,10 @@ pub fn join(
     let or_empty =
         |row: Option<Row>| row.unwrap_or_else(|| Row::empty_part(record_type, id.sub_key.as_ref()));
     let mut row = or_empty(target);
-    let losing_versions = row.rules_mut().join(or_empty(source), vectors);
-    let losing_versions = losing_versions.ok_or(TypeMismatch(record_type))?;
+    let losing_versions = row
+        .rules_mut()
+        .join(or_empty(source), vectors)
+        .ok_or(TypeMismatch(record_type))?;
     let losing_versions =
         object::resolve_null_version(id.sub_key.as_ref(), &mut row).unwrap_or(losing_versions);
     Ok(((!row.rules().is_empty()).then_some(row), losing_versions))

@@ -15,7 +15,8 @@ impl JoinChecker {
     fn check_next_pair(&mut self, world: &World) {
         let count = world.replicas.len();
         self.round += 1;
-        let (target, step) = (self.round % count, 1 + self.round / count % (count - 1));
+        let target = self.round % count;
+        let step = 1 + self.round / count % (count - 1);
         check(
             world,
             &world.replicas[target],

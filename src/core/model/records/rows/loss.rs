@@ -90,8 +90,11 @@ impl ConflictOutcome {
 #[must_use]
 pub fn lost_in_repair(before: &Row, after: Option<&Row>) -> Vec<LosingVersion> {
     let after = after.map(|row| row.rules().values()).unwrap_or_default();
-    let lost = before.rules().values().into_iter();
-    let lost = lost.filter(|version| !after.contains(version));
+    let lost = before
+        .rules()
+        .values()
+        .into_iter()
+        .filter(|version| !after.contains(version));
     lost.map(|(losing_version, value)| LosingVersion {
         winner: after.last().map_or(losing_version, |(version, _)| *version),
         version: losing_version,

@@ -39,8 +39,10 @@ impl Purge {
         now: WallTime,
         stable: &VersionVector,
     ) -> Option<Self> {
-        let expired = row.expirations().into_iter();
-        let expired = expired.filter_map(|(dot, at)| has_expired(Some(at), now).then_some(dot));
+        let expired = row
+            .expirations()
+            .into_iter()
+            .filter_map(|(dot, at)| has_expired(Some(at), now).then_some(dot));
         let (mut removed, expired): (Vec<Dot>, Vec<Dot>) = expired.partition(|dot| stable.covers(dot));
         removed.extend(row.tombstones().into_iter().filter(|dot| stable.covers(dot)));
         (!removed.is_empty() || !expired.is_empty()).then(|| Self {

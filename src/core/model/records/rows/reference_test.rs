@@ -86,7 +86,8 @@ impl Reference {
     /// Mirrors a change to an object or upload. Uses the change instead of the request because the
     /// origin region assigns the version IDs.
     fn mirror_change(&mut self, actor: ReplicaId, change: &Change) -> Vec<Effect> {
-        let (record, mut effects) = (&change.record, Vec::new());
+        let record = &change.record;
+        let mut effects = Vec::new();
         match &change.delta {
             // The `null` version does not behave like a map field. `convergence_test` covers it.
             Delta::ObjectPut { part, .. } if *part == null_version() => {}
@@ -200,7 +201,8 @@ impl SimulationObserver for ReferenceChecker {
     }
 
     fn after_write(&mut self, world: &World, replica: usize, commit: usize) {
-        let (actor, reference) = (world.replicas[replica].id, &mut self.references[replica]);
+        let actor = world.replicas[replica].id;
+        let reference = &mut self.references[replica];
         for change in &world.commits[commit].changes {
             self.pending_effects
                 .extend(reference.mirror_change(actor, change));

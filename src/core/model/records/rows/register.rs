@@ -91,7 +91,8 @@ impl RegisterRow {
         let Some(winner) = winner else {
             return Vec::new();
         };
-        let (winner_dot, winner_version) = (winner.dot, winner.version());
+        let winner_dot = winner.dot;
+        let winner_version = winner.version();
         let winner_deletes = winner.content.is_none();
         let is_outranked = |version: &mut RegisterVersion| {
             version.policy == ConflictPolicy::Lww && version.dot != winner_dot

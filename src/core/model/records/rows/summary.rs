@@ -72,12 +72,13 @@ impl PartCounts {
 impl Summary {
     /// Returns the summary of an existing counter or flag.
     pub(super) fn single_row(has_ttl: bool) -> Self {
-        match has_ttl {
-            true => Self::Transient {
+        if has_ttl {
+            Self::Transient {
                 count: 0,
                 transient: 1,
-            },
-            false => Self::Parts { count: 0 },
+            }
+        } else {
+            Self::Parts { count: 0 }
         }
     }
 

@@ -83,10 +83,8 @@ fn write(world: &mut World, replica: usize, operation: Operation, ttl_ms: Option
 }
 
 fn sweep(world: &mut World, replica: usize, collection: Collection, rows_max: usize) {
-    let (local, id) = (
-        &world.replicas[replica],
-        record(collection.record_type(), 0).row(),
-    );
+    let local = &world.replicas[replica];
+    let id = record(collection.record_type(), 0).row();
     let Some(marker) = DropMarker::from_row(local.row(&id)) else {
         return;
     };
@@ -183,7 +181,9 @@ fn specified_value(world: &World, events: &[Event<'_>], now: WallTime) -> i128 {
 fn assert_visible_values_match_specification(world: &World) {
     // Every purge so far was based on an earlier time.
     let now_ms = world.now_ms + SKEW_MS;
-    let (now, replica, all) = (WallTime::from_millis(now_ms), &world.replicas[0], world.events());
+    let now = WallTime::from_millis(now_ms);
+    let replica = &world.replicas[0];
+    let all = world.events();
     for (id, events) in &all {
         if id.record.record_type == RecordType::Counter {
             assert_eq!(

@@ -107,8 +107,11 @@ impl AccessKeyRecord {
     /// Returns the approximate memory that the key uses on each node.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
-        let names = self.grant.namespaces.iter().flatten();
-        let names: usize = names
+        let names: usize = self
+            .grant
+            .namespaces
+            .iter()
+            .flatten()
             .map(|name| name.as_str().len() + 2 * size_of_val(name))
             .sum();
         let policies: usize = self.grant.policies.iter().map(|policy| policy.text().len()).sum();
@@ -249,7 +252,8 @@ mod tests {
 
     #[test]
     fn tenant_cannot_change_limit_set_by_cluster() {
-        let (cluster, acme) = (Grant::for_role(Role::Admin), tenant_grant(Role::Admin, "acme"));
+        let cluster = Grant::for_role(Role::Admin);
+        let acme = tenant_grant(Role::Admin, "acme");
         let mut key = key(acme.clone(), Vec::new());
         let [strict, loose] = [5, 9].map(|rate| RateLimit::new(rate, 0));
         assert_eq!(key.set_limit(loose, &acme), Ok(()));
@@ -293,7 +297,8 @@ mod tests {
     #[test]
     fn older_version_cannot_replace_newer() {
         let first = key(Grant::for_role(Role::Reader), vec![secret(1, None)]);
-        let (mut rotated, mut revoked) = (first.clone(), first.clone());
+        let mut rotated = first.clone();
+        let mut revoked = first.clone();
         rotated.rotate(secret(2, None).sealed, WallTime::from_millis(5));
         revoked.revoke();
         let mut rotated_twice = rotated.clone();

@@ -266,7 +266,8 @@ mod tests {
         use AclRight::{FullControl, Read};
         use Grantee::{Everybody, Key, KeyHolders};
         use Permission::{DeleteBucket, GetObject, PutObject, PutObjectAcl};
-        let (anonymous, ada) = (Principal::Anonymous, key(1));
+        let anonymous = Principal::Anonymous;
+        let ada = key(1);
         let [ada_principal, bob_principal] = [ada, key(2)].map(Principal::Key);
         for (right, grantee, principal, permission, expected) in [
             (Read, Everybody, anonymous, GetObject, true),

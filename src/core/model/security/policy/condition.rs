@@ -196,7 +196,8 @@ impl PolicyCondition {
         let if_exists = base.len() < name.len();
         let (condition_key, operators) =
             ConditionKey::parse(key).ok_or_else(|| format!("unknown condition key {key:?}"))?;
-        let (is_null, is_plain) = (base == "Null", quantifier == Quantifier::One && !if_exists);
+        let is_null = base == "Null";
+        let is_plain = quantifier == Quantifier::One && !if_exists;
         if !is_null && !operators.split(' ').any(|prefix| base.starts_with(prefix)) {
             let operators = operators.replace(' ', " or ");
             return Err(format!(
@@ -360,7 +361,8 @@ impl Comparison {
 
     /// Returns whether `value` matches, or `None` if it cannot be parsed as the expected type.
     fn matches(&self, value: &str, input: &PolicyInput<'_>) -> Option<bool> {
-        let (username, steps) = (input.username.as_deref(), input.steps);
+        let username = input.username.as_deref();
+        let steps = input.steps;
         Some(match self {
             Self::Missing(must_be_absent) => !must_be_absent,
             Self::Text {

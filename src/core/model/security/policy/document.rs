@@ -98,11 +98,10 @@ pub(super) fn parse(text: &str, bucket: Option<&Namespace>) -> Result<Policy, Po
         return Err(PolicyError::Document(reason.to_owned()));
     }
     let statement = document.statement;
-    let statements: Vec<&RawValue> = match statement.get().starts_with('[') {
-        true => {
-            serde_json::from_str(statement.get()).map_err(|error| PolicyError::Document(error.to_string()))?
-        }
-        false => vec![statement],
+    let statements: Vec<&RawValue> = if statement.get().starts_with('[') {
+        serde_json::from_str(statement.get()).map_err(|error| PolicyError::Document(error.to_string()))?
+    } else {
+        vec![statement]
     };
     let statements = statements.into_iter().enumerate().map(|(index, document)| {
         parse_statement(document, bucket).map_err(|reason| PolicyError::Statement {

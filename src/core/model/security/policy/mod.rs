@@ -225,9 +225,10 @@ impl Requester<'_> {
         let Some(grant) = self.grant else {
             return Decision::NotApplicable;
         };
-        let by_role = match grant.allows(request.permission.role(), request.resource) {
-            true => Decision::Allow,
-            false => Decision::NotApplicable,
+        let by_role = if grant.allows(request.permission.role(), request.resource) {
+            Decision::Allow
+        } else {
+            Decision::NotApplicable
         };
         let policies: &[Policy] = match request.resource {
             // Tenant-wide listings are filtered to the entries that the requester may access.
@@ -413,7 +414,8 @@ impl Policy {
 
 impl Statement {
     fn applies(&self, input: &PolicyInput<'_>) -> bool {
-        let (resource, username) = (input.resource.chars(), input.username.as_deref());
+        let resource = input.resource.chars();
+        let username = input.username.as_deref();
         let mut resources = self.resources.iter();
         self.permissions.contains(input.permission)
             && self.matches_principal(input)
@@ -435,10 +437,11 @@ impl Statement {
                 && pattern.key.is_none_or(|id| input.principal == Principal::Key(id))
         };
         let is_named = principals.named.iter().any(is_match);
-        let is_listed = match input.is_log_service {
+        let is_listed = if input.is_log_service {
             // A wildcard can deny the service, but a public bucket does not accept logs.
-            true => principals.has_log_service || (is_named && self.effect == Decision::Deny),
-            false => is_named,
+            principals.has_log_service || (is_named && self.effect == Decision::Deny)
+        } else {
+            is_named
         };
         is_listed != principals.is_excluded
     }

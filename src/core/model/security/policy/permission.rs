@@ -109,11 +109,12 @@ impl PermissionSet {
             // Action names are short, so no step budget is needed.
             let steps = Cell::new(u32::MAX);
             let is_match = |action: &str| pattern.matches(lower_case(action.chars()), None, &steps);
-            let matched = ALL
+            let matched: u128 = ALL
                 .iter()
                 .enumerate()
-                .filter(|(_, (_, action, _))| is_match(action));
-            let matched: u128 = matched.map(|(index, _)| 1_u128 << index).sum();
+                .filter(|(_, (_, action, _))| is_match(action))
+                .map(|(index, _)| 1_u128 << index)
+                .sum();
             let matches_unsupported = |action: &str| {
                 let action = "s3:".chars().chain(action.chars());
                 pattern.matches(lower_case(action), None, &steps)

@@ -19,8 +19,9 @@ pub(super) fn policy_text(statements: &str) -> String {
 
 /// Builds a grant with `role` and, unless `statements` is empty, a policy.
 fn grant(role: Role, tenant: Option<&str>, statements: &str) -> Grant {
-    let policy = Some(statements).filter(|statements| !statements.is_empty());
-    let policy = policy.map(|statements| Policy::for_key(&policy_text(statements)).unwrap());
+    let policy = Some(statements)
+        .filter(|statements| !statements.is_empty())
+        .map(|statements| Policy::for_key(&policy_text(statements)).unwrap());
     Grant {
         tenant: tenant.map(|tenant| tenant.parse().unwrap()),
         policies: policy.into_iter().collect(),
@@ -130,7 +131,9 @@ fn conditions_follow_aws_semantics_and_fail_closed() {
     use ConditionKey::{
         EpochTime, ExistingObjectTag, MaxKeys, Prefix, RequestObjectTagKeys, SourceIp, UserAgent,
     };
-    let (holds, fails, indeterminate) = ((true, true), (false, false), (false, true));
+    let holds = (true, true);
+    let fails = (false, false);
+    let indeterminate = (false, true);
     let tag = |name: &str| ExistingObjectTag(name.to_owned());
     let long = "x".repeat(limits::POLICY_VALUE_BYTES_MAX + 1);
     for (condition, values, expected) in [
@@ -300,19 +303,19 @@ fn bucket_policy_can_allow_or_deny_any_principal() {
         .replace("Allow", "Deny")
         .replace("Principal", "NotPrincipal");
     let public_except = |denied: &str| format!("{public}, {denied}");
-    let (closed, except_ada) = (public_except(&closed), public_except(&except_ada));
+    let closed = public_except(&closed);
+    let except_ada = public_except(&except_ada);
     let for_acme = |role| Some(grant(role, Some("acme"), ""));
-    let (none, admin, other) = (
-        None,
-        for_acme(Role::Admin),
-        Some(grant(Role::Admin, Some("other"), "")),
-    );
+    let none = None;
+    let admin = for_acme(Role::Admin);
+    let other = Some(grant(Role::Admin, Some("other"), ""));
     let limited = Some(grant(
         Role::Reader,
         Some("acme"),
         r#"{"Effect": "Deny", "Action": "s3:*", "Resource": "*"}"#,
     ));
-    let (ada, bob) = (Principal::Key(id(1)), Principal::Key(id(2)));
+    let ada = Principal::Key(id(1));
+    let bob = Principal::Key(id(2));
     for (statements, principal, grant, permission, expected) in [
         (public, Principal::Anonymous, &none, Permission::GetObject, true),
         (public, Principal::Anonymous, &none, Permission::PutObject, true),
@@ -393,7 +396,8 @@ fn read_policy(principal: &str, condition: &str) -> Policy {
 
 #[test]
 fn policy_is_public_unless_principal_or_source_is_restricted() {
-    let (all, ada) = (r#""*""#, r#"{"AWS": "00000000000000000001"}"#);
+    let all = r#""*""#;
+    let ada = r#"{"AWS": "00000000000000000001"}"#;
     let tenant = r#"{"AWS": "arn:aws:iam::acme:root"}"#;
     for (principal, condition, expected) in [
         (all, "", true),
@@ -455,10 +459,8 @@ fn policy_exceeding_step_budget_denies() {
     let slow = format!(r#""arn:atoll:::shop/*{}b""#, "a".repeat(500));
     let slow = vec![slow; 10].join(", ");
     let statements = format!(r#"{ALLOW_ALL}, {{"Effect": "Deny", "Action": "*", "Resource": [{slow}]}}"#);
-    let (grant, shop) = (
-        grant(Role::Reader, None, &statements),
-        "shop".parse::<Namespace>().unwrap(),
-    );
+    let grant = grant(Role::Reader, None, &statements);
+    let shop = "shop".parse::<Namespace>().unwrap();
     let can_read = |key: &str| {
         let request = AccessRequest::for_namespace(Permission::GetRecord, &shop, Some(key));
         is_allowed(&grant, &request, &[])

@@ -93,13 +93,13 @@ pub use state::RenderMetrics;
 /// The complete HTTP service of one region. It handles every path, so no other routes can be merged
 /// into it.
 #[derive(Clone)]
-pub struct ApiService(Arc<Apis>);
+pub struct ApiService(pub Arc<Apis>);
 
 type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
-struct Apis {
-    native: Arc<NativeApi>,
-    s3: Arc<S3Api>,
+pub struct Apis {
+    pub native: Arc<NativeApi>,
+    pub s3: Arc<S3Api>,
     /// The running placement engines. Empty except in the global engine.
     placements: RwLock<BTreeMap<PlacementName, ApiService>>,
 }

@@ -15,10 +15,9 @@ use atoll_runtime::supervision::Supervisor;
 use super::certificates::{CertificateDir, Overwrite, Validity, create_ca};
 use super::{BindError, QuicConfig, QuicNetwork};
 
-pub(super) const LOOPBACK: SocketAddr =
-    SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
+pub const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
-pub(super) const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Current address of each test node. A restarted node listens on a different port.
 type Addresses = Arc<Mutex<BTreeMap<NodeId, String>>>;
@@ -64,7 +63,7 @@ impl Network for ResolvingNetwork {
 /// Creates QUIC endpoints whose certificates share a private CA.
 pub struct TestNetwork {
     _dir: tempfile::TempDir,
-    pub(super) certificates: CertificateDir,
+    pub certificates: CertificateDir,
     addresses: Addresses,
     /// Longer than in production, so that valid dials succeed even on a busy machine.
     dial_timeout: Duration,
@@ -86,14 +85,14 @@ impl TestNetwork {
     }
 
     /// Shortens the dial timeout, for tests that wait for a handshake to time out.
-    pub(super) fn with_short_dial_timeout(self) -> Self {
+    pub fn with_short_dial_timeout(self) -> Self {
         Self {
             dial_timeout: Duration::from_secs(1),
             ..self
         }
     }
 
-    pub(super) fn issue(&self, region: &str, node: &str, days: u32) {
+    pub fn issue(&self, region: &str, node: &str, days: u32) {
         let validity = Validity::days(SystemTime::now(), days).unwrap();
         let node: NodeId = node.parse().unwrap();
         let pair = self
@@ -107,7 +106,7 @@ impl TestNetwork {
             .unwrap();
     }
 
-    pub(super) fn config(&self, node: &str) -> QuicConfig {
+    pub fn config(&self, node: &str) -> QuicConfig {
         let mut config = QuicConfig::new(LOOPBACK, self.certificates.node(node.parse().unwrap()));
         config.dial_timeout = self.dial_timeout;
         config
@@ -166,18 +165,18 @@ impl Harness for TestNetwork {
 }
 
 /// Binds an endpoint that has its own supervision tree.
-pub(super) fn bind_with(config: &QuicConfig) -> Result<QuicNetwork, BindError> {
+pub fn bind_with(config: &QuicConfig) -> Result<QuicNetwork, BindError> {
     QuicNetwork::bind(config, Supervisor::root("test"))
 }
 
-pub(super) fn test_node(network: &Arc<QuicNetwork>) -> TestNode {
+pub fn test_node(network: &Arc<QuicNetwork>) -> TestNode {
     TestNode {
         target: dial_target(network),
         network: Arc::clone(network) as Arc<dyn Network>,
     }
 }
 
-pub(super) fn dial_target(network: &QuicNetwork) -> DialTarget {
+pub fn dial_target(network: &QuicNetwork) -> DialTarget {
     let identity = network.identity();
     DialTarget {
         region: identity.region,
@@ -186,12 +185,12 @@ pub(super) fn dial_target(network: &QuicNetwork) -> DialTarget {
     }
 }
 
-pub(super) fn cluster() -> TestNetwork {
+pub fn cluster() -> TestNetwork {
     TestNetwork::new("dev")
 }
 
 /// Waits until `acceptor` has rejected a handshake and returns the latest reason.
-pub(super) async fn last_rejection_reason(acceptor: &QuicNetwork) -> String {
+pub async fn last_rejection_reason(acceptor: &QuicNetwork) -> String {
     within(async {
         loop {
             if let Some(rejection) = acceptor.recent_rejections().pop() {

@@ -43,7 +43,7 @@ use crate::start_error::StartError;
 /// State of a node that has joined its region.
 pub struct Joined {
     /// Connections to the region's other nodes. Empty in a single-node region.
-    pub(super) peers: Peers,
+    pub peers: Peers,
     pub(super) regions: Arc<RegionTable>,
     pub(super) clock: Arc<ClusterClock>,
     /// Observed status of the region's other nodes.
@@ -53,9 +53,9 @@ pub struct Joined {
     /// Handles messages exchanged with the region's other nodes.
     pub(super) service: Arc<RegionPeers>,
     /// Incarnation in the replica ID that identifies this region as the origin of its changes.
-    pub(super) incarnation: Incarnation,
+    pub incarnation: Incarnation,
     /// This node's Raft membership. `None` in a single-node region, which has no Raft groups.
-    pub(super) membership: Option<LocalMembership>,
+    pub membership: Option<LocalMembership>,
     /// Random ID generated at startup.
     pub(super) boot_id: u64,
 }

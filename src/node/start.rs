@@ -288,8 +288,8 @@ impl Node {
     }
 
     /// Returns the registry of the node's supervision tree.
-    #[cfg(test)]
-    pub(super) fn workers(&self) -> &atoll_runtime::supervision::Registry {
+    #[cfg(any(test, feature = "testing"))]
+    pub fn workers(&self) -> &atoll_runtime::supervision::Registry {
         self.resources.supervisor.registry()
     }
 

@@ -31,7 +31,7 @@ impl Reading {
 
 /// The free-space check that precedes every write.
 #[derive(Debug)]
-pub(super) struct DiskReserve {
+pub struct DiskReserve {
     dir: PathBuf,
     reserve_bytes: AtomicU64,
     reading: Mutex<Option<Reading>>,
@@ -56,7 +56,7 @@ impl DiskReserve {
         self.reserve_bytes.load(Ordering::Relaxed)
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub(super) fn set_reserve_bytes(&self, reserve_bytes: u64) {
         self.reserve_bytes.store(reserve_bytes, Ordering::Relaxed);
     }

@@ -54,19 +54,19 @@ pub static ASSETS: LazyLock<Vec<Asset>> = LazyLock::new(|| {
 });
 
 pub struct Asset {
-    name: &'static str,
+    pub name: &'static str,
     bytes: &'static [u8],
     /// Quoted hash of the content, so that browsers reload the file after an upgrade.
-    etag: String,
+    pub etag: String,
 }
 
 impl Asset {
-    fn new(name: &'static str, bytes: &'static [u8]) -> Self {
+    pub fn new(name: &'static str, bytes: &'static [u8]) -> Self {
         let etag = headers::quoted(&blake3::hash(bytes).to_hex()[..32]);
         Self { name, bytes, etag }
     }
 
-    fn content_type(&self) -> &'static str {
+    pub fn content_type(&self) -> &'static str {
         match self.name.rsplit('.').next() {
             Some("html") => "text/html; charset=utf-8",
             Some("css") => "text/css; charset=utf-8",

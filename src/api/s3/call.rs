@@ -67,7 +67,7 @@ pub struct Authorized {
 
 /// An in-flight S3 request.
 pub struct Call {
-    pub(super) api: Arc<S3Api>,
+    pub api: Arc<S3Api>,
     /// The request line, headers and extensions.
     pub(super) head: Parts,
     pub(super) body: SharedBody,
@@ -80,7 +80,7 @@ pub struct Call {
     pub(super) temporary: OnceLock<TemporaryKey>,
     /// POST form fields that s3s does not expose.
     pub(super) form: OnceLock<FormFields>,
-    pub(super) authorized: OnceLock<Authorized>,
+    pub authorized: OnceLock<Authorized>,
     /// Replacement for a request document that s3s cannot parse. See `rewriting`.
     pub(super) document: OnceLock<Bytes>,
     /// The tags of a CreateBucket request as a `Tagging` document. s3s does not parse them.
@@ -146,7 +146,7 @@ impl OpenBucket {
 }
 
 impl Call {
-    pub(super) fn new(api: Arc<S3Api>, request: HttpRequest, trace: Option<TraceContext>) -> Self {
+    pub fn new(api: Arc<S3Api>, request: HttpRequest, trace: Option<TraceContext>) -> Self {
         let (mut head, stream) = request.into_parts();
         guard::promote_query_headers(&mut head);
         join_repeated(&mut head.headers);
@@ -281,7 +281,7 @@ impl Call {
     /// # Errors
     /// 404 if the bucket does not exist. 403 if authorization was deferred; use
     /// [`Self::bucket_for`] in that case.
-    pub(super) async fn bucket(&self) -> Result<OpenBucket, S3Error> {
+    pub async fn bucket(&self) -> Result<OpenBucket, S3Error> {
         let context = self.authorized().context.clone();
         match context.permission {
             Some(_) => self.open_target(context).await,
@@ -421,7 +421,7 @@ impl Call {
     ///
     /// # Errors
     /// 403 if a policy denies access to this version.
-    pub(super) async fn version(
+    pub async fn version(
         &self,
         bucket: &OpenBucket,
         key: &Key,

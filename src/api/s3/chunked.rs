@@ -44,7 +44,7 @@ impl From<AwsChunkedError> for S3Error {
             AwsChunkedError::Malformed | AwsChunkedError::TooLarge => S3ErrorCode::InvalidRequest,
             AwsChunkedError::Truncated => S3ErrorCode::IncompleteBody,
         };
-        Self::with_message(code, cause.to_string())
+        super::errors::error(code, cause.to_string())
     }
 }
 

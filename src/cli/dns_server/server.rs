@@ -39,8 +39,8 @@ pub(super) struct Shared {
 
 /// A running name server. Dropping the value stops the server.
 pub struct DnsServer {
-    pub(super) shared: Arc<Shared>,
-    pub(super) supervisor: Supervisor,
+    pub shared: Arc<Shared>,
+    pub supervisor: Supervisor,
     /// The probes of the current zone.
     monitors: Supervisor,
 }

@@ -27,12 +27,12 @@ use crate::rpc::error::{ConnectionError, HandlerError};
 use crate::rpc::streams::{next, unexpected};
 use crate::rpc::{Handshaker, PeerConnections, PeerService, Peers, query};
 
-pub(super) const REGION: &str = "eu";
+pub const REGION: &str = "eu";
 
 /// A timeout that is longer than any test.
-pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) fn node_id(name: &str) -> NodeId {
+pub fn node_id(name: &str) -> NodeId {
     name.parse().unwrap()
 }
 
@@ -55,16 +55,16 @@ pub fn introduction(node: &str) -> Introduction {
 
 /// A service whose behavior is selected by the request body: `hang`, `held` (blocks until
 /// released), `fail`, `panic` or `large`. Any other body is echoed, prefixed with the partition ID.
-pub(super) struct TestService {
-    pub(super) is_paused: AtomicBool,
+pub struct TestService {
+    pub is_paused: AtomicBool,
     /// Result of the latest outbound connection to each peer.
-    pub(super) dial_results: Mutex<BTreeMap<NodeId, Result<(), String>>>,
+    pub dial_results: Mutex<BTreeMap<NodeId, Result<(), String>>>,
     /// Rejection reason for each peer whose inbound connection was rejected.
-    pub(super) rejections: Mutex<BTreeMap<NodeId, String>>,
+    pub rejections: Mutex<BTreeMap<NodeId, String>>,
     /// Number of requests currently being handled.
-    pub(super) in_flight: AtomicUsize,
-    pub(super) peak_in_flight: AtomicUsize,
-    pub(super) released: Semaphore,
+    pub in_flight: AtomicUsize,
+    pub peak_in_flight: AtomicUsize,
+    pub released: Semaphore,
     /// The node's outbound connections.
     connections: OnceLock<PeerConnections>,
 }
@@ -79,7 +79,7 @@ impl Drop for InFlightGuard<'_> {
 }
 
 impl TestService {
-    pub(super) fn new() -> Arc<Self> {
+    pub fn new() -> Arc<Self> {
         Arc::new(Self {
             is_paused: AtomicBool::new(false),
             dial_results: Mutex::default(),
@@ -196,27 +196,27 @@ impl PeerService for TestService {
 }
 
 /// A region under test.
-pub(super) struct Region {
-    pub(super) network: TestNetwork,
+pub struct Region {
+    pub network: TestNetwork,
 }
 
 /// A node in the test region.
-pub(super) struct TestNode {
-    pub(super) id: NodeId,
-    pub(super) peers: Peers,
-    pub(super) service: Arc<TestService>,
+pub struct TestNode {
+    pub id: NodeId,
+    pub peers: Peers,
+    pub service: Arc<TestService>,
     network: Arc<dyn Network>,
 }
 
 impl Region {
-    pub(super) fn new() -> Self {
+    pub fn new() -> Self {
         Self {
             network: TestNetwork::new("dev"),
         }
     }
 
     /// Starts a node that is configured with the given peers.
-    pub(super) fn start(&self, node: &str, known: &[&str]) -> TestNode {
+    pub fn start(&self, node: &str, known: &[&str]) -> TestNode {
         let network = self.network.join(REGION, node);
         let service = TestService::new();
         let targets = known.iter().map(|node| DialTarget {
@@ -253,7 +253,7 @@ impl Region {
     }
 
     /// Starts two nodes and waits until the first has connected to the second.
-    pub(super) async fn with_two_nodes() -> (Self, [TestNode; 2]) {
+    pub async fn with_two_nodes() -> (Self, [TestNode; 2]) {
         let region = Self::new();
         let nodes = [region.start("n1", &["n2"]), region.start("n2", &["n1"])];
         nodes[0].wait_connected(nodes[1].id).await;
@@ -263,12 +263,12 @@ impl Region {
 
 impl TestNode {
     /// Waits until this node is connected to `node`.
-    pub(super) async fn wait_connected(&self, node: NodeId) {
+    pub async fn wait_connected(&self, node: NodeId) {
         eventually(|| self.service.dial_results.lock().unwrap().get(&node) == Some(&Ok(()))).await;
     }
 
     /// Waits until the connection to `node` has failed with a reason that contains `expected`.
-    pub(super) async fn wait_disconnected(&self, node: NodeId, expected: &str) {
+    pub async fn wait_disconnected(&self, node: NodeId, expected: &str) {
         let has_failed =
             |state: &Result<(), String>| state.as_ref().is_err_and(|reason| reason.contains(expected));
         eventually(|| {
@@ -279,12 +279,7 @@ impl TestNode {
     }
 
     /// Sends a request to `node` with a long timeout.
-    pub(super) async fn call(
-        &self,
-        node: NodeId,
-        partition: u16,
-        body: &'static str,
-    ) -> Result<Bytes, String> {
+    pub async fn call(&self, node: NodeId, partition: u16, body: &'static str) -> Result<Bytes, String> {
         let peers = self.peers.local_peers();
         let body = Bytes::from_static(body.as_bytes());
         let request = peers.call(node, PartitionId(partition), body, LONG_TIMEOUT);
@@ -292,14 +287,14 @@ impl TestNode {
     }
 
     /// Shuts down the node and its socket, as a process exit would.
-    pub(super) async fn stop(self) {
+    pub async fn stop(self) {
         self.peers.stop().await;
         self.network.shutdown().await;
     }
 }
 
 /// Polls until the condition holds. Panics on timeout.
-pub(super) async fn eventually(mut condition: impl FnMut() -> bool) {
+pub async fn eventually(mut condition: impl FnMut() -> bool) {
     within(async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;

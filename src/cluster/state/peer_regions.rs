@@ -133,7 +133,7 @@ impl PeerRegions {
     }
 
     /// Creates the peers of `local` in a cluster whose regions are all active.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub fn all_active(
         local: RegionId,
         regions: Vec<Arc<PeerRegion>>,

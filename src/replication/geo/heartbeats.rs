@@ -36,7 +36,7 @@ use crate::partition::{PartitionHandle, PartitionMessage};
 
 /// A node in another region.
 pub struct Peer {
-    pub(super) region: Arc<PeerRegion>,
+    pub region: Arc<PeerRegion>,
     pub link: Arc<Link>,
 }
 

@@ -112,19 +112,25 @@ impl Leases {
 }
 
 /// Uses `Weak` to avoid a cycle, because `Leases` refers to the group table that stores this value.
-impl GroupLiveness for Weak<Leases> {
+pub(super) struct WeakLeases(pub(super) Weak<Leases>);
+
+impl GroupLiveness for WeakLeases {
     fn holds_lease(&self, partition: PartitionId) -> bool {
-        self.upgrade().is_some_and(|leases| leases.holds_lease(partition))
+        self.0
+            .upgrade()
+            .is_some_and(|leases| leases.holds_lease(partition))
     }
 
     fn partitions_needing(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<PartitionId> {
-        self.upgrade()
+        self.0
+            .upgrade()
             .map(|leases| leases.quorums_needing(nodes))
             .unwrap_or_default()
     }
 
     fn suspected_failures(&self) -> SuspectedFailures {
-        self.upgrade()
+        self.0
+            .upgrade()
             .map(|leases| leases.reachability())
             .unwrap_or_default()
     }

@@ -157,7 +157,7 @@ impl RaftParts {
             nodes: Arc::clone(&self.nodes),
         });
         self.groups
-            .set_oracle(Box::new(Arc::<Leases>::downgrade(&leases)));
+            .set_oracle(Box::new(super::leases::WeakLeases(Arc::downgrade(&leases))));
         let leaders = Arc::new(Leaders {
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),

@@ -41,7 +41,7 @@ impl PartitionHandle {
     }
 
     /// Removes and returns the messages sent to a handle without an actor.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub fn take_waiting(&self) -> Vec<PartitionMessage> {
         self.mailbox.read().take().1.into()
     }

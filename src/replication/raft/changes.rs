@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use atoll_core::format::group::LedGroup;
-use atoll_core::format::raft::StoredMembers;
 use atoll_core::model::consensus::raft::RaftNodeId;
 use atoll_core::model::consensus::{MemberId, Members, NodeRole};
 use openraft::ChangeMembers;
@@ -13,6 +12,7 @@ use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 
 use super::group::Group;
 use super::types::epoch_of;
+use crate::raft::stored::IntoStored;
 
 /// Reason that a membership change failed or could not be confirmed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -90,13 +90,13 @@ impl Group {
         if !vote.committed || !is_local {
             return None;
         }
-        let mut members = StoredMembers::from(effective.membership());
+        let mut members = effective.membership().into_stored();
         for (node, role) in committed.membership().nodes() {
             members.nodes.entry(*node).or_insert(*role);
         }
         Some(LedGroup {
             group: self.id,
-            vote: vote.into(),
+            vote: vote.into_stored(),
             members,
         })
     }

@@ -36,6 +36,7 @@ use super::network::RaftPeer;
 use super::ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
 use super::types::{GroupTypes, OpenraftVote};
 use super::{Group, GroupParts, VOTE_TIMEOUT_MS};
+use crate::raft::stored::IntoStored;
 
 /// A stub network, state machine and vote policy. Peers are unreachable by default, applying is a
 /// no-op, and every vote is allowed.
@@ -186,7 +187,7 @@ async fn request_vote(group: &Group, term: u64, last: (u64, u64)) -> (bool, Opti
         leader: node("n1"),
         is_committed: false,
     };
-    let last = Some(id(last.0, last.1).into());
+    let last = Some(id(last.0, last.1).into_stored());
     match group
         .handle_request(GroupRequest::Vote {
             group: GROUP,
@@ -226,7 +227,7 @@ async fn report_includes_the_log_immediately_after_start() {
 #[tokio::test]
 async fn dropped_replica_rejects_candidates_behind_its_former_log() {
     let machine = Machine::in_memory(&MemoryStore::new());
-    let dropped_last = StoredLogId::from(id(3, 9));
+    let dropped_last = id(3, 9).into_stored();
     let vote = StoredVote {
         term: Term(3),
         leader: node("n2"),

@@ -32,6 +32,7 @@ use super::read_rounds::ReadRounds;
 use super::retention::RaftLogRetention;
 use super::snapshot_sender::SnapshotSender;
 use super::types::{EncodedProposal, GroupTypes, LogId, OpenraftVote, StorageError, epoch_of};
+use crate::raft::stored::{IntoOpenraft, IntoStored};
 
 /// Heartbeat interval passed to openraft. It is very long because openraft wakes one task per group
 /// at about this interval, even with heartbeats disabled. Openraft also uses the value as its
@@ -195,7 +196,7 @@ impl Group {
         };
         let applied = read_checkpoint(parts.store.as_ref(), group).map_err(|error| failed(&error))?;
         let dropped = read_drop(parts.store.as_ref(), group.first).map_err(|error| failed(&error))?;
-        let log = parts.open_log(applied.last.map(LogId::from), dropped.is_some());
+        let log = parts.open_log(applied.last.map(IntoOpenraft::into_openraft), dropped.is_some());
         let log = log.await.map_err(|error| failed(&error))?;
         let commit_tracker = Arc::new(CommitTracker::default());
         let store = Arc::clone(&parts.store);
@@ -232,7 +233,9 @@ impl Group {
             blocking: parts.blocking,
             retention,
             snapshot_lock: Arc::default(),
-            dropped_last_log: dropped.and_then(|dropped| dropped.last).map(LogId::from),
+            dropped_last_log: dropped
+                .and_then(|dropped| dropped.last)
+                .map(IntoOpenraft::into_openraft),
         })
     }
 
@@ -452,7 +455,7 @@ impl Group {
                 ..
             } => self.append(vote, previous, entries, committed).await,
             GroupRequest::Vote { vote, last, .. } => {
-                let rpc = VoteRequest::new(OpenraftVote::from(vote), last.map(LogId::from));
+                let rpc = VoteRequest::new(vote.into_openraft(), last.map(IntoOpenraft::into_openraft));
                 let group = self.clone();
                 // Run to completion even if the caller cancels, because the outcome of an allowed
                 // vote must be recorded.
@@ -494,21 +497,21 @@ impl Group {
     ) -> Result<GroupResponse, GroupRpcError> {
         let ids = previous.into_iter().chain(entries.iter().map(|entry| entry.id));
         self.check_leader(vote, ids, &[]).await?;
-        let vote = OpenraftVote::from(vote);
+        let vote = vote.into_openraft();
         if let Some(epoch) = epoch_of(&vote) {
             self.policy.observe_epoch(self.id, epoch);
         }
         let response = self.raft.append_entries(AppendEntriesRequest {
             vote,
-            prev_log_id: previous.map(LogId::from),
-            entries: entries.into_iter().map(Into::into).collect(),
-            leader_commit: committed.map(LogId::from),
+            prev_log_id: previous.map(IntoOpenraft::into_openraft),
+            entries: entries.into_iter().map(IntoOpenraft::into_openraft).collect(),
+            leader_commit: committed.map(IntoOpenraft::into_openraft),
         });
         let appended = match response.await.map_err(|error| GroupRpcError(error.to_string()))? {
             AppendEntriesResponse::Success => Appended::All,
-            AppendEntriesResponse::PartialSuccess(id) => Appended::Upto(id.map(Into::into)),
+            AppendEntriesResponse::PartialSuccess(id) => Appended::Upto(id.map(IntoStored::into_stored)),
             AppendEntriesResponse::Conflict => Appended::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Appended::HigherVote(vote.into()),
+            AppendEntriesResponse::HigherVote(vote) => Appended::HigherVote(vote.into_stored()),
         };
         Ok(GroupResponse::Appended(appended))
     }
@@ -520,7 +523,7 @@ impl Group {
         if longer_log.is_some() || !self.policy.may_vote(self.id, candidate) {
             // Include the local vote so that the candidate does not retry with a lower term.
             return Ok(GroupResponse::Voted {
-                vote: self.raft.server_metrics().borrow().vote.into(),
+                vote: self.raft.server_metrics().borrow().vote.into_stored(),
                 is_granted: false,
                 last: longer_log,
                 voter: self.local_id,
@@ -537,9 +540,9 @@ impl Group {
         drop(allowed);
         let response = response.map_err(|error| GroupRpcError(error.to_string()))?;
         Ok(GroupResponse::Voted {
-            vote: response.vote.into(),
+            vote: response.vote.into_stored(),
             is_granted: response.vote_granted,
-            last: response.last_log_id.map(Into::into),
+            last: response.last_log_id.map(IntoStored::into_stored),
             voter: self.local_id,
             // Read the floor after processing the request, since the vote counts as granted from
             // that point.

@@ -47,6 +47,7 @@ use super::ports::VotePolicy;
 use super::recent::RecentEntries;
 use super::sizes::EntrySizes;
 use super::types::{GroupTypes, LogId, OpenraftEntry, OpenraftVote, StorageError, StorageIoError, epoch_of};
+use crate::raft::stored::{IntoOpenraft, IntoStored};
 
 /// Error from reading a group's stored state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -117,7 +118,7 @@ impl GroupLogReader {
                 }
                 match decode_at(key, value) {
                     Ok(entry) => {
-                        entries.push(entry.into());
+                        entries.push(entry.into_openraft());
                         ControlFlow::Continue(())
                     }
                     Err(error) => {
@@ -148,19 +149,19 @@ impl GroupLogReader {
         let all = RaftEntryKey::range(self.group, RaftIndex(0), RaftIndex::END);
         let last = self.store.last(Family::Raft, &all.from, &all.to)?;
         let entry = last.map(|(key, value)| decode_at(&key, &value)).transpose()?;
-        Ok(entry.map(|entry| entry.id.into()))
+        Ok(entry.map(|entry| entry.id.into_openraft()))
     }
 
     fn purged(&self) -> Result<Option<LogId>, ReadError> {
         let mark = self.store.get(Family::Raft, &raft::purged(self.group))?;
         let mark = mark.map(|bytes| decode_log_id(&bytes)).transpose()?;
-        Ok(mark.map(LogId::from))
+        Ok(mark.map(IntoOpenraft::into_openraft))
     }
 
     fn vote(&self) -> Result<Option<OpenraftVote>, ReadError> {
         let vote = self.store.get(Family::Raft, &raft::vote(self.group))?;
         let vote = vote.map(|bytes| decode_vote(&bytes)).transpose()?;
-        Ok(vote.map(OpenraftVote::from))
+        Ok(vote.map(IntoOpenraft::into_openraft))
     }
 }
 
@@ -391,7 +392,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         }
         let mut set = WriteSet::new();
         set.mark_admitted();
-        let value = encode_vote(&(*vote).into());
+        let value = encode_vote(&vote.into_stored());
         if !mutation::is_on(Mutation::ForgetVote) {
             set.put(Family::Raft, &raft::vote(self.reader.group), &value);
         }
@@ -421,7 +422,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         set.mark_admitted();
         let entries: Vec<OpenraftEntry> = entries.into_iter().collect();
         for entry in &entries {
-            let entry = StoredEntry::from(entry.clone());
+            let entry = entry.clone().into_stored();
             let key = RaftEntryKey {
                 group: self.reader.group,
                 index: entry.id.index,
@@ -471,7 +472,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         let range = RaftEntryKey::range(self.reader.group, RaftIndex(first), RaftIndex(upto.index + 1));
         let mut set = WriteSet::new();
         set.delete_range(Family::Raft, &range.from, &range.to);
-        let mark = encode_log_id(&upto.into());
+        let mark = encode_log_id(&upto.into_stored());
         set.put(Family::Raft, &raft::purged(self.reader.group), &mark);
         self.write(set, Durability::Deferred).await.map_err(write_logs)
     }

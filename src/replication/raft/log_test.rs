@@ -14,6 +14,7 @@ use super::*;
 use crate::raft::log_test_kit::{
     GROUP, Machine, all_entries, entries, entry, entry_with_payload, id, log_bounds, log_on, node,
 };
+use crate::raft::stored::IntoStored;
 
 /// Formats an error with its chain of sources.
 fn error_text(error: &StorageError) -> String {
@@ -331,7 +332,7 @@ async fn corrupt_entry_is_an_error_not_a_gap() {
         group: GROUP,
         index: RaftIndex(2),
     };
-    let other = encode_entry(&entry(1, 1).into());
+    let other = encode_entry(&entry(1, 1).into_stored());
     for (corrupt_value, expected) in [
         (&b"\x01"[..], "a raft entry cannot be decoded"),
         (&other, "entry 1 is stored at index 2"),

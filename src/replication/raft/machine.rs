@@ -18,6 +18,7 @@ use super::proposer::Proposer;
 use super::types::{
     EntryApplied, GroupTypes, LogId, OpenraftEntry, SnapshotData, StorageError, StorageIoError,
 };
+use crate::raft::stored::{IntoOpenraft, IntoStored};
 
 type Members = StoredMembership<RaftNodeId, NodeRole>;
 type Meta = SnapshotMeta<RaftNodeId, NodeRole>;
@@ -65,8 +66,8 @@ fn index_of(applied: &StoredApplied) -> RaftIndex {
 
 fn members_of(applied: &StoredApplied) -> Members {
     Members::new(
-        applied.members_from.map(LogId::from),
-        applied.members.clone().into(),
+        applied.members_from.map(IntoOpenraft::into_openraft),
+        applied.members.clone().into_openraft(),
     )
 }
 
@@ -74,7 +75,10 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Members), StorageError> {
-        Ok((self.applied.last.map(LogId::from), members_of(&self.applied)))
+        Ok((
+            self.applied.last.map(IntoOpenraft::into_openraft),
+            members_of(&self.applied),
+        ))
     }
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<EntryApplied>, StorageError>
@@ -82,7 +86,7 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
         I: IntoIterator<Item = OpenraftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let decode = |entry: OpenraftEntry| CommittedEntry::decode(entry.into(), &mut self.applied);
+        let decode = |entry: OpenraftEntry| CommittedEntry::decode(entry.into_stored(), &mut self.applied);
         let committed: Result<Vec<_>, _> = entries.into_iter().map(decode).collect();
         let committed = committed.map_err(|error| StorageIoError::read_logs(AnyError::new(&error)))?;
         // Submit the next batch first, so that it is replicated while these entries are applied.
@@ -100,8 +104,10 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
         // If the read fails, the snapshot does not advance and the next compaction retries.
         let stored = read_checkpoint(self.store.as_ref(), self.group).unwrap_or_default();
         // A received snapshot raises the checkpoint before openraft has committed that position.
-        let next = std::cmp::min_by_key(&stored, &self.applied, |applied| applied.last.map(LogId::from));
-        if next.last.map(LogId::from) > self.snapshot.last_log_id {
+        let next = std::cmp::min_by_key(&stored, &self.applied, |applied| {
+            applied.last.map(IntoOpenraft::into_openraft)
+        });
+        if next.last.map(IntoOpenraft::into_openraft) > self.snapshot.last_log_id {
             self.snapshot = snapshot_meta(next);
         }
         SnapshotBuilder(self.snapshot.clone())
@@ -116,7 +122,7 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
     async fn install_snapshot(&mut self, meta: &Meta, _: Box<SnapshotData>) -> Result<(), StorageError> {
         let stored = read_checkpoint(self.store.as_ref(), self.group)
             .map_err(|error| StorageIoError::read_state_machine(AnyError::new(&error)))?;
-        if stored.last.map(LogId::from) < meta.last_log_id {
+        if stored.last.map(IntoOpenraft::into_openraft) < meta.last_log_id {
             let error = AnyError::error("the snapshot data was not installed");
             return Err(StorageIoError::write_snapshot(None, error).into());
         }
@@ -145,7 +151,7 @@ impl RaftSnapshotBuilder<GroupTypes> for SnapshotBuilder {
 
 /// Returns the openraft snapshot metadata for an applied state.
 pub(super) fn snapshot_meta(applied: &StoredApplied) -> Meta {
-    let last_log_id = applied.last.map(LogId::from);
+    let last_log_id = applied.last.map(IntoOpenraft::into_openraft);
     Meta {
         snapshot_id: last_log_id.map_or_else(String::new, |id| id.to_string()),
         last_log_id,
@@ -156,8 +162,8 @@ pub(super) fn snapshot_meta(applied: &StoredApplied) -> Meta {
 /// Inverse of [`snapshot_meta`].
 pub(super) fn applied_of(meta: &Meta) -> StoredApplied {
     StoredApplied {
-        last: meta.last_log_id.map(Into::into),
-        members_from: meta.last_membership.log_id().map(Into::into),
-        members: meta.last_membership.membership().into(),
+        last: meta.last_log_id.map(IntoStored::into_stored),
+        members_from: meta.last_membership.log_id().map(IntoStored::into_stored),
+        members: meta.last_membership.membership().into_stored(),
     }
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::format::group::{Appended, CommittedUpto, GroupRequest, GroupResponse};
-use atoll_core::format::raft::StoredEntry;
 use atoll_core::model::consensus::raft::RaftNodeId;
 use atoll_core::model::consensus::{GroupId, MemberId, NodeRole};
 use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
@@ -22,6 +21,7 @@ use super::machine::applied_of;
 use super::ports::{GroupNetwork, GroupRpcError, TRANSFER_TIMEOUT, VotePolicy};
 use super::snapshot_sender::SnapshotSender;
 use super::types::{GroupTypes, LogId, OpenraftVote, epoch_of};
+use crate::raft::stored::{IntoOpenraft, IntoStored};
 
 type RpcError = RPCError<RaftNodeId, NodeRole, RaftError<RaftNodeId>>;
 
@@ -118,8 +118,8 @@ impl RaftPeer {
         if has_advanced || !has_entries {
             let committed = CommittedUpto {
                 group: self.group,
-                vote: rpc.vote.into(),
-                upto: upto.into(),
+                vote: rpc.vote.into_stored(),
+                upto: upto.into_stored(),
             };
             self.network.notify_commit(member, committed);
         }
@@ -162,10 +162,10 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         };
         let request = GroupRequest::Append {
             group: self.group,
-            vote: rpc.vote.into(),
-            previous: rpc.prev_log_id.map(Into::into),
-            entries: rpc.entries.into_iter().map(StoredEntry::from).collect(),
-            committed: committed.map(Into::into),
+            vote: rpc.vote.into_stored(),
+            previous: rpc.prev_log_id.map(IntoStored::into_stored),
+            entries: rpc.entries.into_iter().map(IntoStored::into_stored).collect(),
+            committed: committed.map(IntoStored::into_stored),
         };
         let committed = committed.map(|id| id.index);
         // Record before sending, in case the request is canceled.
@@ -178,7 +178,9 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
                     self.matching = self.matching.max(last);
                     AppendEntriesResponse::Success
                 }
-                Appended::Upto(id) => AppendEntriesResponse::PartialSuccess(id.map(LogId::from)),
+                Appended::Upto(id) => {
+                    AppendEntriesResponse::PartialSuccess(id.map(IntoOpenraft::into_openraft))
+                }
                 Appended::Conflict => {
                     if self
                         .matching
@@ -192,7 +194,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
                     }
                     AppendEntriesResponse::Conflict
                 }
-                Appended::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into()),
+                Appended::HigherVote(vote) => AppendEntriesResponse::HigherVote(vote.into_openraft()),
             }),
             _ => Err(self.unexpected().into()),
         }
@@ -205,8 +207,8 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
     ) -> Result<VoteResponse<RaftNodeId>, RpcError> {
         let request = GroupRequest::Vote {
             group: self.group,
-            vote: rpc.vote.into(),
-            last: rpc.last_log_id.map(Into::into),
+            vote: rpc.vote.into_stored(),
+            last: rpc.last_log_id.map(IntoStored::into_stored),
         };
         match self.call(request, RESPONSE_TIMEOUT).await? {
             GroupResponse::Voted {
@@ -221,11 +223,11 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
                 if is_granted && let Some(candidate) = epoch_of(&rpc.vote) {
                     self.policy.on_voter_floor(self.group, candidate, floor);
                 }
-                let last = last.map(LogId::from);
+                let last = last.map(IntoOpenraft::into_openraft);
                 if !is_granted && last > rpc.last_log_id {
                     self.policy.on_rejected_for_stale_log(self.group);
                 }
-                Ok(VoteResponse::new(OpenraftVote::from(vote), last, is_granted))
+                Ok(VoteResponse::new(vote.into_openraft(), last, is_granted))
             }
             _ => Err(self.unexpected().into()),
         }
@@ -249,10 +251,14 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         let group = self.group;
         let checkpoint = applied_of(&snapshot.meta);
         let send = async {
-            match self.snapshot_sender.send(member, vote.into(), checkpoint).await {
+            match self
+                .snapshot_sender
+                .send(member, vote.into_stored(), checkpoint)
+                .await
+            {
                 Ok(vote) => {
                     tracing::info!(%group, %node, "sent a snapshot to a lagging node");
-                    Ok(SnapshotResponse::new(vote.into()))
+                    Ok(SnapshotResponse::new(vote.into_openraft()))
                 }
                 Err(error) => {
                     tracing::warn!(%group, %node, %error, "failed to send a snapshot; retrying");

@@ -19,9 +19,10 @@ use super::group::Group;
 use super::ports::{GroupRpcError, rpc_error};
 use super::status::members_of;
 use super::types::{LogId, OpenraftVote};
+use crate::raft::stored::IntoStored;
 
 fn position(id: LogId) -> LogPosition {
-    StoredLogId::from(id).rank()
+    id.into_stored().rank()
 }
 
 fn rank(vote: &OpenraftVote) -> (Term, RaftNodeId) {
@@ -106,7 +107,7 @@ impl Group {
     /// the log must reach to get this node's vote.
     pub(super) fn longer_log_than(&self, last: Option<LogId>) -> Option<StoredLogId> {
         if last < self.dropped_last_log {
-            return self.dropped_last_log.map(Into::into);
+            return self.dropped_last_log.map(IntoStored::into_stored);
         }
         let required = self.policy.required_log(self.id)?;
         if last.map(position) >= Some(required) {

@@ -17,7 +17,7 @@ use openraft::Snapshot;
 use super::group::Group;
 use super::machine::snapshot_meta;
 use super::ports::{GroupRpcError, rpc_error};
-use super::types::LogId;
+use crate::raft::stored::{IntoOpenraft, IntoStored};
 
 impl Group {
     /// Handles snapshot requests one at a time. A request runs to completion even if the caller
@@ -47,7 +47,7 @@ impl Group {
                     return Ok(GroupResponse::SnapshotFinished(higher));
                 }
                 // A leader whose log is empty sends a snapshot even to members that are up to date.
-                if self.raft.data_metrics().borrow().last_applied >= last.map(LogId::from) {
+                if self.raft.data_metrics().borrow().last_applied >= last.map(IntoOpenraft::into_openraft) {
                     return Ok(GroupResponse::SnapshotFinished(vote));
                 }
                 self.partitions_behind(&snapshot)
@@ -141,7 +141,10 @@ impl Group {
             meta: snapshot_meta(checkpoint),
             snapshot: Box::default(),
         };
-        let installed = self.raft.install_full_snapshot(vote.into(), marker).await;
-        Ok(installed.map_err(rpc_error)?.vote.into())
+        let installed = self
+            .raft
+            .install_full_snapshot(vote.into_openraft(), marker)
+            .await;
+        Ok(installed.map_err(rpc_error)?.vote.into_stored())
     }
 }

@@ -13,14 +13,15 @@ use super::dropped_test::start;
 use super::log_test_kit::{GROUP, Machine, entries, id, log_bounds, node};
 use super::types::{LogId, OpenraftVote};
 use super::{Group, GroupRpcError};
+use crate::raft::stored::IntoStored;
 
 /// A term in a later incarnation than the terms of the other entries.
 const RESTORED_TERM: u64 = 7_000_000;
 
 fn applied(last: LogId) -> StoredApplied {
     StoredApplied {
-        last: Some(last.into()),
-        members_from: Some(id(1, 1).into()),
+        last: Some(last.into_stored()),
+        members_from: Some(id(1, 1).into_stored()),
         members: StoredMembers {
             voters: vec![[node("n1"), node("n4")].into()],
             nodes: ["n1", "n4"].map(|name| (node(name), NodeRole::Active)).into(),
@@ -35,7 +36,7 @@ fn store_position(machine: &Machine, key: &[u8], last: LogId) {
 }
 
 fn leader(term: u64) -> StoredVote {
-    OpenraftVote::new_committed(term, node("n1")).into()
+    OpenraftVote::new_committed(term, node("n1")).into_stored()
 }
 
 /// Returns a snapshot at index 55. The first partition is idle, and the second is further ahead.
@@ -45,7 +46,7 @@ fn snapshot(term: u64) -> GroupSnapshot {
         .zip([40, 70])
         .map(|(partition, index)| PartitionPosition {
             partition,
-            last: Some(id(term, index).into()),
+            last: Some(id(term, index).into_stored()),
             vector: VersionVector::new(),
         });
     GroupSnapshot {
@@ -109,7 +110,7 @@ async fn divergence_is_detected_in_a_partition_ahead_of_the_log() {
     let machine = Machine::in_memory(&MemoryStore::new());
     store_position(&machine, &raft::applied(GROUP.last), id(3, 45));
     let group = start(&machine).await;
-    let previous = Some(id(RESTORED_TERM, 45).into());
+    let previous = Some(id(RESTORED_TERM, 45).into_stored());
     let appended = group
         .append(leader(RESTORED_TERM), previous, Vec::new(), None)
         .await;

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use super::types::{
     EntryApplied, GroupTypes, LogId, OpenraftEntry, SnapshotData, StorageError, StorageIoError,
 };
+use crate::raft::stored::{IntoOpenraft, IntoStored};
 
 type Members = StoredMembership<RaftNodeId, NodeRole>;
 type Meta = SnapshotMeta<RaftNodeId, NodeRole>;
@@ -48,8 +49,11 @@ impl TestStateMachine {
 
     fn state(&self) -> (Option<LogId>, Members) {
         let applied = self.applied();
-        let members = Members::new(applied.members_from.map(LogId::from), applied.members.into());
-        (applied.last.map(LogId::from), members)
+        let members = Members::new(
+            applied.members_from.map(IntoOpenraft::into_openraft),
+            applied.members.into_openraft(),
+        );
+        (applied.last.map(IntoOpenraft::into_openraft), members)
     }
 
     async fn save(&self, applied: &StoredApplied, durability: Durability) -> Result<(), StorageError> {
@@ -97,11 +101,11 @@ impl RaftStateMachine<GroupTypes> for TestStateMachine {
         let mut applied = self.applied();
         let mut responses = Vec::new();
         for entry in entries {
-            let id = entry.log_id.into();
+            let id = entry.log_id.into_stored();
             applied.last = Some(id);
             if let openraft::EntryPayload::Membership(members) = &entry.payload {
                 applied.members_from = Some(id);
-                applied.members = members.into();
+                applied.members = members.into_stored();
             }
             responses.push(EntryApplied);
         }

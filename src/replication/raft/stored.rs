@@ -6,88 +6,116 @@ use openraft::{CommittedLeaderId, EntryPayload};
 
 use super::types::{EncodedProposal, LogId, OpenraftEntry, OpenraftMembership, OpenraftVote};
 
-impl From<LogId> for StoredLogId {
-    fn from(id: LogId) -> Self {
-        Self {
-            term: Term(id.leader_id.term),
-            leader: id.leader_id.node_id,
-            index: RaftIndex(id.index),
+/// Converts an openraft type to its on-disk form. The orphan rule forbids `From`, because other
+/// crates define both types.
+pub(super) trait IntoStored {
+    type Stored;
+
+    fn into_stored(self) -> Self::Stored;
+}
+
+/// The inverse of [`IntoStored`].
+pub(super) trait IntoOpenraft {
+    type Openraft;
+
+    fn into_openraft(self) -> Self::Openraft;
+}
+
+impl IntoStored for LogId {
+    type Stored = StoredLogId;
+
+    fn into_stored(self) -> StoredLogId {
+        StoredLogId {
+            term: Term(self.leader_id.term),
+            leader: self.leader_id.node_id,
+            index: RaftIndex(self.index),
         }
     }
 }
 
-impl From<StoredLogId> for LogId {
-    fn from(stored: StoredLogId) -> Self {
-        Self::new(
-            CommittedLeaderId::new(stored.term.0, stored.leader),
-            stored.index.0,
-        )
+impl IntoOpenraft for StoredLogId {
+    type Openraft = LogId;
+
+    fn into_openraft(self) -> LogId {
+        LogId::new(CommittedLeaderId::new(self.term.0, self.leader), self.index.0)
     }
 }
 
-impl From<OpenraftVote> for StoredVote {
-    fn from(vote: OpenraftVote) -> Self {
-        Self {
-            term: Term(vote.leader_id.term),
-            leader: vote.leader_id.node_id,
-            is_committed: vote.committed,
+impl IntoStored for OpenraftVote {
+    type Stored = StoredVote;
+
+    fn into_stored(self) -> StoredVote {
+        StoredVote {
+            term: Term(self.leader_id.term),
+            leader: self.leader_id.node_id,
+            is_committed: self.committed,
         }
     }
 }
 
-impl From<StoredVote> for OpenraftVote {
-    fn from(stored: StoredVote) -> Self {
+impl IntoOpenraft for StoredVote {
+    type Openraft = OpenraftVote;
+
+    fn into_openraft(self) -> OpenraftVote {
         let StoredVote {
             term,
             leader,
             is_committed,
-        } = stored;
+        } = self;
         if is_committed {
-            Self::new_committed(term.0, leader)
+            OpenraftVote::new_committed(term.0, leader)
         } else {
-            Self::new(term.0, leader)
+            OpenraftVote::new(term.0, leader)
         }
     }
 }
 
-impl From<&OpenraftMembership> for StoredMembers {
-    fn from(membership: &OpenraftMembership) -> Self {
-        Self {
-            voters: membership.get_joint_config().clone(),
-            nodes: membership.nodes().map(|(node, role)| (*node, *role)).collect(),
+impl IntoStored for &OpenraftMembership {
+    type Stored = StoredMembers;
+
+    fn into_stored(self) -> StoredMembers {
+        StoredMembers {
+            voters: self.get_joint_config().clone(),
+            nodes: self.nodes().map(|(node, role)| (*node, *role)).collect(),
         }
     }
 }
 
-impl From<StoredMembers> for OpenraftMembership {
-    fn from(stored: StoredMembers) -> Self {
-        Self::new(stored.voters, stored.nodes)
+impl IntoOpenraft for StoredMembers {
+    type Openraft = OpenraftMembership;
+
+    fn into_openraft(self) -> OpenraftMembership {
+        OpenraftMembership::new(self.voters, self.nodes)
     }
 }
 
-impl From<OpenraftEntry> for StoredEntry {
-    fn from(entry: OpenraftEntry) -> Self {
-        let payload = match entry.payload {
+impl IntoStored for OpenraftEntry {
+    type Stored = StoredEntry;
+
+    fn into_stored(self) -> StoredEntry {
+        let payload = match self.payload {
             EntryPayload::Blank => StoredPayload::Blank,
             EntryPayload::Normal(EncodedProposal(bytes)) => StoredPayload::Proposal(bytes),
-            EntryPayload::Membership(membership) => StoredPayload::Members((&membership).into()),
+            EntryPayload::Membership(membership) => StoredPayload::Members(membership.into_stored()),
         };
-        Self {
-            id: entry.log_id.into(),
+        StoredEntry {
+            id: self.log_id.into_stored(),
             payload,
         }
     }
 }
 
-impl From<StoredEntry> for OpenraftEntry {
-    fn from(stored: StoredEntry) -> Self {
-        let payload = match stored.payload {
+impl IntoOpenraft for StoredEntry {
+    type Openraft = OpenraftEntry;
+
+    fn into_openraft(self) -> OpenraftEntry {
+        let payload = match self.payload {
             StoredPayload::Blank => EntryPayload::Blank,
             StoredPayload::Proposal(bytes) => EntryPayload::Normal(EncodedProposal(bytes)),
-            StoredPayload::Members(members) => EntryPayload::Membership(members.into()),
+            StoredPayload::Members(members) => EntryPayload::Membership(members.into_openraft()),
         };
-        Self {
-            log_id: stored.id.into(),
+        OpenraftEntry {
+            log_id: self.id.into_openraft(),
             payload,
         }
     }
@@ -129,15 +157,15 @@ mod tests {
                 log_id: LogId::new(CommittedLeaderId::new(5, node("a")), 9),
                 payload,
             };
-            let stored = StoredEntry::from(entry.clone());
-            assert_eq!(OpenraftEntry::from(stored), entry);
+            let stored = entry.clone().into_stored();
+            assert_eq!(stored.into_openraft(), entry);
         }
         for vote in [
             OpenraftVote::default(),
             OpenraftVote::new(4, node("a")),
             OpenraftVote::new_committed(4, node("a")),
         ] {
-            assert_eq!(OpenraftVote::from(StoredVote::from(vote)), vote);
+            assert_eq!(vote.into_stored().into_openraft(), vote);
         }
     }
 }

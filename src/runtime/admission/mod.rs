@@ -63,7 +63,7 @@ struct AdmissionState {
     node: PoolShare,
     /// Parser memory of requests that have not been authenticated yet.
     unidentified_bytes: AtomicUsize,
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     peak_bytes: AtomicUsize,
     rejected: [Counter; NotAdmitted::VARIANTS.len()],
 }
@@ -87,7 +87,7 @@ impl AdmissionState {
             return Err(self.exhausted(budget, client.kind()));
         }
         if self.node.take(budget, amount, held) {
-            #[cfg(test)]
+            #[cfg(any(test, feature = "testing"))]
             self.record_peak();
             return Ok(());
         }

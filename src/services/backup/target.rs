@@ -131,7 +131,7 @@ impl Target {
     }
 
     /// Creates or replaces a file atomically and durably.
-    pub(super) async fn put(&self, path: &str, bytes: Bytes) -> Result<(), BackupError> {
+    pub async fn put(&self, path: &str, bytes: Bytes) -> Result<(), BackupError> {
         let written = self.store.put(&path.into(), bytes.into()).await;
         written
             .map(drop)
@@ -191,14 +191,14 @@ impl Target {
     }
 
     /// Returns the contents of a file that holds one value.
-    pub(super) fn encode(&self, path: &str, value: &impl Serialize) -> Bytes {
+    pub fn encode(&self, path: &str, value: &impl Serialize) -> Bytes {
         let mut file = Vec::new();
         self.append_blob(path, &codec::encode(value), &mut file);
         file.into()
     }
 
     /// Reads a file that was written with [`Self::encode`].
-    pub(super) async fn get_value<T: DeserializeOwned>(&self, path: &str) -> Result<T, BackupError> {
+    pub async fn get_value<T: DeserializeOwned>(&self, path: &str) -> Result<T, BackupError> {
         self.decode(path, &self.get(path, None).await?)
     }
 

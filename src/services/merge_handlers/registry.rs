@@ -31,7 +31,7 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::merge_handlers::{self, Module, ModuleCache, Program};
+use crate::merge_handlers::{Module, ModuleCache, Program};
 
 /// Timeout for each step of an administrative request.
 const STEP_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
@@ -63,7 +63,7 @@ impl MergeHandlers {
         admission: &Admission,
         deadline: Instant,
     ) -> Result<Result<Bytes, MergeError>, RequestError> {
-        let merged = match merge_handlers::input_size(&values) {
+        let merged = match super::input_size(&values) {
             Ok(size) => {
                 // The siblings stay in memory while the request waits for a permit.
                 admission.count_body(size)?;
@@ -269,7 +269,7 @@ impl MergeHandlers {
         admission: &Admission,
     ) -> Result<(), RequestError> {
         let content = module.map(|payload| Content {
-            content_type: format!("{CONTENT_TYPE_PREFIX}{}", merge_handlers::digest(&payload)),
+            content_type: format!("{CONTENT_TYPE_PREFIX}{}", super::digest(&payload)),
             payload,
             expires_at: None,
         });

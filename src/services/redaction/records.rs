@@ -81,7 +81,7 @@ impl ErasureRecords {
     }
 
     /// Reads the pending erasures from this node's replica.
-    pub(super) fn pending(&self) -> Result<Pending, ReadError> {
+    pub fn pending(&self) -> Result<Pending, ReadError> {
         let mut pending = Pending::default();
         for (id, part) in self.read(PENDING_PREFIX, None, usize::MAX, |_| true)? {
             let current = pending.erasures.last_mut().filter(|erasure| erasure.id == id);

@@ -90,7 +90,7 @@ impl ChunkMemory {
     }
 
     /// Returns the bytes of all stored chunks.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub fn contents(&self) -> Vec<Bytes> {
         self.0
             .lock()

@@ -42,11 +42,10 @@ use super::disk_reserve::DiskReserve;
 use super::torn_tail;
 use crate::rocks::codec::Codec;
 use crate::rocks::deletions::Deletions;
-use crate::rocks::open::{self, OpenReport, handle};
+use crate::rocks::open::{OpenReport, handle};
 use crate::rocks::options::{Resources, RocksConfig};
 use crate::rocks::shred::Shredder;
 use crate::rocks::view::Views;
-use crate::rocks::{encryption, errors};
 
 /// Number of level-0 files in a family at which writes are slowed down. This is the RocksDB
 /// default.
@@ -162,7 +161,7 @@ impl RocksStore {
     }
 
     /// Changes how much of the volume is kept free, in bytes.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub fn set_disk_reserve_bytes(&self, bytes: u64) {
         self.reserve.set_reserve_bytes(bytes);
         self.reserve.invalidate_reading();

@@ -18,6 +18,7 @@ use atoll_node::bootstrap::{Joined, join_region, prepare_store};
 use atoll_node::ports::NodePorts;
 use atoll_node::start_error::StartError;
 use atoll_runtime::env::link_conformance::within;
+use atoll_runtime::env::store::Store as _;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_storage::partition::{is_synced, set_all_synced};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_api::s3::lifecycle::{days, midnight, parse_rule, rules, transition};
+use atoll_api::s3::lifecycle::{parse_rule, rules};
 use atoll_api::s3::xml::from_xml;
 use atoll_core::model::namespaces::namespace::NamespaceChange;
 use atoll_core::model::objects::bucket::{BucketChange, LIFECYCLE, Versioning};

@@ -139,7 +139,7 @@ struct Leaderless {
 #[derive(Debug, Serialize, ToSchema)]
 struct Peer {
     /// Region name.
-    region: String,
+    pub region: String,
     /// `healthy`, `degraded`, `unhealthy` or `recovering`, as observed by this region.
     state: &'static str,
     /// `up`, `down`, `paused`, `quarantined` (the peer's clock is ahead) or `resync` (required log

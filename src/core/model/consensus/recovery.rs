@@ -76,7 +76,7 @@ impl ReplicaReport {
 }
 
 /// An empty replica.
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl Default for ReplicaReport {
     fn default() -> Self {
         Self {

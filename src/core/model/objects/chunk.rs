@@ -176,7 +176,7 @@ impl Chunk {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 impl From<Bytes> for Chunk {
     fn from(bytes: Bytes) -> Self {
         Self::new(ChunkScope::default(), bytes)

@@ -106,7 +106,7 @@ pub struct MissingChunks {
 
 impl MissingChunks {
     /// Returns the number of tracked missing chunks.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     #[must_use]
     pub fn tracked_count(&self) -> usize {
         self.chunks.len()

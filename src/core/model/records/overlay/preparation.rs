@@ -202,7 +202,7 @@ impl Preparation {
                 keeps_versions,
             } => {
                 let change_context = self.commit.change_meta(self.commit.changes.len());
-                let part = if keeps_versions {
+                let part = if *keeps_versions {
                     version_id(change_context.version())
                 } else {
                     null_version()

@@ -4,3 +4,4 @@ pub mod admission;
 pub mod env;
 pub mod supervision;
 pub mod telemetry;
+pub mod wait;

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use atoll_core::format::messages::Introduction;
 use atoll_core::model::cluster::hubs::routes::{PeerNode, Route};
+use atoll_core::model::time::backoff::Backoff;
 use atoll_runtime::env::clock::Clock;
 use atoll_runtime::env::entropy::Entropy;
 use atoll_runtime::env::error_chain;
@@ -34,11 +35,10 @@ use crate::rpc::{callbacks, region_lists};
 const BACKOFF_RESET_MS: u64 = 10_000;
 /// Initial backoff. Short, because a restarting node returns within seconds and its peers are
 /// waiting for it.
-const BACKOFF_MS_MIN: u64 = 100;
-/// Maximum backoff within a region, where one handshake per second is cheap.
-const BACKOFF_MS_MAX: u64 = 1000;
-/// Maximum backoff between regions.
-const CROSS_REGION_BACKOFF_MS_MAX: u64 = 5000;
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+/// Backoff within a region, where one handshake per second is cheap.
+const BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, Duration::from_secs(1));
+const CROSS_REGION_BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, Duration::from_secs(5));
 /// Minimum time that a dial attempt runs before it can be aborted and retried because the peer has
 /// restarted. Prevents nodes that start together from aborting each other's attempts.
 const DIAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
@@ -93,10 +93,10 @@ impl Dialer {
     pub(super) async fn run(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
         let local = self.handshaker.local.node;
         let PeerNode { region, node } = self.node();
-        let (max_ms, grace_period) = if region == self.handshaker.local.region {
-            (BACKOFF_MS_MAX, DIAL_GRACE_PERIOD)
+        let (backoff, grace_period) = if region == self.handshaker.local.region {
+            (BACKOFF, DIAL_GRACE_PERIOD)
         } else {
-            (CROSS_REGION_BACKOFF_MS_MAX, CROSS_REGION_DIAL_GRACE_PERIOD)
+            (CROSS_REGION_BACKOFF, CROSS_REGION_DIAL_GRACE_PERIOD)
         };
         // Track consecutive failures, and the last logged error to suppress duplicates.
         let mut failures = 0_u32;
@@ -147,7 +147,7 @@ impl Dialer {
             let pause = if is_paused_by_peer {
                 REMOTE_PAUSE_RETRY_INTERVAL
             } else {
-                backoff(failures, max_ms, self.entropy.next_u64())
+                backoff.delay_with_jitter(failures.saturating_add(1), self.entropy.next_u64())
             };
             failures = tokio::select! {
                 biased;
@@ -254,30 +254,5 @@ impl Dialer {
     fn on_disconnected(&self, error: &ConnectionError, reason: &str) {
         self.service.on_outbound_error(&self.node(), error);
         self.peer.set_disconnected(reason);
-    }
-}
-
-/// Returns the exponential backoff after `failures` consecutive failures. Half of the delay is
-/// jitter, so that nodes do not retry in lockstep.
-fn backoff(failures: u32, max_ms: u64, random: u64) -> Duration {
-    let longest = BACKOFF_MS_MIN
-        .saturating_mul(1_u64 << failures.min(10))
-        .min(max_ms);
-    let half = longest / 2;
-    Duration::from_millis(half + random % (half + 1))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn backoff_grows_to_limit_with_jitter() {
-        let delays =
-            |failures| [0, 49, 50, 500].map(|random| backoff(failures, BACKOFF_MS_MAX, random).as_millis());
-        assert_eq!(delays(0), [50, 99, 100, 91]);
-        for failures in [4, 10, 11, u32::MAX] {
-            assert_eq!(delays(failures), [500, 549, 550, 1000]);
-        }
     }
 }

@@ -9,11 +9,10 @@ use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::store::{Durability, Store, StoreError};
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use atoll_storage::{Database, Identity, IdentityError};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, oneshot};
-
-use crate::state::signal::{ChangeNotifier, Subscription};
 
 /// The binary that a node runs.
 #[derive(Debug, Clone)]

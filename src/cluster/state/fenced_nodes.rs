@@ -9,11 +9,10 @@ use atoll_core::model::consensus::MemberId;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
 use atoll_runtime::env::store::{Durability, Family, StoreError, WriteSet};
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use atoll_storage::Database;
 use atoll_storage::partition::{ReadError, read_value};
 use parking_lot::Mutex;
-
-use crate::state::signal::{ChangeNotifier, Subscription};
 
 /// Maximum number of fenced members per region, which allows a region of the maximum size to be
 /// lost twice. The oldest data directories are forgotten first.

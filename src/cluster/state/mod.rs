@@ -24,5 +24,4 @@ pub mod peer_view;
 pub mod region_table;
 pub mod routing;
 pub mod salvage;
-pub mod signal;
 pub mod takeover;

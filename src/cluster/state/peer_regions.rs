@@ -12,13 +12,13 @@ use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::link::Connection;
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use tokio::sync::Notify;
 
 use crate::state::feature_levels::FeatureLevels;
 use crate::state::link::Link;
 use crate::state::peer_region::PeerRegion;
 use crate::state::routing::Routing;
-use crate::state::signal::{ChangeNotifier, Subscription};
 use crate::state::takeover::AutoTakeoverState;
 
 /// Number of missed heartbeats after which a peer is considered unreachable.

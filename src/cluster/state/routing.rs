@@ -9,10 +9,10 @@ use atoll_core::model::cluster::hubs::HubLayout;
 use atoll_core::model::cluster::hubs::routes::{Announcement, RouteTable};
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::time::tick::Tick;
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::Mutex;
 
 use crate::state::peer_region::PeerRegion;
-use crate::state::signal::{ChangeNotifier, Subscription};
 
 /// A value that is replaced as a whole, with change notifications.
 #[derive(Default)]

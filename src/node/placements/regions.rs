@@ -5,12 +5,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::signal::Subscription;
 use atoll_core::model::cluster::placement::PlacementRecord;
 use atoll_core::model::cluster::region_list::{RegionList, RegionListError};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use atoll_runtime::wait::Subscription;
 use tokio::time::Instant;
 
 use super::{ParentEngine, PlacementEngine};

@@ -22,6 +22,7 @@ use atoll_core::model::partitions::entry::ResyncStep;
 use atoll_core::model::replication::resync::{
     ResyncDecision, ResyncProgress, catch_up_source, decide_initial_resync,
 };
+use atoll_core::model::time::backoff::Backoff;
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::error_chain;
@@ -45,6 +46,8 @@ const CLEANUP_INTERVAL_MS: u64 = 60_000;
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after startup during which fast polling is allowed.
 const FAST_POLL_WINDOW_MS: u64 = 10_000;
+/// Grows to about a minute, because each failure may waste a full partition transfer.
+const RESYNC_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(64));
 
 /// Actions for one resync round.
 #[derive(Default)]
@@ -64,10 +67,8 @@ struct FailedResync {
 }
 
 impl FailedResync {
-    /// Returns whether the backoff has elapsed. It doubles up to about a minute, because each
-    /// failure may waste a full partition transfer.
     fn is_backoff_elapsed(&self, now: Tick) -> bool {
-        now.millis_since(self.at) >= 1000 << self.retries.min(6)
+        now.duration_since(self.at) >= RESYNC_BACKOFF.delay(self.retries + 1)
     }
 }
 

@@ -9,6 +9,7 @@ use atoll_cluster::health::scrub::ScrubState;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::model::ids::{PartitionCount, PartitionId};
+use atoll_core::model::time::backoff::Backoff;
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::error_chain;
@@ -27,7 +28,7 @@ const DIVERGENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct ComparisonBackoff {
     at: Tick,
-    pause: Duration,
+    comparisons: u32,
 }
 
 /// The position in the current round. Survives restarts, so that a failure skips no partition.
@@ -129,13 +130,13 @@ impl ScrubWorker {
         let is_recent = |last: &ComparisonBackoff| now < last.at.plus(scrubber.interval);
         self.comparisons
             .retain(|partition, last| differing.contains(partition) || is_recent(last));
+        let longest = scrubber.interval.max(DIVERGENCE_POLL_INTERVAL);
+        let backoff = Backoff::new(DIVERGENCE_POLL_INTERVAL, longest);
         for partition in differing {
             let last = self.comparisons.entry(partition).or_default();
-            if now >= last.at.plus(last.pause) {
+            if last.comparisons == 0 || now >= last.at.plus(backoff.delay(last.comparisons)) {
                 last.at = now;
-                last.pause = (last.pause * 2)
-                    .min(scrubber.interval)
-                    .max(DIVERGENCE_POLL_INTERVAL);
+                last.comparisons += 1;
                 self.cursor.lock().rescrubbing = Some(partition);
                 scrubber.scrub.progress().suspect.remove(&partition);
                 scrubber.scrub(partition, activity).await;

@@ -10,6 +10,7 @@ use atoll_cluster::state::frontier_waiter::FrontierStatus;
 use atoll_core::model::causality::vector::{Dot, VersionVector};
 use atoll_core::model::limits;
 use atoll_core::model::replication::inbox::{Blocked, MissingRange};
+use atoll_core::model::time::backoff::Backoff;
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::env::error_chain;
@@ -22,6 +23,12 @@ use crate::partition::fetch::Fetcher;
 use crate::partition::mailbox::{Mailbox, Shell};
 use crate::partition::message::PartitionMessage;
 
+/// Delay after a fetch that made no progress.
+const FETCH_BACKOFF: Backoff = Backoff::new(
+    Duration::from_millis(2 * limits::GAP_TIMEOUT_MS),
+    Duration::from_millis(limits::FETCH_BACKOFF_MS_MAX),
+);
+
 /// Maximum number of client writes or changes in an entry for the committer thread to complete that
 /// entry inline. Completing each write or change takes about a microsecond.
 const INLINE_CHANGES_MAX: usize = 16;
@@ -33,7 +40,8 @@ pub(super) struct PartitionShell {
     activity: Activity,
     is_check_scheduled: bool,
     is_fetching: bool,
-    fetch_backoff: Duration,
+    /// Number of consecutive fetches that made no progress.
+    failed_fetches: u32,
     fetch_not_before: Tick,
     changes_at_fetch_start: u64,
     /// The first change of each range in the last fetch.
@@ -109,7 +117,7 @@ impl PartitionShell {
             activity,
             is_check_scheduled: false,
             is_fetching: false,
-            fetch_backoff: Duration::ZERO,
+            failed_fetches: 0,
             fetch_not_before: Tick::default(),
             changes_at_fetch_start: 0,
             last_fetched: VersionVector::new(),
@@ -329,15 +337,13 @@ impl PartitionShell {
     fn on_fetch_ended(&mut self, missing: Option<MissingRange>, tick: Tick) {
         self.engine.publish_missing(missing);
         self.is_fetching = false;
-        let timeout = limits::GAP_TIMEOUT_MS;
-        let longest = limits::FETCH_BACKOFF_MS_MAX;
-        let longer = self.fetch_backoff.max(Duration::from_millis(timeout)) * 2;
-        self.fetch_backoff = if self.engine.accepted_change_count() > self.changes_at_fetch_start {
-            Duration::ZERO
+        if self.engine.accepted_change_count() > self.changes_at_fetch_start {
+            self.failed_fetches = 0;
+            self.fetch_not_before = tick;
         } else {
-            longer.min(Duration::from_millis(longest))
-        };
-        self.fetch_not_before = tick.plus(self.fetch_backoff);
+            self.failed_fetches += 1;
+            self.fetch_not_before = tick.plus(FETCH_BACKOFF.delay(self.failed_fetches));
+        }
     }
 
     fn fetch(&mut self, mailbox: &Arc<Mailbox<Self>>, mut missing: Vec<MissingRange>) {
@@ -357,7 +363,7 @@ impl PartitionShell {
         }
         // The last fetch may have ended before its commits could be applied.
         if self.engine.state.vector.covers_all(&self.last_fetched) {
-            self.fetch_backoff = Duration::ZERO;
+            self.failed_fetches = 0;
         } else if tick < self.fetch_not_before {
             return;
         }

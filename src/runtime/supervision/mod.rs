@@ -33,10 +33,11 @@ mod thread;
 mod worker;
 
 pub use activity::Activity;
+pub use atoll_core::model::time::backoff::Backoff;
 #[cfg(any(test, feature = "testing"))]
 pub use faults::INJECTED_PANIC;
 pub use instance::{Address, Directive, Phase, Supervised};
-pub use policy::{Backoff, Failure, Spec, external, panic_text};
+pub use policy::{Failure, Spec, external, panic_text};
 pub use record::{FAILING_THRESHOLD, STABILIZATION_PERIOD};
 pub use registry::Registry;
 pub use restarter::StartFailure;

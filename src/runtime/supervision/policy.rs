@@ -4,6 +4,8 @@ use std::any::Any;
 use std::fmt::Display;
 use std::time::Duration;
 
+use atoll_core::model::time::backoff::Backoff;
+
 /// An error of an activity. Counts against the node's health unless created by [`external`].
 pub type Failure = ractor::ActorProcessingErr;
 
@@ -25,28 +27,9 @@ pub fn panic_text(panic: &(dyn Any + Send)) -> &str {
     formatted.or(literal).unwrap_or("no panic message")
 }
 
-/// A delay that doubles with each consecutive failure.
-#[derive(Debug, Clone, Copy)]
-pub struct Backoff {
-    min: Duration,
-    max: Duration,
-}
-
-impl Backoff {
-    /// Default restart backoff. The first restart is faster than failure detection on other nodes,
-    /// and a crash loop settles at two attempts per minute.
-    const RESTART: Self = Self::new(Duration::from_millis(100), Duration::from_secs(30));
-
-    pub const fn new(min: Duration, max: Duration) -> Self {
-        Self { min, max }
-    }
-
-    /// Returns the delay after `failures` consecutive failures, counted from 1.
-    pub fn delay(self, failures: u32) -> Duration {
-        let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
-        self.min.saturating_mul(factor).min(self.max)
-    }
-}
+/// Default restart backoff. The first restart is faster than failure detection on other nodes, and a
+/// crash loop settles at two attempts per minute.
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 
 /// The name and restart policy of an activity.
 #[derive(Debug, Clone)]
@@ -65,7 +48,7 @@ impl Spec {
             name,
             key: None,
             is_critical: false,
-            backoff: Backoff::RESTART,
+            backoff: RESTART_BACKOFF,
         }
     }
 

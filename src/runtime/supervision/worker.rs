@@ -4,11 +4,12 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
 
+use atoll_core::model::time::backoff::Backoff;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::supervision::activity::Activity;
-use crate::supervision::policy::{Backoff, Failure};
+use crate::supervision::policy::Failure;
 use crate::supervision::status::ActivityState;
 
 /// Maximum delay between runs. Ten years is effectively forever, but cannot overflow an `Instant`.

@@ -10,7 +10,6 @@ use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_region::PeerRegion;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_cluster::state::region_table::RegionTable;
-use atoll_cluster::state::signal::Subscription;
 use atoll_coordinator::cluster::membership::RegionListManager;
 use atoll_core::model::cluster::region_list::{
     Epoch, MemberState, NodeAddress, RegionEntry, RegionList, Secondary,
@@ -19,6 +18,7 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Incarnation, NodeId, RegionId};
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use atoll_runtime::wait::Subscription;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 

@@ -12,7 +12,6 @@ use atoll_cluster::rpc::levels;
 use atoll_cluster::state::feature_levels::{FeatureLevels, LevelError, Release};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::region_table::RegionTable;
-use atoll_cluster::state::signal::Subscription;
 use atoll_coordinator::cluster::membership::RegionListManager;
 use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
 use atoll_core::model::cluster::hubs::routes::PeerNode;
@@ -20,6 +19,7 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use atoll_runtime::wait::Subscription;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

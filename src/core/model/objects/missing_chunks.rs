@@ -5,9 +5,11 @@
 //! rest. It runs at startup and whenever rows arrive by another path.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::model::limits;
 use crate::model::objects::object::ChunkId;
+use crate::model::time::backoff::Backoff;
 use crate::model::time::tick::Tick;
 
 /// Initial backoff after a failed pull, doubled on each failure. Short because another node in the
@@ -15,6 +17,10 @@ use crate::model::time::tick::Tick;
 const BACKOFF_MS: u64 = 250;
 /// Maximum backoff, so that a recovered region is retried soon.
 const BACKOFF_MS_MAX: u64 = 60_000;
+const BACKOFF: Backoff = Backoff::new(
+    Duration::from_millis(BACKOFF_MS),
+    Duration::from_millis(BACKOFF_MS_MAX),
+);
 /// Period during which only the partition leader pulls a chunk from other regions, while followers
 /// pull it from the leader. Each chunk then crosses regions only once.
 const LEADER_GRACE_PERIOD_MS: u64 = 10_000;
@@ -354,11 +360,10 @@ impl MissingChunks {
         if let Some(missing) = self.chunks.get_mut(id) {
             self.order.remove(&(missing.due, *id));
             self.failed += usize::from(missing.failures == 0);
-            let backoff_ms = BACKOFF_MS << missing.failures.min(10);
             missing.failures += 1;
             missing.requested_at = None;
             missing.has_source = false;
-            missing.due = now.plus_millis(backoff_ms.min(BACKOFF_MS_MAX));
+            missing.due = now.plus(BACKOFF.delay(missing.failures));
             self.order.insert((missing.due, *id));
         }
     }

@@ -7,15 +7,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::model::time::backoff::Backoff;
 use crate::model::time::tick::Tick;
 
 /// Maximum number of messages in flight.
 const IN_FLIGHT_MAX: usize = 32;
 /// Number of consecutive failures that opens the circuit.
 const FAILURES_BEFORE_OPEN: u32 = 5;
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
 /// Bounds the delay between a destination's recovery and the next delivery.
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), BACKOFF_MAX);
 
 /// The way in which a delivery failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,12 +51,6 @@ pub struct DeliveryQueue<M> {
     consecutive_failures: u32,
     /// Earliest time of the next attempt while the circuit is open.
     probe_at: Tick,
-}
-
-fn backoff(earlier_failures: u32) -> Duration {
-    BACKOFF_MIN
-        .saturating_mul(2_u32.saturating_pow(earlier_failures))
-        .min(BACKOFF_MAX)
 }
 
 impl<M> DeliveryQueue<M> {
@@ -143,8 +138,8 @@ impl<M> DeliveryQueue<M> {
     pub fn on_failure(&mut self, number: u64, kind: FailureKind, now: Tick) -> Option<&M> {
         let pending = self.pending.get_mut(&number)?;
         (pending.is_in_flight, self.in_flight) = (false, self.in_flight - 1);
-        pending.due = now.plus(backoff(pending.failures));
         pending.failures += 1;
+        pending.due = now.plus(BACKOFF.delay(pending.failures));
         let has_others_succeeded = kind == FailureKind::Ambiguous
             && *pending.successes_seen.get_or_insert(self.successes) < self.successes;
         if kind == FailureKind::Rejected || has_others_succeeded {
@@ -156,9 +151,8 @@ impl<M> DeliveryQueue<M> {
         if self.consecutive_failures < FAILURES_BEFORE_OPEN || self.in_flight == 0 {
             self.consecutive_failures += 1;
         }
-        self.probe_at = now.plus(backoff(
-            self.consecutive_failures.saturating_sub(FAILURES_BEFORE_OPEN),
-        ));
+        let failed_probes = self.consecutive_failures.saturating_sub(FAILURES_BEFORE_OPEN);
+        self.probe_at = now.plus(BACKOFF.delay(failed_probes + 1));
         None
     }
 

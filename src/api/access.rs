@@ -4,7 +4,6 @@
 //! the request is parsed (`cluster/metadata/authorizer.rs`). The S3 equivalent is `s3/access.rs`.
 
 use std::net::IpAddr;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use atoll_core::model::limits;
 use atoll_core::model::security::access::{AccessKeyId, Grant, Principal, Resource, Role};
 use atoll_core::model::security::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
 use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::wait::ChangeWaiter;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, header};
 use tokio::time::{Instant, timeout_at};
 
@@ -288,15 +288,15 @@ pub(super) async fn wait_for_key<T>(
 ) -> Option<T> {
     let access = &security.access;
     let deadline = Instant::now() + Duration::from_millis(limits::UNKNOWN_KEY_WAIT_MS_MAX);
+    let mut waiter = ChangeWaiter::default();
     // Revocation is permanent, so there is no point in waiting for a revoked key.
     while !access.is_revoked(id) {
-        let mut changed = pin!(access.changed.notified());
-        // Register before the lookup so that no later change is missed.
-        changed.as_mut().enable();
         if let Some(found) = lookup() {
             return Some(found);
         }
-        timeout_at(deadline, changed).await.ok()?;
+        timeout_at(deadline, waiter.wait(|| access.changed.subscribe()))
+            .await
+            .ok()?;
     }
     None
 }

@@ -7,13 +7,14 @@ use std::time::Duration;
 use atoll_api::ApiService;
 use atoll_api::problem::Problem;
 use atoll_core::model::limits;
+use atoll_runtime::wait::ChangeNotifier;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse as _, Response};
 use parking_lot::RwLock;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tower::{Service, ServiceExt as _};
 
@@ -28,9 +29,8 @@ pub struct ReloadableServer<I = ApiService> {
     /// The inner service, or `None` during a reload. Each in-flight request holds a clone of the
     /// `Arc`.
     inner: RwLock<Option<Arc<I>>>,
-    /// Wakes queued requests in arrival order. A `watch` channel randomizes the order, which would
-    /// make simulations nondeterministic.
-    opened: Notify,
+    /// Wakes queued requests in arrival order.
+    opened: ChangeNotifier,
     /// Limits the number of requests queued during a reload. The limit equals the admission control
     /// limit on in-flight requests.
     queue_permits: Semaphore,
@@ -48,7 +48,7 @@ where
     pub fn new(inner: I) -> Arc<Self> {
         Arc::new(Self {
             inner: RwLock::new(Some(Arc::new(inner))),
-            opened: Notify::new(),
+            opened: ChangeNotifier::default(),
             queue_permits: Semaphore::new(limits::ADMITTED_REQUESTS_MAX),
         })
     }
@@ -68,18 +68,11 @@ where
     /// Resumes forwarding with a new inner service, starting with the queued requests.
     pub fn open(&self, inner: I) {
         *self.inner.write() = Some(Arc::new(inner));
-        self.opened.notify_waiters();
+        self.opened.notify();
     }
 
     async fn wait_until_open(&self) -> Arc<I> {
-        loop {
-            // Register before checking, so that no wakeup is missed.
-            let opened = self.opened.notified();
-            if let Some(inner) = self.inner.read().clone() {
-                return inner;
-            }
-            opened.await;
-        }
+        self.opened.wait_for(|| self.inner.read().clone()).await
     }
 
     /// Returns a router for in-process callers. Requests from sockets bypass the router.

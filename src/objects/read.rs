@@ -13,11 +13,12 @@ use atoll_core::model::objects::object::{ChunkRef, ManifestRef, ObjectBytes, Obj
 use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::{Permit, Queue};
 use atoll_runtime::env::chunks::{ChunkPin, ChunkStore};
+use atoll_runtime::wait::RetryPolicy;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::frames::Opener;
 use crate::prefetch::{Piece, Prefetch, Prefetcher};
@@ -27,8 +28,11 @@ use crate::replicas::ChunkReplicas;
 /// after a minute.
 const FIRST_CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Pauses before the further attempts to fetch a chunk after the response has started.
-const REFETCH_DELAYS_MS: [u64; 3] = [100, 400, 1500];
+/// Spreads the attempts to fetch a chunk again over about two seconds.
+const REFETCH_RETRY: RetryPolicy =
+    RetryPolicy::exponential(Duration::from_millis(135), Duration::from_secs(2));
+const REFETCH_ATTEMPTS_MAX: u32 = 4;
+
 /// Time after which no further attempt starts. S3 clients time out after a minute.
 const REFETCH_TIME_MAX: Duration = Duration::from_secs(30);
 
@@ -256,11 +260,12 @@ async fn refetch<F: Future<Output = Result<Bytes, RequestError>>>(
     fetch: impl Fn() -> F,
 ) -> Result<Bytes, RequestError> {
     let deadline = Instant::now() + REFETCH_TIME_MAX;
-    for delay_ms in REFETCH_DELAYS_MS {
+    let mut retrier = REFETCH_RETRY.start();
+    for _ in 0..REFETCH_ATTEMPTS_MAX {
         if Instant::now() >= deadline {
             break;
         }
-        sleep(Duration::from_millis(delay_ms)).await;
+        retrier.pause().await;
         match fetch().await {
             Ok(bytes) => return Ok(bytes),
             Err(latest) => error = latest,

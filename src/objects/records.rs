@@ -21,17 +21,18 @@ use atoll_core::model::request::{Action, Operation, Request};
 use atoll_core::model::results::QueryResult;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::env::link::Connection;
+use atoll_runtime::wait::RetryPolicy;
 use futures_util::StreamExt as _;
 use futures_util::future::{OptionFuture, try_join_all};
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
 use crate::replicas::ChunkReplicas;
 
 /// Interval between checks for whether another region has received an object's chunks.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const PROBE_RETRY: RetryPolicy = RetryPolicy::every(Duration::from_millis(50));
 /// Number of pages of chunk IDs that are checked concurrently in one region. They take 2 MiB and
 /// cover 32 GiB of object data.
 const PAGES_IN_FLIGHT: usize = 32;
@@ -189,6 +190,7 @@ impl RecordExecutor {
     }
 
     async fn wait_for_page(&self, peer: &PeerRegion, partition: PartitionId, ids: &[ChunkId]) {
+        let mut retrier = PROBE_RETRY.start();
         loop {
             let mut links = peer.links().iter();
             let leader = links.find(|link| link.leads().contains(partition));
@@ -204,7 +206,7 @@ impl RecordExecutor {
                     break;
                 }
             }
-            sleep(POLL_INTERVAL).await;
+            retrier.pause().await;
         }
     }
 }

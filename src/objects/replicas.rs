@@ -19,12 +19,13 @@ use atoll_core::model::time::tick::Tick;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::wait::{Retrier, RetryPolicy};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::chunks::local::LocalChunks;
 use crate::chunks::reads::ChunkReads;
@@ -41,14 +42,13 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_
 const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for this node to connect to a peer that is already sending rows. Exceeds the dial backoff.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(7);
-/// Interval between searches for a chunk that may become available.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Repeats the search for a chunk while links are incomplete. A row can arrive through a third region
 /// before that region has the row's chunks, or from a peer that this node has not reconnected to.
 struct SearchRetry<'a> {
     peers: &'a PeerRegions,
     first_failure: Option<Instant>,
+    retrier: Retrier,
     /// The limit before the last search, during which a link may have connected.
     previous_limit: Duration,
 }
@@ -58,6 +58,7 @@ impl<'a> SearchRetry<'a> {
         Self {
             peers,
             first_failure: None,
+            retrier: RetryPolicy::ADMIN.start(),
             previous_limit: Self::limit(peers),
         }
     }
@@ -78,7 +79,7 @@ impl<'a> SearchRetry<'a> {
         if elapsed >= self.previous_limit.max(Self::limit(self.peers)) {
             return false;
         }
-        sleep(POLL_INTERVAL).await;
+        self.retrier.pause().await;
         self.previous_limit = Self::limit(self.peers);
         true
     }

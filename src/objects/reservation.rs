@@ -22,15 +22,16 @@ use atoll_core::model::objects::object::null_version;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
 use atoll_runtime::admission::Admission;
+use atoll_runtime::wait::{ChangeNotifier, RetryPolicy};
 use atoll_storage::NodeChunks;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// Maximum time that an upload waits for space under its quota. Space can become available when
 /// other uploads finish or unreferenced chunks are collected.
 const WAIT: Duration = Duration::from_secs(15);
 /// Interval between checks while an upload waits.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY: RetryPolicy = RetryPolicy::every(Duration::from_millis(50));
 
 /// Whether an upload writes a whole object or one part of a multipart upload.
 #[derive(Debug, Clone, Copy)]
@@ -70,6 +71,8 @@ type Table = Mutex<BTreeMap<Namespace, Reserved>>;
 #[derive(Debug)]
 pub(super) struct UploadReservation {
     table: Arc<Table>,
+    /// Notified when an upload with a quota ends.
+    released: ChangeNotifier,
     /// The byte quotas that apply to the upload, each with its namespace or tenant. The last
     /// namespace or tenant in the list owns the upload's chunks.
     quotas: Vec<(Namespace, u64)>,
@@ -87,6 +90,18 @@ impl UploadReservation {
             unwritten,
             ..self.reserved
         });
+    }
+
+    /// Waits until other uploads reserve less of this upload's quotas than they do now.
+    async fn wait_for_release(&self) {
+        let before = self.total_growth();
+        self.released.wait_until(|| self.total_growth() < before).await;
+    }
+
+    fn total_growth(&self) -> u64 {
+        let table = self.table.lock();
+        let totals = self.quotas.iter().filter_map(|(holder, _)| table.get(holder));
+        totals.map(|total| total.growth).sum()
     }
 
     fn set(&mut self, reserved: Reserved) {
@@ -110,6 +125,9 @@ impl UploadReservation {
 impl Drop for UploadReservation {
     fn drop(&mut self) {
         self.set(Reserved::default());
+        if !self.quotas.is_empty() {
+            self.released.notify();
+        }
     }
 }
 
@@ -121,6 +139,8 @@ pub struct Reservations {
     quotas: Arc<Quotas>,
     chunks: Arc<NodeChunks>,
     table: Arc<Table>,
+    /// Notified when an upload with a quota ends.
+    released: ChangeNotifier,
 }
 
 impl Reservations {
@@ -136,6 +156,7 @@ impl Reservations {
             quotas,
             chunks,
             table: Arc::default(),
+            released: ChangeNotifier::default(),
         }
     }
 
@@ -150,6 +171,7 @@ impl Reservations {
     pub(super) fn reservation(&self, bucket: &Namespace) -> UploadReservation {
         UploadReservation {
             table: Arc::clone(&self.table),
+            released: self.released.clone(),
             quotas: self.namespaces.byte_quotas(bucket),
             size: 0,
             reserved: Reserved::default(),
@@ -175,6 +197,7 @@ impl Reservations {
             return Ok(());
         }
         let deadline = Instant::now() + WAIT;
+        let mut retrier = RETRY.start();
         loop {
             let growth = Box::pin(self.growth(to, size, admission)).await;
             // If the current version cannot be read, rely on the quota check when the row is
@@ -194,7 +217,8 @@ impl Reservations {
             if Instant::now() >= deadline {
                 return Err(RequestError::no_room_for_upload());
             }
-            sleep(POLL_INTERVAL).await;
+            // The replaced version and the usage of the region can also change on other nodes.
+            retrier.pause_or(reservation.wait_for_release()).await;
         }
     }
 

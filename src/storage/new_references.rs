@@ -3,6 +3,7 @@
 
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -23,6 +24,7 @@ pub struct ReferenceQueue {
     /// `None` until the consumer first polls.
     pending: Mutex<Option<NewReferences>>,
     changed: Notify,
+    added: ChangeNotifier,
 }
 
 impl ReferenceQueue {
@@ -31,6 +33,7 @@ impl ReferenceQueue {
         if chunks.is_empty() {
             return;
         }
+        self.added.notify();
         let mut pending = self.pending.lock();
         let Some(NewReferences::Chunks(queued)) = &mut *pending else {
             return;
@@ -47,11 +50,17 @@ impl ReferenceQueue {
     /// Requests a full scan of the chunk reference index. Call this when rows may have changed
     /// without going through the log.
     pub fn request_rescan(&self) {
+        self.added.notify();
         let mut pending = self.pending.lock();
         if pending.is_some() {
             *pending = Some(NewReferences::Unknown);
             self.changed.notify_one();
         }
+    }
+
+    /// Subscribes to new references without taking them from the queue.
+    pub fn subscribe(&self) -> Subscription {
+        self.added.subscribe()
     }
 
     /// Waits for references added since the previous call.

@@ -11,6 +11,7 @@
 //! has released is also quarantined, because its rows may return (decision 0096).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,7 @@ use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::env::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
 use atoll_runtime::env::clock::Clock;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet, commit};
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::RwLock;
 
@@ -47,6 +49,27 @@ use crate::quarantine::QuarantineStore;
 /// ([`WriteSet::is_trim`]).
 const CHANGES_PER_WRITE: usize = 128;
 
+/// The locked backlog of missing chunks. Mutable access notifies the backlog's subscribers.
+pub struct ChunkBacklogGuard<'a> {
+    backlog: MutexGuard<'a, MissingChunks>,
+    changed: &'a ChangeNotifier,
+}
+
+impl Deref for ChunkBacklogGuard<'_> {
+    type Target = MissingChunks;
+
+    fn deref(&self) -> &MissingChunks {
+        &self.backlog
+    }
+}
+
+impl DerefMut for ChunkBacklogGuard<'_> {
+    fn deref_mut(&mut self) -> &mut MissingChunks {
+        self.changed.notify();
+        &mut self.backlog
+    }
+}
+
 /// A node's chunks and their reference index. All puts and removals must go through this type.
 pub struct NodeChunks {
     chunks: Arc<dyn ChunkStore>,
@@ -61,6 +84,7 @@ pub struct NodeChunks {
     pub quarantine: QuarantineStore,
     manifest_ages: Mutex<ManifestAges>,
     backlog: Mutex<MissingChunks>,
+    backlog_changed: ChangeNotifier,
     exposure: Mutex<ExposureState>,
 }
 
@@ -84,13 +108,22 @@ impl NodeChunks {
             sweeps: ChunkSweeps::default(),
             manifest_ages: Mutex::default(),
             backlog: Mutex::default(),
+            backlog_changed: ChangeNotifier::default(),
             exposure: Mutex::default(),
         }
     }
 
     /// Locks the missing chunks that this node has yet to fetch. Hold the guard only briefly.
-    pub fn backlog(&self) -> MutexGuard<'_, MissingChunks> {
-        self.backlog.lock()
+    pub fn backlog(&self) -> ChunkBacklogGuard<'_> {
+        ChunkBacklogGuard {
+            backlog: self.backlog.lock(),
+            changed: &self.backlog_changed,
+        }
+    }
+
+    /// Subscribes to changes of [`Self::backlog`].
+    pub fn subscribe_to_backlog(&self) -> Subscription {
+        self.backlog_changed.subscribe()
     }
 
     /// Locks the measurement of the data that exists in only one region. Hold the guard only briefly.

@@ -24,6 +24,7 @@ use atoll_core::model::trace::TraceContext;
 use atoll_objects::{UploadDestination, UploadKind};
 use atoll_runtime::admission::Admission;
 use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::wait::{RetryPolicy, wait_until};
 use axum::extract::Request as HttpRequest;
 use axum::http::HeaderValue;
 use axum::http::request::Parts;
@@ -33,7 +34,7 @@ use percent_encoding::percent_decode_str;
 use s3s::S3ErrorCode;
 use s3s::dto::Timestamp;
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::access::Caller;
 use crate::body::RequestBody;
@@ -49,10 +50,6 @@ use crate::s3::retries::Invocation;
 use crate::s3::state::S3Api;
 use crate::s3::{bucket_in_host, guard};
 use crate::server::Encrypted;
-
-/// Delay before retrying a write that used outdated bucket settings. Gives the new settings time to
-/// reach this node.
-const SETTINGS_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// State of a request that has passed the access check.
 #[derive(Clone)]
@@ -502,6 +499,7 @@ impl Call {
         }
         let deadline = Instant::now() + self.step_timeout();
         let namespaces = &self.api.namespaces;
+        let mut retrier = RetryPolicy::REQUEST.start();
         let (result, versioning) = loop {
             let settings = namespaces.read(&bucket.name, |config| config.bucket.clone());
             let settings = settings
@@ -521,7 +519,13 @@ impl Call {
             }));
             match self.execute(&bucket.context, request).await {
                 Err(RequestError::BucketChanged) if Instant::now() < deadline => {
-                    sleep(SETTINGS_RETRY_DELAY).await;
+                    let has_new_settings = || {
+                        let current = namespaces.read(&bucket.name, |config| config.bucket.clone());
+                        current.is_none_or(|current| !Arc::ptr_eq(&current, &settings))
+                    };
+                    retrier
+                        .pause_or(wait_until(|| namespaces.subscribe(), has_new_settings))
+                        .await;
                 }
                 result => break (result?, settings.versioning),
             }

@@ -14,6 +14,7 @@ use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::store::Committer;
 use atoll_runtime::telemetry::counts::Counter;
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::Mutex;
 
 /// A gap between health checks longer than this means that the process or machine was paused.
@@ -41,6 +42,7 @@ pub struct HealthMonitor {
     /// Lock-free copy of [`HealthMachine::serving_state`], as an index into [`RegionState::ALL`].
     /// Admission control reads it for every request.
     serving_state: AtomicU8,
+    serving_state_changed: ChangeNotifier,
     retry_after_seconds: u64,
     staleness_percent: u64,
     shed: Counter,
@@ -90,6 +92,7 @@ impl HealthMonitor {
                 transitions: VecDeque::new(),
             }),
             commits: Mutex::default(),
+            serving_state_changed: ChangeNotifier::default(),
             // The state cannot improve before the stabilization period has passed.
             retry_after_seconds: stabilization_ms.div_ceil(1000),
             staleness_percent,
@@ -180,6 +183,11 @@ impl HealthMonitor {
             RegionState::Degraded => base_ms.saturating_mul(self.staleness_percent) / 100,
             RegionState::Healthy | RegionState::Unhealthy | RegionState::Recovering => base_ms,
         }
+    }
+
+    /// Subscribes to changes of [`Self::staleness_allowance_ms`].
+    pub fn subscribe(&self) -> Subscription {
+        self.serving_state_changed.subscribe()
     }
 
     /// Returns whether the peer region at `index` was unresponsive at the last health check. A peer
@@ -290,8 +298,10 @@ impl HealthMonitor {
         let (inputs, clock_error_ms) = sample(was_paused.then_some(pause_ms));
         let transition = inner.machine.observe(now, &inputs);
         let state = inner.machine.state();
-        self.serving_state
-            .store(state_index(inner.machine.serving_state()), Ordering::Release);
+        let serving_state = state_index(inner.machine.serving_state());
+        if self.serving_state.swap(serving_state, Ordering::AcqRel) != serving_state {
+            self.serving_state_changed.notify();
+        }
         if let Some(transition) = transition {
             log_transition(region, &transition);
             if inner.transitions.len() == TRANSITION_HISTORY_MAX {

@@ -22,9 +22,9 @@ use atoll_core::model::time::hlc::{Hlc, WallTime};
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::store::{Committer, Durability, Family, Store, StoreError, WriteSet};
 use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_runtime::wait::ChangeNotifier;
 use atoll_storage::partition::{ReadError, scan};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Notify;
 
 use crate::metadata::key_usage::{KeyUsage, TenantUsage};
 use crate::metadata::namespaces::NamespaceCatalog;
@@ -141,7 +141,7 @@ pub struct AccessCatalog {
     /// Time at which the catalog was loaded.
     pub(super) started_at: Tick,
     /// Notified when a key is created or changed.
-    pub changed: Notify,
+    pub changed: ChangeNotifier,
     /// Combined resource accounting for all anonymous clients.
     pub anonymous_usage: Arc<KeyUsage>,
     pub revocations: RevocationCatalog,
@@ -171,7 +171,7 @@ impl AccessCatalog {
             anonymous_usage: Arc::new(KeyUsage::for_anonymous(rules.auth_key.is_some())),
             rules,
             started_at,
-            changed: Notify::new(),
+            changed: ChangeNotifier::default(),
             violations,
             namespaces: Arc::default(),
             revocations: RevocationCatalog::default(),
@@ -530,7 +530,7 @@ impl Catalog for AccessCatalog {
         };
         keys.insert(id, known);
         drop(keys);
-        self.changed.notify_waiters();
+        self.changed.notify();
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use atoll_core::format::namespace::{Setting, record_of};
@@ -11,7 +12,9 @@ use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
 use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::{SYSTEM_PARTITION, partition_of};
+use atoll_runtime::wait::{ChangeNotifier, Subscription, wait_until_before};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::metadata::namespaces::NamespaceCatalog;
 use crate::state::group_table::GroupTable;
@@ -60,10 +63,11 @@ pub struct Homes {
     local_replica: Arc<LocalReplica>,
     groups: Arc<GroupTable>,
     partitions: Arc<PartitionTable>,
-    /// In-flight requests per namespace, in a single-node region.
-    requests: Mutex<BTreeMap<Namespace, Arc<()>>>,
+    /// The requests that depend on this region being the home, in a single-node region.
+    requests: Mutex<BTreeMap<Namespace, Arc<HomeRequests>>>,
     /// In-flight writes to the partitions that this node leads, in a multi-node region.
     writes: Mutex<HomeWrites>,
+    write_finished: ChangeNotifier,
 }
 
 impl Homes {
@@ -82,6 +86,7 @@ impl Homes {
             partitions,
             requests: Mutex::default(),
             writes: Mutex::default(),
+            write_finished: ChangeNotifier::default(),
         }
     }
 
@@ -148,12 +153,36 @@ impl Homes {
         Ok(())
     }
 
-    /// Repeats [`Self::check_verified`] until it succeeds, for at most `limit`.
-    pub async fn wait_until_verified(&self, scope: PartitionScope, limit: Duration) -> Result<(), NotHome> {
-        let started_at = tokio::time::Instant::now();
-        while self.check_verified(scope).is_err() && started_at.elapsed() < limit {
-            tokio::time::sleep(DRAIN_POLL).await;
+    /// Subscribes to the next change that can let [`Self::check`] and [`Self::check_verified`] succeed.
+    pub fn subscribe(&self, namespace: &Namespace, scope: PartitionScope) -> Subscription {
+        let rare_changes = self
+            .namespaces
+            .subscribe()
+            .or(self.local_replica.subscribe_to_verification());
+        let needs_new_setting = self.namespaces.read(namespace, |config| {
+            let is_draining = config
+                .takeover
+                .as_ref()
+                .is_some_and(|takeover| takeover.needs.is_none());
+            is_draining || config.home_region != Some(self.identity.region)
+        });
+        // These states can last for a whole outage, during which writes must not wake the requests.
+        if needs_new_setting || self.check_verified(scope).is_err() {
+            return rare_changes;
         }
+        let system = PartitionScope::Partition(SYSTEM_PARTITION);
+        rare_changes
+            .or(self.partitions.subscribe_to_views(system))
+            .or(self.local_replica.subscribe_to_recovery(scope))
+    }
+
+    /// Waits until [`Self::check_verified`] succeeds, for at most `limit`.
+    pub async fn wait_until_verified(&self, scope: PartitionScope, limit: Duration) -> Result<(), NotHome> {
+        let changes = || self.local_replica.subscribe_to_verification();
+        wait_until_before(Instant::now() + limit, changes, || {
+            self.check_verified(scope).is_ok()
+        })
+        .await;
         self.check_verified(scope)
     }
 
@@ -161,16 +190,20 @@ impl Homes {
     ///
     /// Call this only for namespaces whose home is this region. Map entries are never removed, so
     /// this restriction limits the map to one entry per configured namespace.
-    pub fn enter(&self, namespace: &Namespace) -> Arc<()> {
-        Arc::clone(self.requests.lock().entry(namespace.clone()).or_default())
+    pub fn enter(&self, namespace: &Namespace) -> HomeRequestGuard {
+        let mut all = self.requests.lock();
+        let requests = all.entry(namespace.clone()).or_default();
+        requests.count.fetch_add(1, Ordering::AcqRel);
+        HomeRequestGuard(Arc::clone(requests))
     }
 
-    pub fn is_idle(&self, namespace: &Namespace) -> bool {
-        // The map itself holds one reference.
-        self.requests
-            .lock()
-            .get(namespace)
-            .is_none_or(|guard| Arc::strong_count(guard) == 1)
+    /// Waits until no request holds a guard from [`Self::enter`] for the namespace.
+    pub async fn wait_until_idle(&self, namespace: &Namespace) {
+        let requests = self.requests.lock().get(namespace).cloned();
+        if let Some(requests) = requests {
+            let is_idle = || requests.count.load(Ordering::Acquire) == 0;
+            requests.idle.wait_until(is_idle).await;
+        }
     }
 
     /// Registers an in-flight write until the returned guard is dropped. See [`HomeWrites::start`].
@@ -182,14 +215,28 @@ impl Homes {
     /// Waits for all writes in the partition and epoch that started before this call.
     pub async fn wait_for_writes(&self, partition: PartitionId, epoch: LeaderEpoch) {
         let mark = self.writes.lock().mark();
-        while self.writes.lock().is_in_flight(partition, epoch, mark) {
-            tokio::time::sleep(DRAIN_POLL).await;
-        }
+        let is_drained = || !self.writes.lock().is_in_flight(partition, epoch, mark);
+        self.write_finished.wait_until(is_drained).await;
     }
 }
 
-/// Interval at which a handover checks whether in-flight work has drained.
-pub const DRAIN_POLL: Duration = Duration::from_millis(5);
+#[derive(Debug, Default)]
+struct HomeRequests {
+    count: AtomicUsize,
+    idle: ChangeNotifier,
+}
+
+/// Delays the handover of a namespace until dropped.
+#[derive(Debug)]
+pub struct HomeRequestGuard(Arc<HomeRequests>);
+
+impl Drop for HomeRequestGuard {
+    fn drop(&mut self) {
+        if self.0.count.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.0.idle.notify();
+        }
+    }
+}
 
 /// Guard that marks a write as in flight.
 pub struct HomeWriteGuard<'a> {
@@ -200,5 +247,6 @@ pub struct HomeWriteGuard<'a> {
 impl Drop for HomeWriteGuard<'_> {
     fn drop(&mut self) {
         self.homes.writes.lock().finish(&self.write);
+        self.homes.write_finished.notify();
     }
 }

@@ -9,6 +9,7 @@ use atoll_core::model::ids::{Namespace, PartitionCount, PartitionId};
 use atoll_core::model::limits;
 use atoll_core::model::namespaces::usage::{NamespaceUsage, Usage};
 use atoll_core::model::time::hlc::Hlc;
+use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 /// Number of namespaces of one tenant.
@@ -104,6 +105,8 @@ pub struct UsageTable {
     region: RwLock<RegionUsage>,
     /// Mean size of an object's search index entries, by stored bucket name. Locked last.
     index_rates: RwLock<BTreeMap<Namespace, u64>>,
+    /// Notified when a partition no longer has data of a namespace.
+    pub(super) emptied: ChangeNotifier,
 }
 
 impl UsageTable {
@@ -112,6 +115,7 @@ impl UsageTable {
             partitions: count.ids().map(|_| Mutex::default()).collect(),
             region: RwLock::default(),
             index_rates: RwLock::default(),
+            emptied: ChangeNotifier::default(),
         }
     }
 
@@ -142,6 +146,9 @@ impl UsageTable {
             let sum = sum.after(after.growth_since(before));
             region.local.set(namespace.clone(), sum);
             put(&mut by_namespace, namespace, after);
+            if !after.has_data() {
+                self.emptied.notify();
+            }
         }
     }
 

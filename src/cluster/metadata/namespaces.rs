@@ -30,6 +30,7 @@ use atoll_core::model::results::{BucketSummary, NamespaceSummary};
 use atoll_core::model::security::policy::Policy;
 use atoll_core::model::time::hlc::{Hlc, WallTime};
 use atoll_runtime::env::store::Store;
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use atoll_storage::partition::ReadError;
 use parking_lot::RwLock;
 
@@ -65,6 +66,7 @@ pub struct NamespaceCatalog {
     pub has_dropped_rows: AtomicBool,
     /// Stored names of the generations that only this node's rows prove, and no system record.
     inferred: RwLock<BTreeSet<Namespace>>,
+    changed: ChangeNotifier,
     pub bindings: BindingCatalog,
     /// Set in a placement's engine to the global catalog, which has the settings of tenants.
     global: Option<Arc<Self>>,
@@ -135,6 +137,11 @@ impl NamespaceCatalog {
         read(entry.map_or(&self.defaults, |entry| &entry.configuration))
     }
 
+    /// Subscribes to changes of this engine's namespace settings, bindings and generations.
+    pub fn subscribe(&self) -> Subscription {
+        self.changed.subscribe()
+    }
+
     /// Returns the smallest byte quota of any tenant.
     pub fn tenant_quota_bytes_min(&self) -> Option<u64> {
         let configured = self.global.as_deref().unwrap_or(self).configured.read();
@@ -176,7 +183,8 @@ impl NamespaceCatalog {
             self.has_dropped_settings.store(true, Ordering::Release)
         } else {
             self.bindings
-                .insert(namespace, binding::decode(&content.payload)?)
+                .insert(namespace, binding::decode(&content.payload)?);
+            self.changed.notify();
         }
         Ok(())
     }
@@ -327,6 +335,7 @@ impl NamespaceCatalog {
             self.bindings.remove_tenant(tenant);
         }
         generations.advance(&namespace, generation);
+        self.changed.notify();
         self.has_dropped_settings.store(true, Ordering::Release);
         self.has_dropped_rows.store(true, Ordering::Release);
     }
@@ -631,6 +640,7 @@ impl Catalog for NamespaceCatalog {
             return Ok(());
         }
         self.index_setting(&namespace, &stored);
+        self.changed.notify();
         let entry = configured.entry(namespace).or_default();
         match stored {
             StoredSetting::ConflictPolicy { conflict_policy } => {

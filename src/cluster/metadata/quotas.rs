@@ -12,6 +12,7 @@ use atoll_core::model::namespaces::usage::{
 };
 use atoll_core::model::objects::chunk::ChunkOwner;
 use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_runtime::wait::Subscription;
 use parking_lot::RwLock;
 
 use crate::metadata::namespace_usage::UsageTable;
@@ -134,6 +135,13 @@ impl Quotas {
                     && namespaces.is_dropped(stored)
             })
         })
+    }
+
+    /// Subscribes to the removal of the data that [`Self::has_dropped_data`] reports.
+    pub fn subscribe_to_reclamation(&self) -> Subscription {
+        let engines = self.engines.read();
+        let tables = engines.values().filter_map(|engine| engine.usage.upgrade());
+        tables.map(|table| table.emptied.subscribe()).collect()
     }
 
     /// Returns the exhausted quotas that keep a namespace from growing in this region.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 
 /// The boot ID from each peer's last accepted connection.
 #[derive(Default)]
@@ -12,7 +12,7 @@ pub(super) struct BootIds {
     ids: Mutex<BTreeMap<PeerNode, u64>>,
     /// Notified when a boot ID changes. A `watch` channel would wake tasks in random order and make
     /// simulations nondeterministic.
-    changed: Notify,
+    changed: ChangeNotifier,
 }
 
 impl BootIds {
@@ -22,20 +22,16 @@ impl BootIds {
 
     pub(super) fn record(&self, node: PeerNode, boot_id: u64) {
         if self.ids.lock().insert(node, boot_id) != Some(boot_id) {
-            self.changed.notify_waiters();
+            self.changed.notify();
         }
     }
 
     /// Waits until `node` connects with a boot ID other than `known`, and returns the new ID.
     pub(super) async fn wait_for_restart(&self, node: PeerNode, known: Option<u64>) -> Option<u64> {
-        loop {
-            // Register before checking, so that no change is missed.
-            let changed = self.changed.notified();
+        let new_boot = || {
             let boot = self.get(node);
-            if boot != known {
-                return boot;
-            }
-            changed.await;
-        }
+            (boot != known).then_some(boot)
+        };
+        self.changed.wait_for(new_boot).await
     }
 }

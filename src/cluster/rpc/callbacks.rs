@@ -13,10 +13,11 @@ use atoll_core::format::messages::{Introduction, Message};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_runtime::env::link::{CloseCode, Connection, DialTarget, LinkError, Network, Stream};
+use atoll_runtime::wait::RetryPolicy;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::rpc::error::{ConnectionError, HANDSHAKE_TIMEOUT};
 use crate::rpc::serve::Listener;
@@ -69,8 +70,9 @@ impl Callbacks {
     /// Returns the error of the direct dial if no callback arrives.
     pub(super) async fn dial(&self, target: &DialTarget) -> Result<Arc<dyn Connection>, LinkError> {
         let called_back = async {
+            let mut retrier = RetryPolicy::every(CALLBACK_DELAY).start();
             loop {
-                sleep(CALLBACK_DELAY).await;
+                retrier.pause().await;
                 if let Some(connection) = self.request(target).await {
                     break connection;
                 }
@@ -112,6 +114,7 @@ impl Callbacks {
         if !self.callers.lock().contains(&link.peer()) {
             return;
         }
+        let mut retrier = RetryPolicy::every(PROBE_INTERVAL).start();
         loop {
             match self.network.dial(link.target()).await {
                 Ok(connection) => {
@@ -125,7 +128,7 @@ impl Callbacks {
                 }
                 Err(error) => link.set_dial_error(Some(format!("connected by callback: {error}"))),
             }
-            sleep(PROBE_INTERVAL).await;
+            retrier.pause().await;
         }
     }
 

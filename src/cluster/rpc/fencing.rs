@@ -16,8 +16,9 @@ use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::link::{CloseCode, Connection, LinkError, Stream};
+use atoll_runtime::wait::RetryPolicy;
 use bytes::Bytes;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::rpc::error::{ConnectionError, HANDSHAKE_TIMEOUT, HandlerError};
 use crate::rpc::service::PeerService;
@@ -25,7 +26,7 @@ use crate::rpc::streams::{next, open};
 use crate::state::fenced_nodes::FencedNodes;
 
 /// Delay before repeating an announcement that the peer has not confirmed.
-const ANNOUNCE_RETRY_DELAY: Duration = Duration::from_secs(1);
+const ANNOUNCE_RETRY: RetryPolicy = RetryPolicy::every(Duration::from_secs(1));
 
 /// Wraps a peer service so that it never serves a fenced node.
 pub struct Fencing {
@@ -59,6 +60,7 @@ impl Fencing {
     async fn announce(&self, connection: &dyn Connection) -> Infallible {
         let mut changes = self.fenced.subscribe();
         let mut confirmed = BTreeSet::new();
+        let mut retrier = ANNOUNCE_RETRY.start();
         loop {
             let members = self.fenced.in_local_region();
             if members == confirmed {
@@ -71,7 +73,7 @@ impl Fencing {
             };
             match timeout(HANDSHAKE_TIMEOUT, exchange).await {
                 Ok(Ok(Message::ResponseEnd(Ok(())))) => confirmed = members,
-                _ => sleep(ANNOUNCE_RETRY_DELAY).await,
+                _ => retrier.pause().await,
             }
         }
     }

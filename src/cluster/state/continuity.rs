@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use atoll_core::model::ids::{Incarnation, PartitionId};
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::RwLock;
 
 /// Tracks whether a rollback of one engine's store has been ruled out. Lives as long as the store
@@ -18,6 +19,7 @@ pub struct Continuity {
     verified: RwLock<BTreeMap<PartitionId, Incarnation>>,
     /// The incarnation in which this node last fetched the votes of other regions.
     votes_recovered_in: RwLock<Option<Incarnation>>,
+    changed: ChangeNotifier,
 }
 
 impl Continuity {
@@ -38,6 +40,11 @@ impl Continuity {
         }
     }
 
+    /// Subscribes to changes of [`Self::is_intact`] and [`Self::is_verified`].
+    pub fn subscribe(&self) -> Subscription {
+        self.changed.subscribe()
+    }
+
     /// Returns whether this process created the store, which rules out a restore.
     pub fn is_new(&self) -> bool {
         self.is_new
@@ -50,6 +57,7 @@ impl Continuity {
 
     pub fn mark_intact(&self) {
         self.is_intact.store(true, Ordering::Release);
+        self.changed.notify();
     }
 
     /// Returns whether the store lost the end of its log and has not been found intact since.
@@ -63,6 +71,7 @@ impl Continuity {
 
     pub fn mark_verified(&self, partition: PartitionId, incarnation: Incarnation) {
         self.verified.write().insert(partition, incarnation);
+        self.changed.notify();
     }
 
     pub fn has_recovered_votes(&self, incarnation: Incarnation) -> bool {

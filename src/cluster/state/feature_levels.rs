@@ -146,7 +146,10 @@ impl FeatureLevels {
     }
 
     pub fn set_expects_activation(&self, is_expected: bool) {
-        self.expects_activation.store(is_expected, Ordering::Release);
+        let was_expected = self.expects_activation.swap(is_expected, Ordering::AcqRel);
+        if was_expected != is_expected {
+            self.changed.notify();
+        }
     }
 
     /// Returns whether any peer has announced a lower supported level than this node's.

@@ -13,8 +13,8 @@ use atoll_core::model::ids::{NodeId, PartitionCount, PartitionId};
 use atoll_core::model::partitions::partition_set::PartitionSet;
 use atoll_core::model::time::hlc::Hlc;
 use atoll_runtime::telemetry::counts::GroupCounts;
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
 
 /// Exposes lease and failure detector state from the component that runs the Raft groups.
 pub trait GroupLiveness: Send + Sync {
@@ -65,7 +65,7 @@ pub struct ClosedTimestampScope {
 
 /// State of a local replica. The replica counts as "held", and can serve reads, if it is complete,
 /// resynced, assigned to this node and not being dropped.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ReplicaStatus {
     is_present: bool,
     /// Whether this region has received the data that already existed in other regions when this
@@ -85,7 +85,7 @@ pub struct GroupTable {
     replica_generations: Vec<AtomicU64>,
     /// Per-partition replica state. The lock also serializes updates to `replica_generations`.
     replicas: Mutex<Vec<ReplicaStatus>>,
-    changed: Notify,
+    changed: ChangeNotifier,
     count: PartitionCount,
     split_level: AtomicU8,
     /// Whether this node has been removed from its region.
@@ -125,7 +125,7 @@ impl GroupTable {
             groups: Some(Mutex::new(groups)),
             replica_generations: count.ids().map(|_| AtomicU64::new(0)).collect(),
             replicas: Mutex::new(count.ids().map(|_| present).collect()),
-            changed: Notify::new(),
+            changed: ChangeNotifier::default(),
             count,
             split_level: AtomicU8::new(0),
             is_expelled: AtomicBool::new(false),
@@ -228,11 +228,15 @@ impl GroupTable {
         else {
             return;
         };
+        let before = *replica;
         change(replica);
         let is_held =
             replica.is_present && replica.is_resynced && !replica.is_dropping && !replica.is_unassigned;
         if generation.load(Ordering::Acquire).is_multiple_of(2) != is_held {
             generation.fetch_add(1, Ordering::AcqRel);
+        }
+        if *replica != before {
+            self.changed.notify();
         }
     }
 
@@ -433,21 +437,24 @@ impl GroupTable {
         }
         drop(groups);
         if is_changed {
-            self.changed.notify_waiters();
+            self.changed.notify();
         }
+    }
+
+    /// Subscribes to changes of the leaders, of the status of the local replicas, and of the region
+    /// from which they resync.
+    pub fn subscribe(&self) -> Subscription {
+        self.changed.subscribe()
+    }
+
+    /// Wakes the requests that wait for a resync, which may now be able to use its source region.
+    pub fn on_resync_planned(&self) {
+        self.changed.notify();
     }
 
     /// Waits until `found` returns `Some` for the partition's group. The caller sets the timeout.
     pub async fn wait_until<T>(&self, partition: PartitionId, found: impl Fn(&GroupView) -> Option<T>) -> T {
-        loop {
-            let mut changed = std::pin::pin!(self.changed.notified());
-            // Register before checking, so that a concurrent change is not missed.
-            changed.as_mut().enable();
-            if let Some(found) = found(&self.view(partition)) {
-                return found;
-            }
-            changed.await;
-        }
+        self.changed.wait_for(move || found(&self.view(partition))).await
     }
 }
 

@@ -18,6 +18,7 @@ use atoll_core::model::time::hlc::WallTime;
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::link::{CloseCode, Connection, DialTarget, Traffic};
 use atoll_runtime::telemetry::counts::{Counter, Histogram, exponential_bounds};
+use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::Mutex;
 
 use crate::state::routing::NeighborState;
@@ -49,6 +50,9 @@ pub struct RegionLink {
     /// Whether an operator has paused the links from the local side.
     pub(super) is_paused: AtomicBool,
     pub(super) shipped: ShippingStats,
+    /// Notified on each heartbeat, and when a connection, pause, quarantine or leader changes.
+    pub(super) liveness_changed: ChangeNotifier,
+    pub(super) watermark_changed: ChangeNotifier,
 }
 
 /// Statistics on the batches shipped to a region.
@@ -234,6 +238,7 @@ impl Link {
     pub(super) fn close(&self, code: CloseCode, reason: &str) {
         let mut inner = self.inner.lock();
         let inbound = std::mem::take(&mut inner.inbound);
+        self.notify_liveness();
         for (_, connection) in &inbound {
             inner.past_traffic += connection.traffic();
         }
@@ -250,6 +255,7 @@ impl Link {
         let mut inner = self.inner.lock();
         inner.last_error = Some(error);
         inner.is_paused_by_peer = is_paused_by_peer;
+        self.notify_liveness();
     }
 
     /// Sets or clears the reason that the outbound connection needed a callback.
@@ -270,6 +276,7 @@ impl Link {
             inner.stable_since = None;
             inner.dial_error = None;
         }
+        self.notify_liveness();
     }
 
     /// Returns the outbound connection, which is used to send requests.
@@ -289,6 +296,7 @@ impl Link {
         inner.next_inbound_id += 1;
         inner.inbound.push((id, connection));
         inner.stable_since = None;
+        self.notify_liveness();
         Some(id)
     }
 
@@ -302,24 +310,31 @@ impl Link {
         let mut inner = self.inner.lock();
         if let Some(index) = inner.inbound.iter().position(|(other, _)| *other == id) {
             let (_, closed) = inner.inbound.remove(index);
+            self.notify_liveness();
             inner.past_traffic += closed.traffic();
         }
         if !inner.inbound.is_empty() {
             return false;
         }
         inner.incarnation = None;
+        self.notify_liveness();
         inner.set_leads(Arc::clone(&self.default_leads))
     }
 
     /// Records the partitions that the peer leads. Returns whether they changed.
     pub fn set_leads(&self, leads: Arc<LeadershipClaim>) -> bool {
-        self.inner.lock().set_leads(leads)
+        let is_new = self.inner.lock().set_leads(leads);
+        if is_new {
+            self.notify_liveness();
+        }
+        is_new
     }
 
     /// Records the incarnation number that the peer's region uses for new writes. `None` means that
     /// the region has not confirmed its incarnation.
     pub fn set_incarnation(&self, incarnation: Option<Incarnation>) {
         self.inner.lock().incarnation = incarnation;
+        self.notify_liveness();
     }
 
     /// Returns the incarnation number that the peer's region uses for new writes, as last reported
@@ -348,6 +363,7 @@ impl Link {
         let mut inner = self.inner.lock();
         inner.last_error = Some(error.clone());
         inner.quarantine = Some(Quarantine { until, reason: error });
+        self.notify_liveness();
     }
 
     pub fn is_quarantined(&self, now: Tick) -> bool {
@@ -367,6 +383,7 @@ impl Link {
     /// Records the version vector that the peer has durably applied for a partition.
     pub fn set_watermark(&self, partition: PartitionId, watermark: &VersionVector) {
         self.inner.lock().watermarks[usize::from(partition.0)].clone_from(watermark);
+        self.region.watermark_changed.notify();
     }
 
     /// Returns the last known version vector that the peer has durably applied for a partition.
@@ -377,6 +394,7 @@ impl Link {
     /// Records the peer's latest ping. Pass `None` when a new connection starts.
     pub fn set_last_ping(&self, ping: Option<Ping>) {
         self.inner.lock().last_ping = ping;
+        self.notify_liveness();
     }
 
     /// Returns the last ping received from the peer.
@@ -391,6 +409,7 @@ impl Link {
         inner.silence_noticed_at = None;
         inner.stable_since.get_or_insert(now);
         inner.suspicion.on_heartbeat(now);
+        self.notify_liveness();
     }
 
     /// Records a clock offset sample from a heartbeat sent at `sent_at` on the peer's clock.
@@ -417,12 +436,17 @@ impl Link {
         inner.suspicion.discount_pause(pause_ms, now);
         if was_alive {
             inner.resumed_at = Some(now);
+            self.notify_liveness();
         }
     }
 
     /// Records that this node is running, so that messages are expected. Later calls have no effect.
     pub fn start_detection(&self, now: Tick) {
-        self.inner.lock().detecting_since.get_or_insert(now);
+        let mut inner = self.inner.lock();
+        if inner.detecting_since.is_none() {
+            inner.detecting_since = Some(now);
+            self.notify_liveness();
+        }
     }
 
     /// Returns whether the start or a pause of this process can explain missing messages.
@@ -464,8 +488,40 @@ impl Link {
     /// Records that the peer's messages are overdue. Returns whether that was first noticed long
     /// enough ago to rule out a pause of this process as the cause.
     pub(super) fn confirm_silence(&self, now: Tick) -> bool {
-        let noticed_at = *self.inner.lock().silence_noticed_at.get_or_insert(now);
+        let mut inner = self.inner.lock();
+        if inner.silence_noticed_at.is_none() {
+            // Subscribers must schedule a wakeup for the confirmation.
+            self.notify_liveness();
+        }
+        let noticed_at = *inner.silence_noticed_at.get_or_insert(now);
         now.millis_since(noticed_at) >= SILENCE_CONFIRMATION_MS
+    }
+
+    fn notify_liveness(&self) {
+        self.region.liveness_changed.notify();
+    }
+
+    /// Returns the next time at which a liveness check changes its result without any event.
+    /// `timeouts_ms` are the timeouts with which [`Self::is_reachable`] is called.
+    pub(super) fn next_liveness_change(&self, now: Tick, timeouts_ms: &[u64]) -> Option<Tick> {
+        let inner = self.inner.lock();
+        // A node is still reachable in the millisecond in which its timeout is reached.
+        let silences = timeouts_ms
+            .iter()
+            .chain(&[RECOVERY_MS])
+            .map(|timeout_ms| (inner.last_seen_at, timeout_ms.saturating_add(1)));
+        let periods = [
+            (inner.silence_noticed_at, SILENCE_CONFIRMATION_MS),
+            (inner.detecting_since, RECOVERY_MS),
+            (inner.resumed_at, RECOVERY_MS),
+            (inner.stable_since, RECOVERY_MS),
+            (inner.stable_since, REDIAL_MS),
+        ];
+        let ends = silences
+            .chain(periods)
+            .filter_map(|(start, length_ms)| Some(start?.plus_millis(length_ms)));
+        let quarantine_end = inner.quarantine(now).map(|quarantine| quarantine.until);
+        ends.chain(quarantine_end).filter(|end| *end > now).min()
     }
 
     /// Returns the time of the last message from the node, if any has arrived since startup.

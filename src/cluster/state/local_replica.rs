@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use atoll_core::format::keys::meta;
 use atoll_core::model::ids::{Incarnation, PartitionId, RegionId, ReplicaId, Seq};
+use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
+use atoll_runtime::wait::{ChangeNotifier, Subscription, wait_until};
 use atoll_storage::partition::{ReadError, read_value};
 
 use crate::state::continuity::Continuity;
@@ -19,6 +21,11 @@ use crate::state::partition_table::PartitionTable;
 use crate::state::peer_region::PeerRegion;
 use crate::state::peer_regions::PeerRegions;
 
+/// Maximum time for which writes wait for lost changes to be recovered, measured from
+/// startup or from the start of the incarnation. Limits the outage if recovery is slow or
+/// the peer that has the changes fails.
+const RECOVERY_WAIT_MAX: Duration = Duration::from_secs(15);
+
 /// This region as the origin of changes. Tracks the region's replica ID and detects local changes
 /// that were lost in a rollback.
 pub struct LocalReplica {
@@ -26,6 +33,7 @@ pub struct LocalReplica {
     region: RegionId,
     incarnation: AtomicU32,
     is_confirmed: AtomicBool,
+    confirmation: ChangeNotifier,
     /// The latest incarnation that an operator has declared to have lost data, or 0.
     declared_loss: AtomicU32,
     started_at: Tick,
@@ -52,6 +60,7 @@ impl LocalReplica {
             region: identity.region,
             incarnation: AtomicU32::new(identity.incarnation.0),
             is_confirmed: AtomicBool::new(is_confirmed),
+            confirmation: ChangeNotifier::default(),
             declared_loss: AtomicU32::new(0),
             started_at,
             clock,
@@ -92,6 +101,7 @@ impl LocalReplica {
     pub fn confirm(&self, incarnation: Incarnation) {
         self.incarnation.store(incarnation.0, Ordering::Release);
         self.is_confirmed.store(true, Ordering::Release);
+        self.confirmation.notify();
     }
 
     /// Durably records that the incarnations before a forced new incarnation may have lost
@@ -170,6 +180,12 @@ impl LocalReplica {
         (*replica == self.replica_for(partition)).then(local_seq)
     }
 
+    /// Subscribes to the inputs of [`Self::origin_seq`].
+    pub fn subscribe_to_origins(&self, partition: PartitionId) -> Subscription {
+        self.subscribe_to_recovery(PartitionScope::Partition(partition))
+            .or(self.peers.subscribe_to_liveness())
+    }
+
     /// Returns whether this node still has to recover changes from a peer because this region lost
     /// them in a rollback. Also returns `true` at startup, until the peers have responded or timed
     /// out.
@@ -199,6 +215,38 @@ impl LocalReplica {
         (!self.continuity.is_verified(partition, incarnation)).then_some(incarnation)
     }
 
+    /// Subscribes to the inputs of [`Self::unverified_incarnation`].
+    pub fn subscribe_to_verification(&self) -> Subscription {
+        self.confirmation
+            .subscribe()
+            .or(self.groups.subscribe())
+            .or(self.continuity.subscribe())
+    }
+
+    /// Subscribes to the inputs of [`Self::is_missing_local_changes`] in `scope`.
+    pub fn subscribe_to_recovery(&self, scope: PartitionScope) -> Subscription {
+        self.confirmation
+            .subscribe()
+            .or(self.groups.subscribe())
+            .or(self.peers.subscribe_to_watermarks())
+            .or(self.partitions.subscribe_to_views(scope))
+    }
+
+    /// Waits until [`Self::delays_writes`] no longer holds.
+    pub async fn wait_until_writable(&self, partition: PartitionId) {
+        let changes = || {
+            let recovery = self.subscribe_to_recovery(PartitionScope::Partition(partition));
+            let uptime = self.clock.tick().duration_since(self.started_at);
+            let incarnation = self.replica_for(partition).incarnation;
+            let new_until_ms = incarnation.started_at().plus(RECOVERY_WAIT_MAX).as_millis();
+            let new_for_ms = new_until_ms.saturating_sub(self.clock.now().as_millis());
+            recovery
+                .or_after(RECOVERY_WAIT_MAX.saturating_sub(uptime))
+                .or_after(Duration::from_millis(new_for_ms))
+        };
+        wait_until(changes, || !self.delays_writes(partition)).await;
+    }
+
     /// Stops waiting for the writes that only unreachable nodes or regions may have. The other nodes
     /// of the region adopt this decision with their next survey.
     pub fn skip_verification(&self) {
@@ -215,10 +263,6 @@ impl LocalReplica {
     /// Returns whether writes to a partition should wait for changes that were lost in a rollback.
     /// A delete or a precondition would otherwise miss data that is about to be recovered.
     pub fn delays_writes(&self, partition: PartitionId) -> bool {
-        /// Maximum time for which writes wait for lost changes to be recovered, measured from
-        /// startup or from the start of the incarnation. Limits the outage if recovery is slow or
-        /// the peer that has the changes fails.
-        const RECOVERY_WAIT_MAX: Duration = Duration::from_secs(15);
         // The recovery from a lost quorum starts an incarnation without a restart.
         let is_new_incarnation = || {
             let started_ms = self.replica_for(partition).incarnation.started_at().as_millis();

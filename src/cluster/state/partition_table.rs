@@ -19,12 +19,13 @@ use atoll_core::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId,
 use atoll_core::model::objects::search::SearchIndexes;
 use atoll_core::model::partitions::digest::DigestSum;
 use atoll_core::model::partitions::partition::PartitionState;
+use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::records::rows::TombstoneTally;
 use atoll_core::model::replication::inbox::MissingRange;
 use atoll_core::model::time::hlc::Hlc;
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
 
 use crate::state::frontier_waiter::FrontierWaiter;
 use crate::state::group_table::GroupTable;
@@ -141,16 +142,50 @@ pub type AppendCallback = Box<dyn Fn(PartitionId) + Send + Sync>;
 /// All entries of a log.
 pub const WHOLE_LOG: Range<LogIndex> = LogIndex(0)..LogIndex(u64::MAX);
 
+/// Notifies the subscribers of one partition, and the subscribers of several partitions.
+struct PartitionNotifier {
+    each: Vec<ChangeNotifier>,
+    any: ChangeNotifier,
+}
+
+impl PartitionNotifier {
+    fn new(count: PartitionCount) -> Self {
+        Self {
+            each: count.ids().map(|_| ChangeNotifier::default()).collect(),
+            any: ChangeNotifier::default(),
+        }
+    }
+
+    fn of(&self, partition: PartitionId) -> &ChangeNotifier {
+        &self.each[usize::from(partition.0)]
+    }
+
+    fn notify(&self, partition: PartitionId) {
+        self.of(partition).notify();
+        self.any.notify();
+    }
+
+    fn subscribe(&self, scope: PartitionScope) -> Subscription {
+        match scope {
+            PartitionScope::Partition(partition) => self.of(partition).subscribe(),
+            PartitionScope::Subset(_) | PartitionScope::All => self.any.subscribe(),
+        }
+    }
+}
+
 pub struct PartitionTable {
     views: Vec<Mutex<PartitionView>>,
-    /// Per-partition notification that the view has changed.
-    changed: Vec<Notify>,
+    changed: PartitionNotifier,
+    /// Separate from `changed`, so that writes do not wake the reads that wait for a staleness bound.
+    coverage_changed: PartitionNotifier,
+    /// Notified when a replica stops.
+    replica_stopped: ChangeNotifier,
     /// Per-partition queue depths.
     queues: Vec<Arc<PartitionQueue>>,
     /// The highest timestamp of any durable local commit.
     max_local_timestamp: AtomicU64,
     /// Notified when `max_local_timestamp` advances.
-    local_timestamp_advanced: Notify,
+    local_timestamp_advanced: ChangeNotifier,
     subscribers: RwLock<Vec<AppendCallback>>,
     /// The entries of each log that may have been redacted since [`Self::take_rewritten`].
     rewritten: Mutex<BTreeMap<PartitionId, Range<LogIndex>>>,
@@ -163,10 +198,12 @@ impl PartitionTable {
     pub fn new(count: PartitionCount) -> Self {
         Self {
             views: count.ids().map(|_| Mutex::default()).collect(),
-            changed: count.ids().map(|_| Notify::new()).collect(),
+            changed: PartitionNotifier::new(count),
+            coverage_changed: PartitionNotifier::new(count),
+            replica_stopped: ChangeNotifier::default(),
             queues: count.ids().map(|_| Arc::default()).collect(),
             max_local_timestamp: AtomicU64::new(0),
-            local_timestamp_advanced: Notify::new(),
+            local_timestamp_advanced: ChangeNotifier::default(),
             subscribers: RwLock::new(Vec::new()),
             rewritten: Mutex::new(count.ids().map(|id| (id, WHOLE_LOG)).collect()),
             watchers: Arc::default(),
@@ -216,8 +253,20 @@ impl PartitionTable {
 
     /// Modifies a partition's view and wakes its waiters.
     pub fn update(&self, partition: PartitionId, change: impl FnOnce(&mut PartitionView)) {
-        change(&mut self.lock(partition));
-        self.changed[usize::from(partition.0)].notify_waiters();
+        let mut view = self.lock(partition);
+        let coverage_revision = view.coverage.revision();
+        let was_running = view.stopped.is_none();
+        change(&mut view);
+        let has_new_coverage = view.coverage.revision() != coverage_revision;
+        let has_stopped = was_running && view.stopped.is_some();
+        drop(view);
+        self.changed.notify(partition);
+        if has_new_coverage {
+            self.coverage_changed.notify(partition);
+        }
+        if has_stopped {
+            self.replica_stopped.notify();
+        }
     }
 
     /// Publishes whether this node holds a partition, and wakes waiters.
@@ -241,15 +290,32 @@ impl PartitionTable {
         partition: PartitionId,
         mut predicate: impl FnMut(&PartitionView) -> bool,
     ) {
-        loop {
-            let mut changed = std::pin::pin!(self.changed[usize::from(partition.0)].notified());
-            // Register before checking, so that no update is missed.
-            changed.as_mut().enable();
-            if self.read(partition, &mut predicate) {
-                return;
-            }
-            changed.await;
+        let changed = self.changed.of(partition);
+        changed.wait_until(|| self.read(partition, &mut predicate)).await;
+    }
+
+    /// Waits until the local replicas have applied `frontier`.
+    pub async fn wait_until_applied(&self, frontier: &Frontier) {
+        let missing: Vec<(PartitionId, Dot)> = self.unapplied(frontier).iter().collect();
+        for (partition, change) in missing {
+            self.wait_until(partition, |view| view.vector.covers(&change))
+                .await;
         }
+    }
+
+    /// Waits until `find` returns a value. Calls it again whenever a replica stops.
+    pub async fn wait_for_stop<T>(&self, find: impl FnMut() -> Option<T>) -> T {
+        self.replica_stopped.wait_for(find).await
+    }
+
+    /// Subscribes to every [`Self::update`] in `scope`.
+    pub fn subscribe_to_views(&self, scope: PartitionScope) -> Subscription {
+        self.changed.subscribe(scope)
+    }
+
+    /// Subscribes to changes of [`Coverage::as_of`] in `scope`.
+    pub fn subscribe_to_coverage(&self, scope: PartitionScope) -> Subscription {
+        self.coverage_changed.subscribe(scope)
     }
 
     /// Marks that a local commit is about to be assigned timestamps. Call this before assigning
@@ -268,22 +334,15 @@ impl PartitionTable {
     pub fn record_local_timestamp(&self, timestamp: Hlc) {
         let before = self.max_local_timestamp.fetch_max(timestamp.0, Ordering::AcqRel);
         if before < timestamp.0 {
-            self.local_timestamp_advanced.notify_waiters();
+            self.local_timestamp_advanced.notify();
         }
     }
 
     /// Waits until a local commit with a timestamp of at least `timestamp` is durable. The caller
     /// must apply a timeout.
     pub async fn wait_for_local_timestamp(&self, timestamp: Hlc) {
-        loop {
-            let mut advanced = std::pin::pin!(self.local_timestamp_advanced.notified());
-            // Register before checking, so that no update is missed.
-            advanced.as_mut().enable();
-            if timestamp <= self.max_local_timestamp() {
-                return;
-            }
-            advanced.await;
-        }
+        let is_reached = || timestamp <= self.max_local_timestamp();
+        self.local_timestamp_advanced.wait_until(is_reached).await;
     }
 
     /// Returns the highest timestamp of any durable local commit.

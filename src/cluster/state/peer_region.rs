@@ -24,6 +24,7 @@ use atoll_core::model::replication::lag::{Lag, LagTracker};
 use atoll_core::model::replication::leadership::{self, LeadershipClaim};
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::link::{CloseCode, Connection, DialTarget, Traffic};
+use atoll_runtime::wait::Subscription;
 use parking_lot::Mutex;
 
 use crate::state::link::{Link, LinkView, RegionLink, ShippingStats};
@@ -158,6 +159,16 @@ impl PeerRegion {
         merged
     }
 
+    /// Subscribes to changes of [`Self::watermark`].
+    pub fn subscribe_to_watermarks(&self) -> Subscription {
+        self.shared.watermark_changed.subscribe()
+    }
+
+    /// Subscribes to the events that affect the liveness of the region's links.
+    pub(super) fn subscribe_to_links(&self) -> Subscription {
+        self.shared.liveness_changed.subscribe()
+    }
+
     /// Like [`Self::watermark`], but considers only reachable nodes and returns `None` if there are
     /// none. The last report of an unreachable node may include changes that a rollback has lost.
     pub fn current_watermark(
@@ -282,6 +293,7 @@ impl PeerRegion {
     /// Pauses or resumes the links to all nodes; pausing closes their connections.
     pub fn set_paused(&self, is_paused: bool, local_region: RegionId) {
         self.shared.is_paused.store(is_paused, Ordering::Release);
+        self.shared.liveness_changed.notify();
         if is_paused {
             let reason = format!("the link is paused by {local_region}");
             for link in &self.links {

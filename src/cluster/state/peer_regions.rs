@@ -13,7 +13,6 @@ use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::link::Connection;
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
-use tokio::sync::Notify;
 
 use crate::state::feature_levels::FeatureLevels;
 use crate::state::link::Link;
@@ -103,7 +102,7 @@ pub struct PeerRegions {
     timeout_ms: u64,
     clock: Arc<ClusterClock>,
     /// Notified when a peer sends an acknowledgment, and when the epoch changes.
-    pub acknowledged: Notify,
+    pub acknowledged: ChangeNotifier,
     pub routing: Routing,
     pub takeover: AutoTakeoverState,
     pub levels: Arc<FeatureLevels>,
@@ -124,7 +123,7 @@ impl PeerRegions {
             first,
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             clock,
-            acknowledged: Notify::new(),
+            acknowledged: ChangeNotifier::default(),
             routing: Routing::default(),
             takeover: AutoTakeoverState::default(),
             levels,
@@ -169,7 +168,7 @@ impl PeerRegions {
         let is_appended = self.current().next.set(Box::new(next)).is_ok();
         assert!(is_appended, "epochs must advance one at a time");
         self.advanced.notify();
-        self.acknowledged.notify_waiters();
+        self.acknowledged.notify();
     }
 
     /// Subscribes to changes of the epoch.
@@ -179,10 +178,7 @@ impl PeerRegions {
 
     /// Waits until this node follows a later list than that of `epoch`.
     pub async fn wait_for_epoch_after(&self, epoch: Epoch) {
-        let mut changes = self.subscribe();
-        while self.list().epoch() <= epoch {
-            changes.changed().await;
-        }
+        self.advanced.wait_until(|| self.list().epoch() > epoch).await;
     }
 
     pub fn list(&self) -> &Arc<RegionList> {
@@ -210,6 +206,56 @@ impl PeerRegions {
         self.timeout_ms
     }
 
+    /// Subscribes to the region list and to every input of the liveness checks for `region`,
+    /// including their timeouts. Valid for one notification, because heartbeats move the timeouts.
+    pub fn subscribe_to_liveness_of(&self, region: RegionId) -> Subscription {
+        let epochs = self.subscribe();
+        match self.region(&region) {
+            Some(peer) => epochs.or(self.subscribe_to_peer(peer)),
+            None => epochs,
+        }
+    }
+
+    /// Like [`Self::subscribe_to_liveness_of`], for a caller that keeps `peer` across epochs.
+    pub fn subscribe_to_peer(&self, peer: &PeerRegion) -> Subscription {
+        let mut changes = peer.subscribe_to_links();
+        let now = self.clock.tick();
+        let unresponsive_ms = self.timeout_ms.max(UNRESPONSIVE_MS_MIN);
+        for link in peer.links() {
+            let response_ms = link.outbound().map_or(unresponsive_ms, |connection| {
+                self.response_timeout_ms(connection.as_ref())
+            });
+            if let Some(time) =
+                link.next_liveness_change(now, &[self.timeout_ms, unresponsive_ms, response_ms])
+            {
+                changes = changes.or_after(time.duration_since(now));
+            }
+        }
+        changes
+    }
+
+    /// Like [`Self::subscribe_to_liveness_of`], for all regions.
+    pub fn subscribe_to_liveness(&self) -> Subscription {
+        let epochs = self.subscribe();
+        let links = self.iter().map(|peer| self.subscribe_to_peer(peer));
+        epochs.or(links.collect())
+    }
+
+    /// Subscribes to the region list and to the watermarks of its regions.
+    pub fn subscribe_to_watermarks(&self) -> Subscription {
+        let epochs = self.subscribe();
+        let watermarks = self.iter().map(|peer| peer.subscribe_to_watermarks());
+        epochs.or(watermarks.collect())
+    }
+
+    /// Subscribes to the changes after which a secondary has a primary, or no longer needs a primary.
+    pub fn subscribe_to_primaries(&self) -> Subscription {
+        let roles = self.global.get().map(|global| global.subscribe());
+        self.subscribe_to_liveness()
+            .or(self.takeover.subscribe())
+            .or(roles.unwrap_or_default())
+    }
+
     /// Returns whether a node is connected and has sent a message recently. A connection stays open
     /// for a while after its peer has failed.
     pub fn is_responsive(&self, link: &Link) -> bool {
@@ -224,10 +270,15 @@ impl PeerRegions {
             return false;
         };
         let now = self.clock.tick();
+        let timeout_ms = self.response_timeout_ms(connection.as_ref());
+        link.is_reachable(now, timeout_ms) || !link.confirm_silence(now)
+    }
+
+    /// Returns the silence after which a response on `connection` is no longer expected.
+    fn response_timeout_ms(&self, connection: &dyn Connection) -> u64 {
         let retransmissions = connection.round_trip() * RETRANSMISSION_ROUND_TRIPS;
         let delay_ms = u64::try_from(retransmissions.as_millis()).unwrap_or(u64::MAX);
-        let timeout_ms = self.timeout_ms.max(UNRESPONSIVE_MS_MIN) + delay_ms.min(UNRESPONSIVE_MS_MIN);
-        link.is_reachable(now, timeout_ms) || !link.confirm_silence(now)
+        self.timeout_ms.max(UNRESPONSIVE_MS_MIN) + delay_ms.min(UNRESPONSIVE_MS_MIN)
     }
 
     /// Returns `false` if a region is known to be unable to serve `partition`: its links are paused,

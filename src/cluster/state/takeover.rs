@@ -6,6 +6,7 @@
 use atoll_core::model::causality::vector::VersionVector;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::time::tick::Tick;
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::Mutex;
 
 use crate::state::partition_table::PartitionTable;
@@ -28,17 +29,25 @@ enum State {
 
 /// The state of this node's automatic takeover.
 #[derive(Default)]
-pub struct AutoTakeoverState(Mutex<State>);
+pub struct AutoTakeoverState {
+    state: Mutex<State>,
+    changed: ChangeNotifier,
+}
 
 impl AutoTakeoverState {
     /// Returns whether this node executes writes although its region is a secondary.
     pub fn is_active(&self) -> bool {
-        matches!(*self.0.lock(), State::TakenOver | State::HandingBack(_))
+        matches!(*self.state.lock(), State::TakenOver | State::HandingBack(_))
+    }
+
+    /// Subscribes to the start of a takeover.
+    pub(super) fn subscribe(&self) -> Subscription {
+        self.changed.subscribe()
     }
 
     /// Returns whether this secondary has had no primary for longer than an election takes.
     pub fn rejects_writes(&self, peers: &PeerRegions, now: Tick) -> bool {
-        matches!(*self.0.lock(), State::Waiting(since) if now.millis_since(since) > peers.timeout_ms())
+        matches!(*self.state.lock(), State::Waiting(since) if now.millis_since(since) > peers.timeout_ms())
     }
 
     /// Advances the state during a health check, and returns the warning to report.
@@ -49,8 +58,9 @@ impl AutoTakeoverState {
         partitions: &PartitionTable,
         now: Tick,
     ) -> Option<&'static str> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let previous = std::mem::take(&mut *state);
+        let was_taken_over = matches!(previous, State::TakenOver);
         let delay_ms = peers.secondary()?.takeover_after_ms;
         let primary = |id| peers.available_primary(local, id);
         let is_available = partitions.ids().all(|id| primary(id).is_some());
@@ -89,6 +99,9 @@ impl AutoTakeoverState {
                 }
             }
         };
+        if !was_taken_over && matches!(*state, State::TakenOver) {
+            self.changed.notify();
+        }
         match *state {
             State::Waiting(since) if now.millis_since(since) > peers.timeout_ms() => {
                 Some("no primary is available, so this secondary rejects writes; reads continue")

@@ -17,6 +17,7 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::wait::RetryPolicy;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -26,13 +27,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::consistency::global_quorum::GlobalQuorum;
 use crate::namespaces::settings_store::{SettingsStore, StoredRecord, binary_write, store_settings};
 use crate::request::admitter::Admitter;
-use crate::request::execution::{Execute, POLL_INTERVAL, Subrequests};
+use crate::request::execution::{Execute, Subrequests};
 
 /// Maximum wait for a node's vote before the next node of its region is tried. Allows for an
 /// intercontinental round trip and a leader election.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay before a region that could not vote receives the proposal again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Time that a competing proposer is given in addition to its round trips.
+const CONTENTION_MARGIN: Duration = Duration::from_millis(20);
+
 /// Maximum wait for the votes of other regions after a restart. Below [`NODE_TIMEOUT`], so that a
 /// region that has just failed does not prevent the vote.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -119,7 +121,7 @@ impl Agreement {
             }
             // Give a competing proposer time to finish both phases.
             let factor = 1 + u32::try_from(self.entropy.next_u64() % 4).unwrap_or(0);
-            sleep((started_at.elapsed() + POLL_INTERVAL) * factor).await;
+            sleep((started_at.elapsed() + CONTENTION_MARGIN) * factor).await;
         }
     }
 
@@ -136,6 +138,7 @@ impl Agreement {
         for &region in decision.voters {
             // A region may be unable to vote for a moment, for example after a restart.
             votes.push(async move {
+                let mut retrier = RetryPolicy::ADMIN.start();
                 loop {
                     let vote = if region == self.identity.region {
                         self.vote(decision.subject, proposal, executor).await.ok()
@@ -145,7 +148,7 @@ impl Agreement {
                     };
                     match vote {
                         Some(vote) => return (region, vote),
-                        None => sleep(RETRY_INTERVAL).await,
+                        None => retrier.pause().await,
                     }
                 }
             });

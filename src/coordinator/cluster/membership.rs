@@ -23,10 +23,11 @@ use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::link::Connection;
+use atoll_runtime::wait::{RetryPolicy, wait_until_before};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::cluster::agreement::{Agreement, AgreementOutcome, Decision};
 use crate::cluster::digest::region_digest;
@@ -34,8 +35,6 @@ use crate::consistency::global_quorum::query_region_vectors;
 use crate::request::executor::Executor;
 use crate::request::replicas::Replicas;
 
-/// Interval between checks of a condition that depends on other regions.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for one node to persist the list. Allows for a round trip and a slow fsync.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that a forced change waits for a majority. Allows for a handshake and a first heartbeat.
@@ -137,6 +136,7 @@ impl RegionListManager {
         fallback: Fallback<'_>,
         transition: &(dyn Fn(&RegionList) -> Result<RegionList, RegionListError> + Send + Sync),
     ) -> Result<Arc<RegionList>, RequestError> {
+        let mut retrier = RetryPolicy::ADMIN.start();
         loop {
             let list = self.changeable_list()?;
             let next = transition(&list)?;
@@ -171,7 +171,7 @@ impl RegionListManager {
                         "this region has not received the latest region list: nothing was changed; try again",
                     ));
                 }
-                sleep(RETRY_INTERVAL).await;
+                retrier.pause().await;
                 continue;
             };
             let chosen = Arc::new(decode_region_list(&chosen)?);
@@ -244,16 +244,13 @@ impl RegionListManager {
     async fn lasting_minority(&self, list: &RegionList, deadline: Instant) -> Option<Vec<RegionId>> {
         let now = Instant::now();
         let until = now + FORCE_GRACE_PERIOD.min(deadline.saturating_duration_since(now) / 2);
-        loop {
-            let reachable: Vec<RegionId> = list.voters().filter(|region| self.is_reachable(region)).collect();
-            if reachable.len() >= list.majority() {
-                return None;
-            }
-            if Instant::now() >= until {
-                return Some(reachable);
-            }
-            sleep(RETRY_INTERVAL).await;
-        }
+        let mut reachable = Vec::new();
+        let is_majority = || {
+            reachable = list.voters().filter(|region| self.is_reachable(region)).collect();
+            reachable.len() >= list.majority()
+        };
+        let has_majority = wait_until_before(until, || self.peers.subscribe_to_liveness(), is_majority).await;
+        (!has_majority).then_some(reachable)
     }
 
     /// Waits until it is safe to replace `list` with `next`.
@@ -295,6 +292,7 @@ impl RegionListManager {
 
     /// Publishes the current list until a majority of its voters follows it on all reachable nodes.
     async fn publish_to_majority(&self, list: &RegionList, deadline: Instant) -> Result<(), RequestError> {
+        let mut retrier = RetryPolicy::ADMIN.start();
         loop {
             let receipts = self.collect_receipts(deadline).await;
             let has = |region, receipt| {
@@ -314,14 +312,14 @@ impl RegionListManager {
             if count - missing.len() >= majority {
                 return Ok(());
             }
-            if Instant::now() + RETRY_INTERVAL >= deadline {
+            if Instant::now() + retrier.next_delay() >= deadline {
                 return Err(RequestError::unavailable(format!(
                     "a membership change needs a majority of regions ({majority} of {count}), but {} \
                      did not respond: nothing was changed",
                     missing.join(", ")
                 )));
             }
-            sleep(RETRY_INTERVAL).await;
+            retrier.pause().await;
         }
     }
 
@@ -343,6 +341,7 @@ impl RegionListManager {
 
     async fn wait_until_applied(&self, region: RegionId, wanted: &Vectors) {
         let empty = VersionVector::new();
+        let mut retrier = RetryPolicy::ADMIN.start();
         loop {
             let applied = self.region_vectors(region).await;
             if wanted
@@ -351,7 +350,7 @@ impl RegionListManager {
             {
                 return;
             }
-            sleep(RETRY_INTERVAL).await;
+            retrier.pause().await;
         }
     }
 
@@ -359,6 +358,7 @@ impl RegionListManager {
     /// until every partition has been reported, so the caller must apply a timeout.
     pub async fn region_vectors(&self, region: RegionId) -> Vectors {
         let partitions = self.identity.partitions;
+        let mut retrier = RetryPolicy::ADMIN.start();
         loop {
             if let Some(peer) = self.peers.region(&region) {
                 return query_region_vectors(peer, Vec::new(), partitions.ids().collect()).await;
@@ -371,7 +371,7 @@ impl RegionListManager {
                 let digests = digest.partitions.into_iter();
                 return digests.map(|digest| (digest.partition, digest.vector)).collect();
             }
-            sleep(RETRY_INTERVAL).await;
+            retrier.pause().await;
         }
     }
 

@@ -19,9 +19,10 @@ use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Incarnation, NodeId, PartitionId};
 use atoll_replication::multiraft::RaftHandles;
+use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::consistency::global_quorum::query_region_vectors;
 use crate::request::writer::Writer;
@@ -30,8 +31,6 @@ use crate::request::writer::Writer;
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for reaching all regions and applying their changes. Far above the usual lag.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval between checks for the missing changes.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The response to [`PeerRequest::Rollback`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -98,6 +97,7 @@ impl RollbackSurvey {
             for vectors in join_all(queries).await {
                 wanted.extend(vectors);
             }
+            let mut retrier = RetryPolicy::BACKGROUND.start();
             loop {
                 let applied = self.writer.settled_vectors().await?;
                 wanted.retain(|(partition, vector)| {
@@ -111,7 +111,7 @@ impl RollbackSurvey {
                 if wanted.is_empty() {
                     return Ok(());
                 }
-                sleep(POLL_INTERVAL).await;
+                retrier.pause().await;
             }
         };
         let recovered = timeout(RECOVERY_TIMEOUT, recovering).await;

@@ -25,16 +25,17 @@ use atoll_core::model::request::{Action, Request};
 use atoll_core::model::results::QueryResult;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::wait::{wait_until, wait_until_before};
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::consistency::frontiers::Frontiers;
 use crate::consistency::global_quorum::query_region_vectors;
 use crate::consistency::release_gate::ReleaseGate;
 use crate::request::execution::{Execution, Subrequests, barrier};
 use crate::request::executor::Executor;
-use crate::request::replicas::{Replicas, SHIPMENT_TIMEOUT};
+use crate::request::replicas::{Replicas, SHIPMENT_RETRY};
 use crate::request::response::Response;
 
 /// Maximum wait for a region's version vectors. Allows for retransmissions on a route through hubs.
@@ -103,9 +104,7 @@ impl Barriers {
     pub async fn is_enabled(&self, timeout: Duration) -> bool {
         let levels = &self.peers.levels;
         let deadline = Instant::now() + timeout;
-        while levels.expects_activation() && Instant::now() < deadline {
-            sleep(SHIPMENT_TIMEOUT).await;
-        }
+        wait_until_before(deadline, || levels.subscribe(), || !levels.expects_activation()).await;
         levels.active() >= FeatureLevel::V3
     }
 
@@ -229,11 +228,10 @@ impl Barriers {
     }
 
     async fn wait_while_linked(&self, frontier: &Frontier, holder: RegionId) -> bool {
-        let link_failure = async {
-            while self.peers.is_shipping(holder) {
-                sleep(SHIPMENT_TIMEOUT).await;
-            }
-        };
+        let link_failure = wait_until(
+            || self.peers.subscribe_to_liveness_of(holder),
+            || !self.peers.is_shipping(holder),
+        );
         tokio::select! {
             biased;
             () = self.frontiers.wait(frontier, holder) => true,
@@ -285,8 +283,9 @@ impl Barriers {
 
     /// Keeps the local replicas in `scope` up to date with `holder`, without batching delays.
     async fn follow(&self, holder: RegionId, scope: PartitionScope) -> Infallible {
+        let mut retrier = SHIPMENT_RETRY.start();
         loop {
-            sleep(SHIPMENT_TIMEOUT).await;
+            retrier.pause().await;
             self.catch_up_with(holder, scope).await;
             // On failure, the changes still arrive through normal replication.
             let _ = self.replicas.catch_up_with_region(scope).await;

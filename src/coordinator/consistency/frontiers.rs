@@ -25,13 +25,13 @@ use atoll_core::model::replication::inbox::Blocked;
 use atoll_replication::multiraft::{CallKind, Router};
 use atoll_replication::partition::{PartitionHandle, PartitionMessage};
 use atoll_runtime::env::store::Family;
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::consistency::global_quorum::query_region_vectors;
-use crate::request::execution::POLL_INTERVAL;
 use crate::request::replicas::Replicas;
 
 /// Time after which a leader returns the changes that are still missing, so that the caller can
@@ -107,6 +107,7 @@ impl Frontiers {
         request_for: impl Fn(PartitionSet) -> BarrierRequest + Send,
     ) -> Result<Frontier, RequestError> {
         let mut frontier = Frontier::default();
+        let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             let mut calls = Vec::new();
             for (leader, led) in self.leaders(pending).await? {
@@ -121,7 +122,7 @@ impl Frontiers {
             if pending.is_empty() {
                 return Ok(frontier);
             }
-            sleep(POLL_INTERVAL).await;
+            retrier.pause().await;
         }
     }
 
@@ -129,6 +130,7 @@ impl Frontiers {
     /// has applied. The caller must apply a timeout.
     pub async fn wait(&self, frontier: &Frontier, holder: RegionId) {
         let mut missing = self.partitions.unapplied(frontier);
+        let mut retrier = RetryPolicy::REQUEST.start();
         while !missing.is_empty() {
             let leaders = self.leaders(missing.partitions()).await;
             let mut calls = Vec::new();
@@ -144,7 +146,9 @@ impl Frontiers {
             }
             missing = self.partitions.unapplied(&missing);
             if !missing.is_empty() {
-                sleep(POLL_INTERVAL).await;
+                retrier
+                    .pause_or(self.partitions.wait_until_applied(&missing))
+                    .await;
             }
         }
     }
@@ -231,15 +235,7 @@ impl Frontiers {
         let mut missing = self.partitions.unapplied(frontier);
         while !missing.is_empty() && started_at.elapsed() < WAIT_ROUND {
             self.fetch(&missing, holder, started_at.elapsed());
-            let changes: Vec<(PartitionId, Dot)> = missing.iter().collect();
-            let applying = async move {
-                for (partition, change) in changes {
-                    self.partitions
-                        .wait_until(partition, |view| view.vector.covers(&change))
-                        .await;
-                }
-            };
-            let _ = timeout(FETCH_INTERVAL, applying).await;
+            let _ = timeout(FETCH_INTERVAL, self.partitions.wait_until_applied(&missing)).await;
             missing = self.partitions.unapplied(&missing);
         }
         missing

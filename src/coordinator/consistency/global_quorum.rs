@@ -106,10 +106,7 @@ impl GlobalQuorum {
                     |change: &Dot| !is_local_commit || change.replica.region == self.identity.region;
                 view.vector.iter().filter(is_needed).collect()
             });
-            loop {
-                let mut acknowledged = std::pin::pin!(self.peers.acknowledged.notified());
-                // Register before checking, so that no acknowledgment is missed.
-                acknowledged.as_mut().enable();
+            let has_majority = || {
                 let forked = self.partitions.read(partition, |view| view.forked_from.clone());
                 let epoch = self.peers.current();
                 let peers = || {
@@ -119,11 +116,9 @@ impl GlobalQuorum {
                         .filter(|peer| !forked.contains(&peer.region()))
                 };
                 let count = |change| peer_region::count_regions_with(peers(), partition, change);
-                if last.iter().all(|change| count(change) >= epoch.remote_quorum()) {
-                    break;
-                }
-                acknowledged.await;
-            }
+                last.iter().all(|change| count(change) >= epoch.remote_quorum())
+            };
+            self.peers.acknowledged.wait_until(has_majority).await;
         }
     }
 

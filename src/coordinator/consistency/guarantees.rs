@@ -17,12 +17,13 @@ use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
 use atoll_replication::multiraft::WriteRequirement;
 use atoll_runtime::admission::pools::Queue;
-use tokio::time::{Instant, sleep, timeout_at};
+use atoll_runtime::wait::{ChangeWaiter, RetryPolicy, Subscription};
+use tokio::time::{Instant, timeout_at};
 
 use crate::consistency::global_quorum::GlobalQuorum;
 use crate::consistency::sessions::Sessions;
 use crate::consistency::staleness::Staleness;
-use crate::request::execution::{Execution, POLL_INTERVAL};
+use crate::request::execution::Execution;
 use crate::request::replicas::{Replicas, ResyncPending};
 use crate::request::response::QueryOutput;
 use crate::routing::home_claims::{Home, HomeClaim, HomeClaims};
@@ -104,6 +105,8 @@ impl Guarantees {
         let scope = execution.scope;
         let to_region = |route| Ok(RoutingDecision::Forward(ForwardTarget::Region(route)));
         let to_authority = |route| Ok(RoutingDecision::Forward(ForwardTarget::Authority(route)));
+        let mut waiter = ChangeWaiter::default();
+        let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             self.regions.check_has_not_left(request)?;
             let owner = request.region.map(|id| self.regions.peers.list().heir(id));
@@ -134,7 +137,7 @@ impl Guarantees {
                 let route = RegionRoute::new(other, "which owns the multipart upload");
                 return to_authority(route.with_advice("try again, or restart the upload in another region"));
             } else if self.needs_primary(request) {
-                match Box::pin(self.select_primary(execution)).await? {
+                match Box::pin(self.select_primary(execution, &mut waiter)).await? {
                     Some(primary) => return Ok(RoutingDecision::Forward(ForwardTarget::Primary(primary))),
                     None => continue,
                 }
@@ -153,10 +156,24 @@ impl Guarantees {
                 Ok(None) if !request.is_write() => return Ok(RoutingDecision::Local(guard)),
                 Ok(None) => return guard.route_to_leader().await,
                 Ok(Some(region)) => return Ok(RoutingDecision::Forward(session_fallback(request, region))),
-                Err(_) if guard.has_lost_replica()? => sleep(POLL_INTERVAL).await,
+                Err(_) if guard.has_lost_replica()? => retrier.pause().await,
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Subscribes to the region list, the namespace settings, the leaders and the local replicas.
+    fn subscribe_to_routing(&self) -> Subscription {
+        let peers = &self.regions.peers;
+        peers
+            .subscribe()
+            .or(self.namespaces.subscribe())
+            .or(self.groups.subscribe())
+    }
+
+    /// Waits for the next change that can give a request another route.
+    pub async fn routing_changed(&self) {
+        self.subscribe_to_routing().changed().await;
     }
 
     /// Returns whether this node must forward the request because its region is a secondary. Only
@@ -170,21 +187,31 @@ impl Guarantees {
             && is_client_request(request)
     }
 
-    /// Returns the primary for a write, or `None` after a delay if routing should be repeated.
-    async fn select_primary(&self, execution: &Execution<'_>) -> Result<Option<RegionId>, RequestError> {
+    /// Returns the primary for a write, or `None` when routing should be repeated.
+    async fn select_primary(
+        &self,
+        execution: &Execution<'_>,
+        waiter: &mut ChangeWaiter,
+    ) -> Result<Option<RegionId>, RequestError> {
         let local = self.identity.region;
         let peers = &self.regions.peers;
         let primary = peers.available_primary(local, execution.scope.single_partition());
         if primary.is_some() {
             return Ok(primary);
         }
-        if !may_wait_for_region(execution) {
+        let deadline = primary_deadline(execution);
+        if Instant::now() >= deadline {
             return Err(RequestError::unavailable(format!(
                 "{local} is a secondary and no primary is available: nothing was changed; try again, \
                  or run `atoll region promote {local}` if the primaries are lost"
             )));
         }
-        sleep(POLL_INTERVAL).await;
+        let changes = || {
+            self.subscribe_to_routing()
+                .or(peers.subscribe_to_primaries())
+                .or_at(deadline)
+        };
+        waiter.wait(changes).await;
         Ok(None)
     }
 
@@ -215,6 +242,7 @@ impl Guarantees {
             Action::Configure(..) => PartitionScope::All,
             _ => execution.scope,
         };
+        let mut waiter = ChangeWaiter::default();
         loop {
             // Check on every iteration, because a new node may learn that its region is not a
             // member while the request is waiting.
@@ -233,16 +261,25 @@ impl Guarantees {
                 return Ok(fallback);
             }
             // If another region has the data, leave the client time to use that region.
-            let remaining = execution.remaining();
-            let should_redirect = fallback.is_some() && (may_forward || remaining < request.timeout / 2);
-            if remaining.is_zero() || should_redirect {
+            let redirect_at = execution.deadline - request.timeout / 2;
+            let should_redirect = fallback.is_some() && (may_forward || Instant::now() >= redirect_at);
+            if execution.remaining().is_zero() || should_redirect {
                 let region = self.identity.region;
                 return Err(RequestError::unavailable(format!(
                     "{region} cannot serve requests yet and nothing was changed: {reason}; try \
                      another region"
                 )));
             }
-            sleep(POLL_INTERVAL.min(remaining)).await;
+            let peers = &self.regions.peers;
+            let changes = || {
+                self.groups
+                    .subscribe()
+                    .or(peers.subscribe())
+                    .or(peers.levels.subscribe())
+                    .or_at(redirect_at)
+                    .or_at(execution.deadline)
+            };
+            waiter.wait(changes).await;
         }
     }
 }
@@ -265,10 +302,10 @@ fn is_emptiness_check(request: &Request) -> bool {
         && !request.namespace.is_system()
 }
 
-/// Returns whether a write may keep waiting for a region that can execute it. The wait ends early,
-/// so that the client receives a definite rejection and has time to use another region.
-fn may_wait_for_region(execution: &Execution<'_>) -> bool {
-    execution.started_at.elapsed() < WRITABLE_REGION_TIMEOUT.min(execution.request.timeout / 2)
+/// Returns the time until which a write waits for a primary. Leaves the client time to try another
+/// region.
+fn primary_deadline(execution: &Execution<'_>) -> Instant {
+    execution.started_at + WRITABLE_REGION_TIMEOUT.min(execution.request.timeout / 2)
 }
 
 /// Tracks a request's consistency guarantees while the request runs on this node.
@@ -381,11 +418,7 @@ impl<'a> Guard<'a> {
     async fn wait_for_recovery(&self) -> Result<(), RequestError> {
         let execution = self.execution;
         let local_replica = &self.guarantees.local_replica;
-        let recovered = async {
-            while local_replica.delays_writes(execution.scope.single_partition()) {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
+        let recovered = local_replica.wait_until_writable(execution.scope.single_partition());
         let reason = "this node has just started and did not catch up with other regions";
         let recovered = timeout_at(execution.deadline, recovered).await;
         recovered.map_err(|_| execution.timeout_error(reason))

@@ -23,10 +23,11 @@ use atoll_core::model::security::access::Principal;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::wait::{RetryPolicy, wait_until};
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::request::execution::barrier;
 use crate::request::executor::Executor;
@@ -35,8 +36,6 @@ use crate::routing::regions::RegionRoute;
 
 /// Maximum wait for a region that is not known to be down. Allows for a reconnection or an election.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which a pending query checks its node's liveness, and a failed query is repeated.
-const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Finds objects that other regions have acknowledged but have not replicated to this region yet.
 pub struct RemoteLookups {
@@ -259,7 +258,10 @@ async fn query_region(
     let deadline = Instant::now() + query.timeout;
     let route = RegionRoute::new(peer.region(), "which may have the object");
     let request = PeerRequest::Execute(Box::new(query.clone()));
-    while peers.may_serve(peer, partition) {
+    let liveness = || peers.subscribe_to_peer(peer);
+    let is_down = || !peers.may_serve(peer, partition);
+    let mut retrier = RetryPolicy::ADMIN.start();
+    while !is_down() {
         if Instant::now() >= deadline {
             return Err(RequestError::unavailable(format!(
                 "{} may have the object or bucket, but did not respond in time: try again, or send \
@@ -274,11 +276,7 @@ async fn query_region(
             let Some(connection) = link.outbound().filter(|_| is_usable) else {
                 continue;
             };
-            let unresponsive = async {
-                while peers.may_respond(&link) && peers.may_serve(peer, partition) {
-                    sleep(LIVENESS_POLL_INTERVAL).await;
-                }
-            };
+            let unresponsive = wait_until(liveness, || !peers.may_respond(&link) || is_down());
             let response = tokio::select! {
                 biased;
                 response = route.call::<Response>(connection.as_ref(), &request, remaining) => response.ok(),
@@ -293,7 +291,7 @@ async fn query_region(
         if has_failed {
             break;
         }
-        sleep(LIVENESS_POLL_INTERVAL).await;
+        retrier.pause_or(wait_until(liveness, is_down)).await;
     }
     Ok(None)
 }

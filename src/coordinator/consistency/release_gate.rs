@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::identity::NodeIdentity;
@@ -26,11 +25,12 @@ use atoll_core::model::request::{Query, Request};
 use atoll_core::model::results::QueryResult;
 use atoll_core::model::security::access::Principal;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use atoll_storage::partition::read_value;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::consistency::frontiers::Frontiers;
 use crate::consistency::global_quorum::query_region_vectors;
@@ -38,9 +38,6 @@ use crate::consistency::lookups::is_lookup;
 use crate::request::execution::Execution;
 use crate::request::reader::Reader;
 use crate::request::replicas::Replicas;
-
-/// Interval at which a delayed request checks for its missing changes.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// For each partition, the last releases whose frontier this region had applied, and the region's
 /// incarnation at that time. A later incarnation can be the result of a rollback.
@@ -170,6 +167,7 @@ impl ReleaseGate {
             missing = missing.beyond(&self.recorded_losses()?);
         }
         let was_incomplete = !missing.is_empty();
+        let mut retrier = RetryPolicy::ADMIN.start();
         while !missing.is_empty() {
             let lost = self.find_losses(&missing).await?;
             if !lost.is_empty() {
@@ -177,8 +175,12 @@ impl ReleaseGate {
             } else if self.peers.shipping().count() == 0 {
                 return Err(incomplete());
             }
-            sleep(CHECK_INTERVAL).await;
-            missing = self.frontiers.missing(&missing.beyond(&lost)).await?;
+            missing = missing.beyond(&lost);
+            // Only a query reveals a loss, or the progress of a partition on another node.
+            retrier
+                .pause_or(self.partitions.wait_until_applied(&missing))
+                .await;
+            missing = self.frontiers.missing(&missing).await?;
         }
         Ok(was_incomplete)
     }

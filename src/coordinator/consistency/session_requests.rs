@@ -15,11 +15,12 @@ use atoll_core::model::time::hlc::Hlc;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::wait::wait_until;
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::consistency::sessions::Sessions;
-use crate::request::execution::{POLL_INTERVAL, barrier};
+use crate::request::execution::barrier;
 use crate::request::executor::Executor;
 use crate::request::response::Response;
 use crate::routing::regions::RegionRoute;
@@ -179,13 +180,16 @@ impl<'a> SessionRequest<'a> {
         let received = self.received.timestamp(region);
         let token = SessionToken::from_iter([(region, received)]);
         let scope = request.scope(self.sessions.identity.partitions);
-        let mut covered = Box::pin(self.sessions.wait_for_session(scope, &token, Some(admission)));
-        while !self.is_down(region) {
-            if timeout(POLL_INTERVAL, covered.as_mut()).await.is_ok() {
-                return None;
+        if !self.is_down(region) {
+            let covered = Box::pin(self.sessions.wait_for_session(scope, &token, Some(admission)));
+            let peers = &self.sessions.peers;
+            let failed = wait_until(|| peers.subscribe_to_liveness_of(region), || self.is_down(region));
+            tokio::select! {
+                biased;
+                () = covered => return None,
+                () = failed => {}
             }
         }
-        drop(covered);
         let mut queries = Vec::new();
         for server in self.footprint.regions() {
             if server != region {

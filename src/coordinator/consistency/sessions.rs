@@ -34,12 +34,13 @@ use atoll_replication::multiraft::Router;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::store::Family;
+use atoll_runtime::wait::{retry, wait_until};
 use atoll_storage::Database;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::time::{Instant, timeout_at};
 
-use crate::request::replicas::{Replicas, SHIPMENT_TIMEOUT};
+use crate::request::replicas::{Replicas, SHIPMENT_RETRY};
 
 /// Issues, encodes and waits for session tokens.
 pub struct Sessions {
@@ -159,10 +160,11 @@ impl Sessions {
         }
         let local_timestamp = token.timestamp(self.identity.region);
         // The session's local changes may have been written on another node of the region.
-        while local_timestamp > Hlc::ZERO
-            && self.replicas.catch_up_for_client(scope, admission).await.is_err()
-        {
-            tokio::time::sleep(SHIPMENT_TIMEOUT).await;
+        if local_timestamp > Hlc::ZERO {
+            retry(SHIPMENT_RETRY, || {
+                self.replicas.catch_up_for_client(scope, admission)
+            })
+            .await;
         }
         // Local changes are now present, unless the token is forged or comes from an incarnation
         // whose last changes were lost.
@@ -170,8 +172,9 @@ impl Sessions {
         // After a rollback, a newer write can satisfy the timestamp check above before the
         // session's own write has been recovered.
         let is_recovering = |partition| self.local_replica.is_missing_local_changes(partition);
-        while local_timestamp > Hlc::ZERO && scope.partitions(self.identity.partitions).any(is_recovering) {
-            tokio::time::sleep(SHIPMENT_TIMEOUT).await;
+        if local_timestamp > Hlc::ZERO {
+            let has_recovered = || !scope.partitions(self.identity.partitions).any(is_recovering);
+            wait_until(|| self.local_replica.subscribe_to_recovery(scope), has_recovered).await;
         }
         let covered = async {
             for partition in scope.partitions(self.identity.partitions) {
@@ -219,12 +222,17 @@ impl Sessions {
             let mut peers = self.peers.iter();
             peers.any(|peer| list.has_final_changes(partition, &peer.watermark(partition)))
         };
+        let mut retrier = SHIPMENT_RETRY.start();
         while behind().next().is_some() {
             let has_caught_up = self.replicas.catch_up_for_client(scope, admission).await.is_ok();
             if has_caught_up && !behind().any(is_on_peer) {
                 return;
             }
-            tokio::time::sleep(SHIPMENT_TIMEOUT).await;
+            let applied = wait_until(
+                || self.partitions.subscribe_to_views(scope),
+                || behind().next().is_none(),
+            );
+            retrier.pause_or(applied).await;
         }
     }
 
@@ -239,9 +247,10 @@ impl Sessions {
             return confirmed_locally.await;
         };
         let confirmed_by_peers = async {
+            let mut retrier = SHIPMENT_RETRY.start();
             // The reported timestamp is an inclusive bound.
             while local_timestamp > router.max_local_timestamp_on_peers().await {
-                tokio::time::sleep(SHIPMENT_TIMEOUT).await;
+                retrier.pause().await;
                 if let Some(admission) = admission {
                     admission.throttle().await;
                 }

@@ -13,14 +13,10 @@ use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::request::{Action, Query};
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use tokio::time::sleep;
+use atoll_runtime::wait::ChangeWaiter;
 
 use crate::consistency::lookups::is_lookup;
 use crate::request::execution::Execution;
-
-/// Polling interval while a read waits for the local data to become fresh enough for its staleness
-/// bound.
-const STALENESS_POLL: Duration = Duration::from_millis(5);
 
 /// Measures how far local data lags behind other regions, and delays reads that need fresher data.
 pub struct Staleness {
@@ -40,6 +36,15 @@ impl Staleness {
         &self,
         execution: &Execution<'_>,
     ) -> Result<Option<Duration>, RequestError> {
+        // Time alone only increases the staleness.
+        let changes = || {
+            self.partitions
+                .subscribe_to_coverage(execution.scope)
+                .or(self.peers.subscribe())
+                .or(self.health.subscribe())
+                .or_at(execution.deadline)
+        };
+        let mut waiter = ChangeWaiter::default();
         loop {
             let staleness = self.staleness(execution.scope);
             // Re-read the bound on each iteration, because the region may become degraded during
@@ -52,8 +57,7 @@ impl Staleness {
             if staleness.is_some_and(|staleness| staleness < bound) {
                 return Ok(staleness);
             }
-            let remaining = execution.remaining();
-            if remaining.is_zero() {
+            if execution.remaining().is_zero() {
                 let current = staleness.map_or("unknown since this node started".to_owned(), |staleness| {
                     format!("up to {} ms", staleness.as_millis())
                 });
@@ -64,7 +68,7 @@ impl Staleness {
                     bound.as_millis()
                 )));
             }
-            sleep(STALENESS_POLL.min(remaining)).await;
+            waiter.wait(changes).await;
             execution.admission.throttle().await;
         }
     }

@@ -22,11 +22,11 @@ use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::link::Connection;
+use atoll_runtime::wait::{RetryPolicy, retry};
 use futures_util::future::{join_all, select_ok, try_join_all};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::consistency::sessions::Sessions;
-use crate::request::execution::POLL_INTERVAL;
 use crate::request::replicas::Replicas;
 use crate::routing::regions::ClusterRegions;
 
@@ -82,7 +82,8 @@ impl Confirmations {
         let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
         let change = &self.settings_token();
         let confirming = regions.into_iter().map(|region| async move {
-            let confirmed = retry_until(deadline, || self.confirm_in(region, change, deadline)).await;
+            let confirming = retry(RetryPolicy::REQUEST, || self.confirm_in(region, change, deadline));
+            let confirmed = timeout_at(deadline, confirming).await;
             confirmed.is_err().then(|| region.to_string())
         });
         let missing: Vec<String> = join_all(confirming).await.into_iter().flatten().collect();
@@ -102,10 +103,11 @@ impl Confirmations {
                 && !self.peers.connections(&peer.region()).is_empty()
         };
         let confirming = self.regions.all().into_iter().map(|region| async move {
+            let mut retrier = RetryPolicy::REQUEST.start();
             while self.peers.region(&region).is_none_or(|peer| is_reachable(peer))
                 && self.confirm_in(region, change, deadline).await.is_err()
             {
-                sleep(POLL_INTERVAL).await;
+                retrier.pause().await;
             }
         });
         let _ = timeout_at(deadline, join_all(confirming)).await;
@@ -194,17 +196,4 @@ async fn request_confirmation(
         .await
         .map_err(drop)?;
     decode_response(&response).map_err(drop)?
-}
-
-/// Repeats `attempt` until it succeeds or `deadline` passes.
-async fn retry_until<F: Future<Output = Result<(), ()>>>(
-    deadline: Instant,
-    attempt: impl Fn() -> F,
-) -> Result<(), ()> {
-    let retrying = async {
-        while attempt().await.is_err() {
-            sleep(POLL_INTERVAL).await;
-        }
-    };
-    timeout_at(deadline, retrying).await.map_err(drop)
 }

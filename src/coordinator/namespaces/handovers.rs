@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::homes::{DRAIN_POLL, Homes, NotHome};
+use atoll_cluster::metadata::homes::{Homes, NotHome};
 use atoll_cluster::metadata::namespaces::{self, NamespaceCatalog};
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
@@ -199,9 +199,7 @@ impl Handovers {
                 .await;
         }
         if !mutation::is_on(Mutation::HandOverWithoutDrain) {
-            while !self.homes.is_idle(namespace) {
-                tokio::time::sleep(DRAIN_POLL).await;
-            }
+            self.homes.wait_until_idle(namespace).await;
             self.writer.drain().await.map_err(RequestError::unavailable)?;
         }
         Ok(self.partitions.vectors())

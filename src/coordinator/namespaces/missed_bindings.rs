@@ -18,9 +18,10 @@ use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_core::model::request::Request;
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use tokio::time::{sleep, timeout_at};
+use atoll_runtime::wait::{wait_until, wait_until_before};
+use tokio::time::{Instant, timeout_at};
 
-use crate::request::execution::{Execution, POLL_INTERVAL};
+use crate::request::execution::Execution;
 use crate::request::replicas::Replicas;
 use crate::routing::regions::is_client_request;
 
@@ -67,15 +68,21 @@ impl MissedBindings {
     }
 
     async fn catch_up_with(&self, peer: &PeerRegion) {
-        let is_starting = || self.clock.tick().duration_since(self.started_at) < CONNECT_TIMEOUT;
-        while is_starting() && peer.watermark(SYSTEM_PARTITION).is_empty() {
-            sleep(POLL_INTERVAL).await;
-        }
+        let uptime = self.clock.tick().duration_since(self.started_at);
+        let connected_by = Instant::now() + CONNECT_TIMEOUT.saturating_sub(uptime);
+        let has_reported = || !peer.watermark(SYSTEM_PARTITION).is_empty();
+        wait_until_before(connected_by, || peer.subscribe_to_watermarks(), has_reported).await;
         let reported = peer.watermark(SYSTEM_PARTITION);
-        while self.partitions.missing(SYSTEM_PARTITION, &reported) > 0
-            && peer.is_reachable(self.clock.tick(), self.peers.timeout_ms())
-        {
-            sleep(POLL_INTERVAL).await;
-        }
+        let changes = || {
+            let applied = self
+                .partitions
+                .subscribe_to_views(PartitionScope::Partition(SYSTEM_PARTITION));
+            applied.or(self.peers.subscribe_to_peer(peer))
+        };
+        let is_finished = || {
+            self.partitions.missing(SYSTEM_PARTITION, &reported) == 0
+                || !peer.is_reachable(self.clock.tick(), self.peers.timeout_ms())
+        };
+        wait_until(changes, is_finished).await;
     }
 }

@@ -39,7 +39,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::cluster::rollback_survey::RollbackSurvey;
 use crate::consistency::global_quorum::GlobalQuorum;
 use crate::consistency::sessions::Sessions;
-use crate::request::execution::{Execution, POLL_INTERVAL};
+use crate::request::execution::Execution;
 use crate::request::executor::Executor;
 use crate::request::reader::Reader;
 use crate::request::writer::Writer;
@@ -53,6 +53,9 @@ const REBALANCES_IN_FLIGHT: usize = 16;
 /// Time limit for rebalancing one counter. Less than half of the default request timeout, because a
 /// decrement may have to wait for the rebalancing to end.
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Offset between the attempts of regions that compete for the same rights.
+const CONTENTION_STAGGER: Duration = Duration::from_millis(20);
+
 /// Interval between attempts to distribute new rights.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum attempts to distribute new rights, enough to outlast a reconnection.
@@ -388,7 +391,7 @@ impl Counter<'_> {
         if failed_rounds > 1 {
             // Regions that compete for the last rights would otherwise exchange them in lockstep.
             let rank = list.linked().filter(|region| *region <= replica.region).count() as u32;
-            sleep(POLL_INTERVAL * rank * failed_rounds).await;
+            sleep(CONTENTION_STAGGER * rank * failed_rounds).await;
         }
         let lock = self.escrow.transfers.lock_for(&self.record);
         let _guard = lock.lock().await;

@@ -19,8 +19,6 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::request::response::{QueryOutput, Response};
 
-/// Retry interval while waiting for a home region to move or a replica to become available.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Part of the client's timeout that is reserved for the forwarding round trip.
 const ROUND_TRIP_MARGIN: Duration = Duration::from_millis(5);
 

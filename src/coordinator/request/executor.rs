@@ -20,8 +20,9 @@ use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
 use atoll_core::model::security::access::Principal;
 use atoll_runtime::admission::Admission;
+use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::consistency::guarantees::{ForwardTarget, Guarantees, RoutingDecision};
 use crate::namespaces::missed_bindings::MissedBindings;
@@ -29,7 +30,7 @@ use crate::namespaces::protection::UnprotectedPlacement;
 use crate::namespaces::settings::{Configured, Settings};
 use crate::request::admitter::Admitter;
 use crate::request::escrow::Escrow;
-use crate::request::execution::{Execute, Execution, POLL_INTERVAL, Subrequests};
+use crate::request::execution::{Execute, Execution, Subrequests};
 use crate::request::reader::Reader;
 use crate::request::replicas::Replicas;
 use crate::request::response::{QueryOutput, Response};
@@ -220,6 +221,7 @@ impl Executor {
     async fn run(&self, execution: &Execution<'_>) -> Result<Response, RequestError> {
         self.prepare(execution).await?;
         let gate = &self.forwarder.barriers.gate;
+        let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             let stored = self.namespaces.stored_name(&execution.request.namespace);
             let decision = self.guarantees.enter(execution).await;
@@ -282,7 +284,7 @@ impl Executor {
             }
             // Nothing was executed. Wait for the new home region or replica placement to reach this
             // node, then retry.
-            sleep(POLL_INTERVAL).await;
+            retrier.pause_or(self.guarantees.routing_changed()).await;
         }
     }
 

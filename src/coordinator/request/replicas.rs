@@ -17,11 +17,12 @@ use atoll_replication::multiraft::ReadIndex;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::{Permit, Queue};
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::wait::RetryPolicy;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use crate::consistency::forwarded_writes::ForwardedWrites;
 use crate::request::execution::Execution;
@@ -29,8 +30,8 @@ use crate::request::response::{QueryOutput, Response};
 
 /// How long to wait for log shipping to deliver acknowledged changes before fetching them.
 pub const SHIPMENT_TIMEOUT: Duration = Duration::from_millis(30);
-/// Interval at which a waiting read checks whether the local replica has stopped.
-const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Repeats a query whose result changes with the next shipment.
+pub const SHIPMENT_RETRY: RetryPolicy = RetryPolicy::every(SHIPMENT_TIMEOUT);
 /// Limit on catching up with the region for callers without a deadline. Allows for several elections.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -116,13 +117,11 @@ impl Replicas {
 
     /// Waits until a local replica in `scope` has stopped.
     pub async fn wait_for_stopped_replicas(&self, scope: PartitionScope) -> Box<PartitionSet> {
-        loop {
+        let find = || {
             let stopped = self.stopped_replicas(scope);
-            if !stopped.is_empty() {
-                return Box::new(stopped);
-            }
-            sleep(STOPPED_POLL_INTERVAL).await;
-        }
+            (!stopped.is_empty()).then(|| Box::new(stopped))
+        };
+        self.partitions.wait_for_stop(find).await
     }
 
     /// Waits until this node has applied everything that any node of the region acknowledged or

@@ -18,10 +18,10 @@ use atoll_core::model::results::{ListingPage, QueryResult};
 use atoll_replication::multiraft::{CallKind, FailedAttempts, RaftHandles};
 use atoll_replication::partition::objects;
 use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::join_all;
-use tokio::time::sleep;
 
-use crate::request::execution::{Execution, POLL_INTERVAL};
+use crate::request::execution::Execution;
 use crate::request::replicas::Replicas;
 use crate::request::response::{QueryOutput, Response};
 use crate::routing::node_forwarder::NodeForwarder;
@@ -44,6 +44,7 @@ impl Gatherer {
         let mut tried = FailedAttempts::new();
         let mut merged: Option<QueryOutput> = None;
         let mut unreadable = None;
+        let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             let queries = assignments.into_iter().map(|(node, part)| async move {
                 (node, part, self.query_part(execution, raft, node, part).await)
@@ -88,7 +89,7 @@ impl Gatherer {
                 Err(_) => {
                     unreadable.take().map_or(Ok(()), Err)?;
                     tried.clear();
-                    sleep(POLL_INTERVAL.min(execution.remaining())).await;
+                    retrier.pause_before(execution.deadline).await;
                     BTreeMap::new()
                 }
             };

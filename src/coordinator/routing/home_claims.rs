@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::homes::{Homes, NotHome};
+use atoll_cluster::metadata::homes::{HomeRequestGuard, Homes, NotHome};
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
@@ -19,9 +19,10 @@ use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::records::record::Version;
 use atoll_core::model::request::{Action, Request};
 use atoll_core::model::security::access::Principal;
-use tokio::time::{Instant, sleep, timeout_at};
+use atoll_runtime::wait::ChangeWaiter;
+use tokio::time::{Instant, timeout_at};
 
-use crate::request::execution::{Execution, POLL_INTERVAL};
+use crate::request::execution::Execution;
 use crate::request::replicas::Replicas;
 use crate::routing::regions::RegionRoute;
 
@@ -42,7 +43,7 @@ pub enum Home {
 pub enum HomeClaim {
     /// A claim backed by a guard, used in single-node regions. The claim stays valid while the
     /// guard is held, because a handover waits until all guards are dropped.
-    Held { _guard: Arc<()> },
+    Held { _guard: HomeRequestGuard },
     /// An optimistic claim, used in multi-node regions. Holds the cached version of the home region
     /// setting at the time of the claim.
     ///
@@ -92,6 +93,15 @@ impl HomeClaims {
         let request = execution.request;
         let moved = |error: &NotHome| RequestError::NotHome(error.to_string());
         let mut may_refresh = true;
+        let verified_by = execution.deadline - request.timeout / 4;
+        let changes = || {
+            self.homes
+                .subscribe(&request.namespace, execution.scope)
+                .or(self.peers.subscribe())
+                .or_at(verified_by)
+                .or_at(execution.deadline)
+        };
+        let mut waiter = ChangeWaiter::default();
         loop {
             let claimed = self.claim_home(&request.namespace, execution.scope);
             let error =
@@ -118,7 +128,8 @@ impl HomeClaims {
                              its successor has not taken over yet: try again"
                         )));
                     }
-                    sleep(POLL_INTERVAL).await;
+                    waiter.wait(changes).await;
+                    execution.admission.throttle().await;
                 }
                 // The cached home region may have failed and been replaced by a forced takeover
                 // that only this region has seen, so refresh the configuration. If the refresh
@@ -137,11 +148,13 @@ impl HomeClaims {
                     may_refresh = false;
                 }
                 NotHome::TakingOver { .. } | NotHome::Recovering(_) if !execution.remaining().is_zero() => {
-                    sleep(POLL_INTERVAL).await;
+                    waiter.wait(changes).await;
+                    execution.admission.throttle().await;
                 }
                 // Fail early, so that a forwarding region receives a definite rejection.
-                NotHome::Unverified(_) if execution.remaining() > request.timeout / 4 => {
-                    sleep(POLL_INTERVAL).await;
+                NotHome::Unverified(_) if Instant::now() < verified_by => {
+                    waiter.wait(changes).await;
+                    execution.admission.throttle().await;
                 }
                 NotHome::TakingOver { .. } | NotHome::Recovering(_) | NotHome::Unverified(_) => {
                     return Err(RequestError::unavailable(error.to_string()));

@@ -19,10 +19,11 @@ use atoll_core::model::request::Action;
 use atoll_replication::multiraft::{CallKind, FailedAttempts, RaftHandles};
 use atoll_runtime::admission::pools::{Permit, Queue};
 use atoll_runtime::telemetry::tracer::{Tracer, WriteTrace};
-use tokio::time::{sleep, timeout_at};
+use atoll_runtime::wait::RetryPolicy;
+use tokio::time::timeout_at;
 
 use crate::consistency::global_quorum::GlobalQuorum;
-use crate::request::execution::{Execution, POLL_INTERVAL};
+use crate::request::execution::Execution;
 use crate::request::replicas::Replicas;
 use crate::request::response::{Response, no_response_error, peer_request};
 
@@ -115,6 +116,7 @@ impl NodeForwarder {
             CallKind::Leader(partition)
         };
         let mut tried = FailedAttempts::new();
+        let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             let node = if call_kind == CallKind::AnyReplica {
                 // All nodes prefer the same replica, which varies by partition.
@@ -154,7 +156,7 @@ impl NodeForwarder {
                      does responded"
                 )));
             }
-            sleep(POLL_INTERVAL.min(execution.remaining())).await;
+            retrier.pause_before(execution.deadline).await;
         }
     }
 

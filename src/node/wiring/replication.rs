@@ -67,7 +67,6 @@ pub fn resyncer(node: &Handles, handles: &Arc<[PartitionHandle]>, start_empty: b
         importer: RowImporter {
             peers: Arc::clone(&node.peers),
             identity: node.identity,
-            clock: Arc::clone(&node.clock),
             database: node.database.clone(),
             local_replica: Arc::clone(&node.local_replica),
             groups: Arc::clone(&node.groups),

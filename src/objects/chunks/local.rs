@@ -26,6 +26,7 @@ use atoll_runtime::env::chunks::ChunkError;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::store::StoreError;
 use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_runtime::wait::{Subscription, wait_until};
 use atoll_storage::chunk_sweeps::InDoubt;
 use atoll_storage::{Database, NodeChunks, compression};
 use bytes::Bytes;
@@ -36,8 +37,6 @@ use crate::erasure_coding::PackReader;
 const REMOTE_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a waiting request checks whether the disk is stalled.
 const STALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval at which a read checks whether a background pull has stored its chunk.
-const PULL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The zstd level for chunks that are sent to other regions. One core compresses several Gbit/s.
 const LINK_COMPRESSION_LEVEL: i32 = 1;
@@ -239,10 +238,18 @@ impl LocalChunks {
         if !is_arriving() {
             return None;
         }
-        while is_arriving() {
-            tokio::time::sleep(PULL_POLL_INTERVAL).await;
-        }
+        let changes = || {
+            let pulls = self.chunks.subscribe_to_backlog();
+            let remaining = self.chunks.backlog().arriving_for(&id, self.clock.tick());
+            pulls.or_after(remaining)
+        };
+        wait_until(changes, || !is_arriving()).await;
         self.read_local_chunk(id).await
+    }
+
+    /// Subscribes to the arrival of rows and manifests that reference chunks.
+    pub fn subscribe_to_references(&self) -> Subscription {
+        self.chunks.new_references.subscribe()
     }
 
     /// Claims chunks that the caller is about to fetch.

@@ -14,7 +14,7 @@ use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::{Permit, Queue};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::chunks::reads::ChunkReads;
 use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
@@ -23,8 +23,6 @@ use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
 const CHUNKS_IN_FLIGHT: usize = 16;
 /// Maximum wait for the row that references a chunk.
 const ROW_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
-/// Minimum interval between checks for the row, which normally arrives together with the chunk.
-const ROW_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Serves one [`PeerRequest::Replicate`](atoll_core::format::requests::PeerRequest::Replicate).
 pub struct QuorumChunks<'a> {
@@ -68,12 +66,13 @@ impl QuorumChunks<'_> {
         if local.has_chunks(&[id]).await? != [true] {
             fetched = self.fetch(id).await;
         }
-        let started_at = Instant::now();
+        let deadline = Instant::now() + ROW_TIMEOUT;
+        let mut references = local.subscribe_to_references().or_at(deadline);
         while local.referenced(vec![id]).await?.is_empty() {
-            if started_at.elapsed() >= ROW_TIMEOUT {
+            if Instant::now() >= deadline {
                 return Err(RequestError::unavailable("the object's row has not arrived"));
             }
-            sleep(ROW_POLL_INTERVAL.max(started_at.elapsed() / 4)).await;
+            references.changed().await;
         }
         // Garbage collection may have removed an existing copy before the row arrived.
         let is_stored = match fetched {

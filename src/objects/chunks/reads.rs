@@ -4,8 +4,6 @@
 //! chunk anyway, and stream priorities apply only within one connection. A direct download would
 //! therefore compete with a second transfer of the same data.
 
-use std::time::Duration;
-
 use atoll_core::format::requests::ChunkRequest;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::ids::{PartitionId, RegionId};
@@ -14,12 +12,9 @@ use atoll_core::model::objects::chunk::Chunk;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::link::Priority;
-use tokio::time::sleep;
+use atoll_runtime::wait::wait_until;
 
 use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
-
-/// Interval between checks for a failed link.
-const LINK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Downloads single chunks ahead of the backlog.
 pub struct ChunkReads<'a>(pub &'a ChunkReplicator);
@@ -38,9 +33,9 @@ impl ChunkReads<'_> {
         let ChunkSource::Link(connection) = source else {
             return std::future::pending().await;
         };
-        while self.0.peers.is_alive(connection.as_ref()) {
-            sleep(LINK_POLL_INTERVAL).await;
-        }
+        let peers = &self.0.peers;
+        let changes = || peers.subscribe_to_liveness_of(connection.peer().region);
+        wait_until(changes, || !peers.is_alive(connection.as_ref())).await;
     }
 
     /// Makes the partition's leader fetch a chunk from other regions, unless this node is the leader.

@@ -11,12 +11,13 @@ use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
 use atoll_core::model::objects::quarantine::ChunkRelease;
 use atoll_core::model::objects::storage_class::Demand;
 use atoll_core::model::partitions::partition_set::PartitionSet;
+use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::try_join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::erasure_coding::region::{PackRegion, TIMEOUT, unavailable};
 
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+const RETRY: RetryPolicy = RetryPolicy::every(Duration::from_millis(500));
 
 /// The combined responses for one chunk.
 #[derive(Clone, Copy, Default)]
@@ -70,6 +71,7 @@ async fn run_page(
     let mut incomplete = unsettled;
     let mut lost_owners = BTreeSet::new();
     let mut quarantined_owners = BTreeSet::new();
+    let mut retrier = RETRY.start();
     loop {
         let calls = region
             .reachable()
@@ -109,7 +111,7 @@ async fn run_page(
         for finding in &mut findings {
             finding.demand.rows = 0;
         }
-        sleep(RETRY_DELAY).await;
+        retrier.pause().await;
     }
     if !incomplete.is_empty() {
         quarantined_owners.retain(|owner| !region.chunks.sweeps.is_erased(*owner));

@@ -308,6 +308,9 @@ impl Resyncer {
         // Clients are directed to the source region during the resync.
         let mut sources = plan.sources.iter().map(|(_, source, _)| *source);
         progress.source = sources.find(|source| *source != region).or(backoff_source);
+        if progress.source.is_some() {
+            self.groups.on_resync_planned();
+        }
         plan
     }
 

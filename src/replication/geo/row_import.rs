@@ -19,25 +19,22 @@ use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
 use atoll_core::model::partitions::entry::ResyncStep;
 use atoll_core::model::replication::resync::ResyncProgress;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::link::Connection;
 use atoll_runtime::env::store::Family;
 use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_runtime::wait::ChangeWaiter;
 use atoll_storage::Database;
 use atoll_storage::partition::SnapshotError;
 use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::partition::{Maintenance, PartitionHandle, PartitionMessage};
 
 /// Interval between checks for a lost quorum while a partition applies a step.
 const QUORUM_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Polling interval while waiting for origin regions to confirm that they wrote the changes in the
-/// fetched rows.
-const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ResyncError {
@@ -54,7 +51,6 @@ pub(super) enum ResyncError {
 /// Transfers rows from a source into a local partition.
 pub struct RowImporter {
     pub identity: NodeIdentity,
-    pub clock: Arc<ClusterClock>,
     pub database: Database,
     pub local_replica: Arc<LocalReplica>,
     pub peers: Arc<PeerRegions>,
@@ -137,19 +133,21 @@ impl RowImporter {
             let confirmed_seq = self.local_replica.origin_seq(&last.replica, partition);
             confirmed_seq.is_some_and(|confirmed_seq| confirmed_seq < last.seq)
         };
-        let started = self.clock.tick();
+        let deadline = Instant::now() + Duration::from_millis(limits::RESYNC_TIMEOUT_MS);
+        let changes = || self.local_replica.subscribe_to_origins(partition).or_at(deadline);
+        let mut waiter = ChangeWaiter::default();
         loop {
             let unconfirmed = vector.iter().find(is_unconfirmed);
             let Some(unconfirmed) = unconfirmed else {
                 return Ok(());
             };
-            if self.clock.tick().millis_since(started) >= limits::RESYNC_TIMEOUT_MS {
+            if Instant::now() >= deadline {
                 let error = ResyncError::Unconfirmed(unconfirmed);
                 self.violations
                     .record(Violation::NonexistentChanges, &source, &error);
                 return Err(error);
             }
-            tokio::time::sleep(CONFIRMATION_POLL_INTERVAL).await;
+            waiter.wait(changes).await;
         }
     }
 

@@ -7,13 +7,13 @@
 //! follower is waiting for an entry, that entry is sent immediately.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::time::Duration;
 
 use atoll_core::format::group::CommittedUpto;
 use atoll_core::model::consensus::raft::RaftIndex;
 use atoll_core::model::consensus::{GroupId, MemberId};
 use atoll_core::model::ids::NodeId;
+use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -62,7 +62,7 @@ struct QueueState {
 pub(super) struct CommitIndexQueue {
     state: Mutex<QueueState>,
     /// Notified when an awaited commit index is ready to send.
-    changed: Notify,
+    changed: ChangeNotifier,
     /// Notified when a member needs a new sender.
     added: Notify,
 }
@@ -86,7 +86,7 @@ impl CommitIndexQueue {
         batch.commits.insert(committed.group, committed);
         drop(state);
         if is_awaited {
-            self.changed.notify_waiters();
+            self.changed.notify();
         }
         if needs_sender {
             self.added.notify_one();
@@ -123,7 +123,7 @@ impl CommitIndexQueue {
             }
         }
         drop(state);
-        self.changed.notify_waiters();
+        self.changed.notify();
     }
 
     /// Delays an append request to `node` by up to [`BATCH_INTERVAL`], unless the node is waiting
@@ -147,17 +147,11 @@ impl CommitIndexQueue {
 
     /// Waits until a commit index that `member` is waiting for is ready to send.
     pub(super) async fn awaited(&self, member: MemberId) {
-        loop {
-            let mut changed = pin!(self.changed.notified());
-            // Register before checking, so that no change is missed.
-            changed.as_mut().enable();
-            let is_awaited =
-                |state: &QueueState| state.pending.get(&member).is_some_and(|batch| batch.is_awaited);
-            if is_awaited(&self.state.lock()) {
-                return;
-            }
-            changed.await;
-        }
+        let is_awaited = || {
+            let state = self.state.lock();
+            state.pending.get(&member).is_some_and(|batch| batch.is_awaited)
+        };
+        self.changed.wait_until(is_awaited).await;
     }
 
     /// Takes the next batch for `member`. Returns `None` if nothing is queued, in which case the

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use atoll_core::format::raft::StoredVote;
 use atoll_core::model::consensus::lost_quorum::Rebuild;
 use atoll_core::model::consensus::{GroupId, Layout};
+use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::Mutex;
 
 /// The state of a replica that has diverged from its leader.
@@ -35,24 +36,27 @@ pub(super) struct ReplicaTeardown {
 
 /// The [`ReplicaTeardown`] of each group. Outlives restarts of the groups.
 #[derive(Debug)]
-pub(super) struct ReplicaTeardowns(Mutex<BTreeMap<GroupId, ReplicaTeardown>>);
+pub(super) struct ReplicaTeardowns {
+    groups: Mutex<BTreeMap<GroupId, ReplicaTeardown>>,
+    changed: ChangeNotifier,
+}
 
 impl ReplicaTeardowns {
     pub(super) fn new(layout: Layout) -> Self {
-        Self(Mutex::new(
-            layout
-                .groups()
-                .map(|group| (group, ReplicaTeardown::default()))
-                .collect(),
-        ))
+        let groups = layout.groups().map(|group| (group, ReplicaTeardown::default()));
+        Self {
+            groups: Mutex::new(groups.collect()),
+            changed: ChangeNotifier::default(),
+        }
     }
 
     /// Copies each departure to the group's children, which then complete an interrupted drop.
     pub(super) fn split(&self, layout: Layout) {
-        let mut all = self.0.lock();
+        let mut all = self.groups.lock();
         for (parent, departure) in std::mem::take(&mut *all) {
             all.extend(layout.children(parent).map(|child| (child, departure.clone())));
         }
+        self.changed.notify();
     }
 
     /// Changes the departure of a group. Returns `None` if the group has been split.
@@ -61,24 +65,31 @@ impl ReplicaTeardowns {
         group: GroupId,
         change: impl FnOnce(&mut ReplicaTeardown) -> T,
     ) -> Option<T> {
-        self.0.lock().get_mut(&group).map(change)
+        let result = self.groups.lock().get_mut(&group).map(change);
+        self.changed.notify();
+        result
     }
 
     /// Returns the groups whose replicas are about to be dropped.
     pub(super) fn leaving(&self) -> BTreeSet<GroupId> {
-        let all = self.0.lock();
+        let all = self.groups.lock();
         let leaving = all.iter().filter(|(_, departure)| departure.is_leaving);
         leaving.map(|(group, _)| *group).collect()
     }
 
     /// Returns the pending rebuild of a group.
     pub(super) fn rebuild(&self, group: GroupId) -> Option<Arc<Rebuild>> {
-        self.0.lock().get(&group)?.rebuild.clone()
+        self.groups.lock().get(&group)?.rebuild.clone()
+    }
+
+    /// Waits until the group has no pending rebuild.
+    pub(super) async fn wait_until_rebuilt(&self, group: GroupId) {
+        self.changed.wait_until(|| self.rebuild(group).is_none()).await;
     }
 
     /// Returns the diverged replicas that are not being dropped yet, each with its leader.
     pub(super) fn diverged(&self) -> Vec<(GroupId, StoredVote)> {
-        let all = self.0.lock();
+        let all = self.groups.lock();
         let staying = all.iter().filter(|(_, departure)| !departure.is_leaving);
         let diverged = staying.filter_map(|(group, departure)| Some((*group, departure.divergence?.leader)));
         diverged.collect()

@@ -11,17 +11,16 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use atoll_core::format::keys::raft;
 use atoll_core::format::raft::{StoredVote, decode_vote};
 use atoll_core::model::consensus::{GroupId, NodeRole};
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::limits;
 use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::{Durability, Family, StoreError};
 use atoll_runtime::supervision::{Activity, Failure};
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use atoll_storage::partition::{ReplicaDrop, SnapshotError};
 use futures_util::future::join_all;
@@ -41,9 +40,6 @@ const DROPS_PER_PASS_MAX: usize = 2;
 /// Maximum number of attempts to reconfirm with the leader that this node has left a group, before
 /// the replica is deleted. Retries are needed because the leader may have changed.
 const CONFIRM_ATTEMPTS_MAX: usize = 20;
-
-/// Delay between retries while dropping a replica.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Finds and deletes surplus, diverged and outdated replicas.
 pub(super) struct ReplicaDropper {
@@ -136,12 +132,13 @@ impl ReplicaDropper {
         if self.departures.update(group, |departure| departure.is_outdated)? {
             return Some(self.outdated.superseding(group).await?.vote);
         }
+        let mut retrier = RetryPolicy::ADMIN.start();
         for _ in 0..CONFIRM_ATTEMPTS_MAX {
             let reports = self.directory.fetch_memberships(&[group].into()).await;
             if let Some(report) = reports.first() {
                 return (!report.contains(self.consensus.local_id)).then_some(report.vote);
             }
-            tokio::time::sleep(RETRY_DELAY).await;
+            retrier.pause().await;
         }
         None
     }
@@ -156,9 +153,10 @@ impl ReplicaDropper {
         wait_for_store(&self.database, region).await;
         let leader = self.departures.approval(group, self.confirm_drop(group)).await;
         if let Some(vote) = leader {
+            let mut retrier = RetryPolicy::STORE.start();
             while let Err(error) = self.remove(group, vote).await {
                 tracing::warn!(%region, %group, %error, "failed to remove an obsolete replica; retrying");
-                tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
+                retrier.pause().await;
                 wait_for_store(&self.database, region).await;
             }
             tracing::info!(%region, %group, "dropped this node's replica of the Raft group");
@@ -191,9 +189,10 @@ impl ReplicaDropper {
 
 /// Waits until every write submitted to the committer has succeeded or definitely failed.
 pub(super) async fn wait_for_store(database: &Database, region: RegionId) {
+    let mut retrier = RetryPolicy::STORE.start();
     while let Err(error) = database.flush().await {
         let error = error_chain(&error);
         tracing::warn!(%region, %error, "a stopped Raft group is waiting for the store to recover");
-        tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
+        retrier.pause().await;
     }
 }

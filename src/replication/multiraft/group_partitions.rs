@@ -1,7 +1,6 @@
 //! The path from a Raft group to the partitions that it replicates.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use atoll_cluster::metadata::quotas::Quotas;
 use atoll_cluster::state::group_table::{GroupTable, GroupView};
@@ -11,13 +10,10 @@ use atoll_core::model::consensus::GroupId;
 use atoll_core::model::ids::{Incarnation, NodeId, RegionId};
 use atoll_runtime::env::store::{Family, Store};
 use atoll_runtime::telemetry::counts::GroupCounts;
+use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::join_all;
-use tokio::time::sleep;
 
 use crate::partition::{Leadership, PartitionHandle, PartitionMessage};
-
-/// Delay before repeating a request to a partition that is restarting.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Reads and updates partition state by group.
 pub(super) struct GroupPartitions {
@@ -107,9 +103,10 @@ impl GroupPartitions {
             self.groups.set_dropping(handle.partition(), true);
             // Wake requests waiting on this replica so that they retry on another node.
             self.table.publish_residency(handle.partition(), &self.groups);
+            let mut retrier = RetryPolicy::ADMIN.start();
             // A suspended actor has also stopped writing.
             while !handle.leave().await && !handle.is_suspended() {
-                sleep(RETRY_DELAY).await;
+                retrier.pause().await;
             }
         }))
         .await;
@@ -118,8 +115,9 @@ impl GroupPartitions {
     /// Resumes from the stored state after [`Self::leave`].
     pub(super) async fn resume(&self, group: GroupId, was_dropped: bool) {
         join_all(self.handles(group).iter().map(|handle| async move {
+            let mut retrier = RetryPolicy::ADMIN.start();
             while !handle.resume().await && !handle.is_suspended() {
-                sleep(RETRY_DELAY).await;
+                retrier.pause().await;
             }
             let partition = handle.partition();
             if was_dropped {

@@ -20,9 +20,10 @@ use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::entropy::Entropy;
 use atoll_runtime::env::error_chain;
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use futures_util::future::{join, join_all, try_join_all};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::consensus::Consensus;
@@ -35,8 +36,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for a stopped group on a survivor. Healthy nodes stop a group briefly to split it
 /// or to drop an obsolete replica.
 const GROUP_RESTART_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay between attempts while a group restarts or elects a leader.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Recovers the region from the permanent loss of nodes.
 pub struct QuorumRecovery {
@@ -62,9 +61,10 @@ impl QuorumRecovery {
     /// Returns [`RecoverError`] if the recovery is unnecessary or would be unsafe.
     pub async fn plan(&self, named: &BTreeSet<NodeId>) -> Result<RecoveryPlan, RecoverError> {
         let deadline = Instant::now() + GROUP_RESTART_TIMEOUT;
+        let mut retrier = RetryPolicy::BACKGROUND.start();
         loop {
             match self.survey_and_plan(named).await {
-                Err(RecoverError::NotRunning { .. }) if Instant::now() < deadline => sleep(RETRY_DELAY).await,
+                Err(RecoverError::NotRunning { .. }) if Instant::now() < deadline => retrier.pause().await,
                 result => return result,
             }
         }
@@ -144,6 +144,7 @@ impl QuorumRecovery {
     /// Changes roles through the leader of the region group, which has a quorum.
     async fn assign_roles(&self, roles: &Members) -> Result<(), RecoverError> {
         let deadline = Instant::now() + STEP_TIMEOUT;
+        let mut retrier = RetryPolicy::BACKGROUND.start();
         loop {
             let leader = self
                 .groups
@@ -153,7 +154,7 @@ impl QuorumRecovery {
             if result.is_ok() || Instant::now() >= deadline {
                 return result;
             }
-            sleep(RETRY_DELAY).await;
+            retrier.pause().await;
         }
     }
 

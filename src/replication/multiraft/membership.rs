@@ -17,6 +17,7 @@ use atoll_core::model::ids::NodeId;
 use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 
 use crate::multiraft::client::NodeClient;
@@ -30,15 +31,14 @@ use crate::raft::MembershipChangeError;
 
 /// Timeout for a node change request to the region group's leader.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Slow, because each failure is logged.
+const CATCH_UP_RETRY: RetryPolicy = RetryPolicy::every(Duration::from_secs(1));
 
 /// Timeout for querying the region's members. The queried node may need to contact the leader.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Overall timeout for a node change, including retries.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(25);
-
-/// Delay before retrying with the next leader.
-const LEADER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A removal from a placement engine. The global engine has already checked the replica count.
 const REMOVE: NodeChange = NodeChange::Remove { fewer_replicas: true };
@@ -159,6 +159,7 @@ impl NodeMembership {
 
     async fn try_change_node(&self, node: NodeId, change: NodeChange) -> Result<(), ChangeNodeError> {
         let mut was_sent = false;
+        let mut retrier = RetryPolicy::ADMIN.start();
         loop {
             let leader = self.router.leader_of(SYSTEM_PARTITION).await.map_err(|error| {
                 if was_sent {
@@ -188,7 +189,7 @@ impl NodeMembership {
             if let Some(changed) = changed {
                 return changed;
             }
-            tokio::time::sleep(LEADER_RETRY_DELAY).await;
+            retrier.pause().await;
         }
     }
 
@@ -344,9 +345,10 @@ impl NodeMembership {
         if self.is_initial_member || applied.is_ok_and(|applied| applied.is_some()) {
             return;
         }
+        let mut retrier = CATCH_UP_RETRY.start();
         while let Err(error) = self.reads.catch_up_with_leader(SYSTEM_PARTITION).await {
             tracing::info!(%region, %error, "still catching up with the region's membership; retrying");
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            retrier.pause().await;
         }
         tracing::info!(%region, "this node is serving requests while it receives its partition replicas");
     }

@@ -13,11 +13,12 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::limits;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_runtime::wait::RetryPolicy;
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::commit_index::CommitIndexQueue;
 use crate::multiraft::leases::Leases;
-use crate::multiraft::router::{LEADER_RETRY_DELAY, Router};
+use crate::multiraft::router::Router;
 use crate::multiraft::running::RunningGroups;
 use crate::raft::{Group, GroupRpcError};
 
@@ -51,6 +52,7 @@ impl ReadIndex {
     /// before this call. Fails immediately if no quorum is reachable. The caller must apply a
     /// timeout.
     pub async fn catch_up_with_leader(&self, partition: PartitionId) -> Result<(), RequestError> {
+        let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             let leader = self.router.leader_of(partition).await?;
             let index = if leader == self.local_node {
@@ -65,7 +67,7 @@ impl ReadIndex {
                 }
                 return Ok(());
             }
-            tokio::time::sleep(LEADER_RETRY_DELAY).await;
+            retrier.pause().await;
         }
     }
 

@@ -2,16 +2,14 @@
 //! (decision 0067).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use atoll_core::model::consensus::GroupId;
 use atoll_core::model::consensus::lost_quorum::Rebuild;
-use atoll_core::model::limits;
 use atoll_runtime::env::store::{Durability, StoreError};
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use atoll_storage::group_rebuild::rebuild_group;
 use atoll_storage::partition::SnapshotError;
-use tokio::time::sleep;
 
 use crate::multiraft::consensus::Consensus;
 use crate::multiraft::departures::ReplicaTeardowns;
@@ -19,9 +17,6 @@ use crate::multiraft::dropping::wait_for_store;
 use crate::multiraft::group_partitions::GroupPartitions;
 use crate::multiraft::group_state::GroupRecoveryState;
 use crate::multiraft::running::RunningGroups;
-
-/// Interval between checks for the completion of a rebuild.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Schedules and executes rebuilds.
 pub(super) struct Rebuilder {
@@ -56,9 +51,7 @@ impl Rebuilder {
             return Err(changed());
         }
         tokio::spawn(async move { raft.stop().await });
-        while self.departures.rebuild(group).is_some() {
-            sleep(POLL_INTERVAL).await;
-        }
+        self.departures.wait_until_rebuilt(group).await;
         Ok(())
     }
 
@@ -73,9 +66,10 @@ impl Rebuilder {
         let region = self.consensus.region;
         self.partitions.leave(group).await;
         wait_for_store(&self.database, region).await;
+        let mut retrier = RetryPolicy::STORE.start();
         while let Err(error) = self.write(group, Arc::clone(&rebuild)).await {
             tracing::warn!(%region, %group, %error, "failed to rebuild the Raft group; retrying");
-            sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
+            retrier.pause().await;
             wait_for_store(&self.database, region).await;
         }
         // The new incarnation makes the survey after a restart unnecessary.

@@ -17,6 +17,7 @@ use atoll_core::model::ids::{Incarnation, NodeId};
 use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::supervision::{Activity, Failure};
+use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::join_all;
 
 use crate::multiraft::client::NodeClient;
@@ -27,8 +28,6 @@ use crate::multiraft::group_state::{GroupRecoveryState, GroupState};
 use crate::multiraft::running::RunningGroups;
 use crate::raft::Group;
 
-/// Interval between requests for the other nodes' Raft state while any group is still recovering.
-const SURVEY_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for requesting one node's Raft state during recovery. An unresponsive node delays every
 /// round of requests by this much.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,8 +59,9 @@ impl RecoverySurveyor {
     pub(super) async fn recover(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
         let mut pending = self.pending_groups(BTreeMap::new());
         let mut restarted = 0;
+        let mut retrier = RetryPolicy::ADMIN.start();
         while !pending.is_empty() {
-            tokio::time::sleep(SURVEY_INTERVAL).await;
+            retrier.pause().await;
             let mut reachable = BTreeSet::new();
             for node in self.survey(&pending.keys().copied().collect()).await {
                 reachable.extend(node.reachable);

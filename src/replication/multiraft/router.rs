@@ -25,9 +25,6 @@ use crate::multiraft::consensus::Consensus;
 /// Time allowed for a deposed leader to report the outcome of an in-flight request.
 const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(300);
 
-/// Delay before retrying when there is no leader or the contacted node is not the leader.
-pub(super) const LEADER_RETRY_DELAY: Duration = Duration::from_millis(20);
-
 /// Node and partition pairs that have already been tried without success.
 pub type FailedAttempts = BTreeSet<(NodeId, PartitionId)>;
 

@@ -5,13 +5,12 @@
 //! as message loss. A leader resumes its term in each child, so a split needs no election.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_core::model::consensus::Layout;
-use atoll_core::model::limits;
 use atoll_runtime::env::store::StoreError;
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use atoll_storage::group_split::{GroupSplit, read_split_level};
 use atoll_storage::partition::SnapshotError;
@@ -95,13 +94,14 @@ impl Splitter {
     /// Determines the outcome of a failed split. No group may start before then, because the
     /// parents' state may have been deleted.
     async fn stored_layout(&self, activity: &Activity) -> Layout {
+        let mut retrier = RetryPolicy::STORE.start();
         loop {
             wait_for_store(&self.database, self.consensus.region).await;
             match read_split_level(self.database.store.as_ref()) {
                 Ok(level) => return Layout::new(self.consensus.partitions, level),
                 Err(error) => activity.record_error(&external(error)),
             }
-            tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
+            retrier.pause().await;
         }
     }
 

@@ -25,13 +25,14 @@ use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::records::idempotency::WriteResult;
 use atoll_core::model::request::Transaction;
 use atoll_runtime::admission::Admission;
+use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::try_join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::consensus::Consensus;
 use crate::multiraft::read_index::ReadIndex;
-use crate::multiraft::router::{LEADER_RETRY_DELAY, Router};
+use crate::multiraft::router::Router;
 use crate::partition::PartitionHandle;
 
 /// Timeout for checking that this region is a namespace's home region. After a timeout, the caller
@@ -172,6 +173,7 @@ impl LeaderWrites {
 
     async fn drained_vector(&self, partition: PartitionId) -> Result<VersionVector, RequestError> {
         let started = self.consensus.now();
+        let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             let leader = self.router.leader_of(partition).await?;
             let cause = match self.request_drain(leader, partition).await {
@@ -182,7 +184,7 @@ impl LeaderWrites {
                 let reason = format!("partition {partition}, led by {leader}: {cause}");
                 return Err(RequestError::unavailable(reason));
             }
-            sleep(LEADER_RETRY_DELAY).await;
+            retrier.pause().await;
         }
     }
 

@@ -17,6 +17,7 @@ use atoll_runtime::env::error_chain;
 use atoll_runtime::supervision::{
     Activity, Backoff, Directive, Failure, Phase, Spec, StartFailure, Supervised, Supervisor, external,
 };
+use atoll_runtime::wait::RetryPolicy;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorRef};
 use tokio::task::coop::consume_budget;
@@ -111,11 +112,12 @@ impl Actor for PartitionActor {
         // Lock before flushing, so that the flush covers every write of the failed instance.
         let writer = Arc::clone(&self.writer).lock_owned().await;
         if is_restart && !mutation::is_on(Mutation::RestartWithoutDrain) {
+            let mut retrier = RetryPolicy::STORE.start();
             while let Err(error) = services.database.flush().await {
                 let error = error_chain(&error);
                 let reason = format!("the restart is waiting for the store to recover: {error}");
                 activity.record_error(&external(reason));
-                tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
+                retrier.pause().await;
             }
         }
         let mailbox = MailboxGuard(Mailbox::new(services.partitions.queue(partition)));

@@ -26,14 +26,13 @@ use atoll_runtime::env::link::{Connection, LinkError};
 use atoll_runtime::env::response_window::acknowledge_frame;
 use atoll_runtime::env::stall::detect_stall;
 use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_runtime::wait::wait_until;
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::partition::apply_window::ApplyWindow;
 use crate::partition::message::{CommitOrigin, PartitionMessage};
 
-/// Interval between checks for whether the source of a fetch has become unreachable.
-const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Size after which a fetch ends if it delays other fetches or duplicates log shipping.
 const TURN_BYTES: usize = limits::HELD_BYTES_MAX / 2;
 
@@ -163,9 +162,17 @@ impl Fetcher {
         missing: &MissingRange,
     ) {
         let reachable_seq = || self.peers.reachable_changes(partition).get(&missing.replica);
-        while self.peers.is_alive(source) || reachable_seq() < missing.first_seq {
-            sleep(LIVENESS_POLL_INTERVAL).await;
-        }
+        let changes = || {
+            let liveness = self.peers.subscribe_to_liveness_of(source.peer().region);
+            if self.peers.is_alive(source) {
+                return liveness;
+            }
+            liveness
+                .or(self.peers.subscribe_to_liveness())
+                .or(self.peers.subscribe_to_watermarks())
+        };
+        let has_better_source = || !self.peers.is_alive(source) && reachable_seq() >= missing.first_seq;
+        wait_until(changes, has_better_source).await;
     }
 
     /// Returns the part of `missing` that is still not applied, if any. Some commits may have

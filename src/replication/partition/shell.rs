@@ -15,6 +15,7 @@ use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::supervision::{Activity, external};
+use atoll_runtime::wait::RetryPolicy;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::partition::engine::PartitionEngine;
@@ -318,8 +319,9 @@ impl PartitionShell {
         let activity = self.activity.clone();
         let database = self.engine.services.database.clone();
         self.activity.spawn(async move {
+            let mut retrier = RetryPolicy::STORE.start();
             loop {
-                tokio::time::sleep(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS)).await;
+                retrier.pause().await;
                 let error = match database.run(|store| store.recover()).await {
                     Ok(Ok(_generation)) => break,
                     Ok(Err(error)) => error_chain(&error),

@@ -6,7 +6,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use atoll_core::format::group::{GroupRequest, GroupResponse, GroupSnapshot, PartitionPosition};
 use atoll_core::format::raft::{StoredApplied, StoredVote};
@@ -16,15 +15,13 @@ use atoll_core::model::ids::PartitionId;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::entropy::Entropy;
 use atoll_runtime::env::store::Store;
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::partition::{SnapshotSource, read_checkpoint, read_position};
 use bytes::Bytes;
 
 use super::commit_tracker::CommitTracker;
 use super::ports::{GroupNetwork, GroupRpcError, TRANSFER_TIMEOUT, rpc_error};
 use super::retention::RaftLogRetention;
-
-/// Delay after skipping a partition whose rows are being rewritten.
-const REWRITE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub(super) struct SnapshotSender {
@@ -64,11 +61,12 @@ impl SnapshotSender {
             _ => return Err(unexpected(member)),
         };
         let mut queue: VecDeque<_> = group.partitions().filter(|id| needed.contains(id)).collect();
+        let mut retrier = RetryPolicy::ADMIN.start();
         while let Some(partition) = queue.pop_front() {
             self.retention.pin(member, index);
             if !self.send_partition(member, vote, partition, index).await? {
                 queue.push_back(partition);
-                tokio::time::sleep(REWRITE_POLL_INTERVAL).await;
+                retrier.pause().await;
             }
         }
         self.retention.pin(member, index);

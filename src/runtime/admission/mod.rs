@@ -13,12 +13,12 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::time::tick::Tick;
 use bytes::Bytes;
 use strum::VariantArray as _;
-use tokio::sync::Notify;
 
 use crate::admission::pools::{Budget, Permit, PoolShare, Queue, ShareKind};
 use crate::admission::reservation::Reservation;
 use crate::telemetry::counts::Counter;
 use crate::telemetry::tracer::WriteTrace;
+use crate::wait::ChangeNotifier;
 
 /// Reason why admission control rejected a request or its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::VariantArray, strum::IntoStaticStr)]
@@ -54,7 +54,7 @@ pub struct Admissions {
     engine: Option<Arc<()>>,
     is_draining: AtomicBool,
     is_stopping: AtomicBool,
-    stopping: Notify,
+    stopping: ChangeNotifier,
 }
 
 /// Node-wide resource usage, and rejection counts since startup.
@@ -320,15 +320,12 @@ impl Admissions {
     /// Stops admitting requests. Requests that were already admitted run to completion.
     pub fn stop(&self) {
         self.is_stopping.store(true, Ordering::Release);
-        self.stopping.notify_waiters();
+        self.stopping.notify();
     }
 
     /// Waits until [`Self::stop`] has been called.
     pub async fn stopped(&self) {
-        let notified = self.stopping.notified();
-        if !self.is_stopping() {
-            notified.await;
-        }
+        self.stopping.wait_until(|| self.is_stopping()).await;
     }
 
     pub fn is_stopping(&self) -> bool {

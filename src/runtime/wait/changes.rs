@@ -18,6 +18,20 @@ struct ChangeCounter {
     notify: Notify,
 }
 
+impl ChangeCounter {
+    async fn changed_since(&self, seen: u64) {
+        loop {
+            // Register before checking, so that no notification is missed.
+            let notified = self.notify.notified();
+            self.has_waiters.store(true, Ordering::SeqCst);
+            if self.count.load(Ordering::SeqCst) != seen {
+                return;
+            }
+            notified.await;
+        }
+    }
+}
+
 /// Notifies subscribers that some state has changed. Clones share their subscribers.
 #[derive(Debug, Clone, Default)]
 pub struct ChangeNotifier(Arc<ChangeCounter>);
@@ -32,6 +46,22 @@ impl ChangeNotifier {
             counter.has_waiters.store(false, Ordering::SeqCst);
             counter.notify.notify_waiters();
         }
+    }
+
+    /// Waits until `find`, which has no other input, returns a value. Does not allocate. Cancel safe.
+    pub async fn wait_for<T>(&self, mut find: impl FnMut() -> Option<T>) -> T {
+        loop {
+            let seen = self.0.count.load(Ordering::SeqCst);
+            if let Some(found) = find() {
+                return found;
+            }
+            self.0.changed_since(seen).await;
+        }
+    }
+
+    /// Like [`Self::wait_for`], for a condition without a value.
+    pub fn wait_until(&self, mut condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
+        self.wait_for(move || condition().then_some(()))
     }
 
     pub fn subscribe(&self) -> Subscription {
@@ -52,20 +82,6 @@ struct SubscribedCounter {
     seen: u64,
 }
 
-impl SubscribedCounter {
-    async fn changed(&self) {
-        loop {
-            // Register before checking, so that no notification is missed.
-            let notified = self.counter.notify.notified();
-            self.counter.has_waiters.store(true, Ordering::SeqCst);
-            if self.counter.count.load(Ordering::SeqCst) != self.seen {
-                return;
-            }
-            notified.await;
-        }
-    }
-}
-
 /// Receives the notifications that are sent after its creation. The default receives none.
 #[derive(Debug, Default)]
 #[must_use]
@@ -82,8 +98,8 @@ impl Subscription {
         self
     }
 
-    /// Adds a notification at the time at which a condition changes by itself. Only the earliest
-    /// time is kept. A time that has been reached is ignored, like any other past change.
+    /// Adds a notification at the time at which a condition changes without an event. Only the
+    /// earliest time is kept. A time that has been reached is ignored, like any other past change.
     pub fn or_at(mut self, time: Instant) -> Self {
         if time > Instant::now() && self.wake_at.is_none_or(|earliest| time < earliest) {
             self.wake_at = Some(time);
@@ -117,11 +133,11 @@ impl Subscription {
     async fn notified(&self) {
         match self.sources.as_slice() {
             [] => pending().await,
-            [only] => only.changed().await,
+            [only] => only.counter.changed_since(only.seen).await,
             several => {
                 let mut changes = Vec::with_capacity(several.len());
                 for source in several {
-                    changes.push(Box::pin(source.changed()));
+                    changes.push(Box::pin(source.counter.changed_since(source.seen)));
                 }
                 select_all(changes).await;
             }
@@ -221,7 +237,11 @@ mod tests {
                 notifier.notify();
                 checks > checks_before_change
             };
-            assert!(wait_until(|| notifier.subscribe(), condition).now_or_never().is_some());
+            assert!(
+                wait_until(|| notifier.subscribe(), condition)
+                    .now_or_never()
+                    .is_some()
+            );
         }
     }
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use atoll_core::model::limits;
 use atoll_core::model::time::backoff::Backoff;
+use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::wait::Subscription;
 
 /// The pace at which an operation is repeated.
 #[derive(Debug, Clone, Copy)]
@@ -15,10 +15,12 @@ impl RetryPolicy {
     /// For steps of a client request. The delay adds to the latency of a failover, so it does not
     /// grow. Admission control limits the number of requests that retry.
     pub const REQUEST: Self = Self::every(Duration::from_millis(20));
-    /// For operator commands and changes of membership.
+    /// For operator commands, changes of membership, and queries to a recovering region.
     pub const ADMIN: Self = Self::every(Duration::from_millis(100));
     /// For background jobs and expensive queries.
     pub const BACKGROUND: Self = Self::every(Duration::from_millis(250));
+    /// For operations that fail until the store has been reopened.
+    pub const STORE: Self = Self::every(Duration::from_millis(limits::STORE_REOPEN_INTERVAL_MS));
 
     /// Creates a policy with a constant delay.
     pub const fn every(delay: Duration) -> Self {
@@ -73,10 +75,11 @@ impl Retrier {
         true
     }
 
-    /// Like [`Self::pause`], but ends early on a notification. Use this if either a local or a
+    /// Like [`Self::pause`], but ends early if `change` completes. Use this if either a local or a
     /// remote change can let the next attempt succeed.
-    pub async fn pause_or(&mut self, mut changes: Subscription) {
-        let _ = Box::pin(timeout(self.on_failure(), changes.changed())).await;
+    pub fn pause_or(&mut self, change: impl Future<Output = ()>) -> impl Future<Output = ()> {
+        // Boxed, because most requests never pause and their futures should stay small.
+        Box::pin(timeout(self.on_failure(), change)).map(drop)
     }
 }
 
@@ -101,7 +104,8 @@ mod tests {
     use super::*;
     use crate::wait::ChangeNotifier;
 
-    const POLICY: RetryPolicy = RetryPolicy::exponential(Duration::from_millis(10), Duration::from_millis(30));
+    const POLICY: RetryPolicy =
+        RetryPolicy::exponential(Duration::from_millis(10), Duration::from_millis(30));
 
     #[tokio::test(start_paused = true)]
     async fn retry_backs_off_until_success() {
@@ -126,9 +130,9 @@ mod tests {
     async fn notification_ends_a_pause() {
         let started_at = Instant::now();
         let notifier = ChangeNotifier::default();
-        let changes = notifier.subscribe();
+        let mut changes = notifier.subscribe();
         notifier.notify();
-        POLICY.start().pause_or(changes).await;
+        POLICY.start().pause_or(changes.changed()).await;
         assert_eq!(started_at.elapsed(), Duration::ZERO);
     }
 }

@@ -10,13 +10,13 @@ use atoll_core::model::ids::Tenant;
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_core::model::records::rows::RegisterRow;
-use tokio::time::{Instant, sleep};
+use atoll_runtime::wait::ChangeWaiter;
+use tokio::time::Instant;
 
 use crate::access::access_keys::AccessKeyAdmin;
 
 /// Maximum wait for a drop to complete. Suffices for a small tenant in a healthy cluster.
 const DROP_TIMEOUT: Duration = Duration::from_secs(4);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl AccessKeyAdmin {
     /// Returns whether a name is retired, according to the region's latest state.
@@ -51,6 +51,15 @@ impl AccessKeyAdmin {
             return Ok(());
         }
         let deadline = Instant::now() + DROP_TIMEOUT;
+        let partitions = &self.sessions.partitions;
+        let changes = || {
+            partitions
+                .subscribe_to_views(PartitionScope::Partition(SYSTEM_PARTITION))
+                .or(self.peers.subscribe_to_watermarks())
+                .or(quotas.subscribe_to_reclamation())
+                .or_at(deadline)
+        };
+        let mut waiter = ChangeWaiter::default();
         while let Some(obstacle) = self.obstacle_to_reuse(tenant, &row, quotas) {
             if Instant::now() >= deadline {
                 return Err(RequestError::Conflict(format!(
@@ -58,7 +67,7 @@ impl AccessKeyAdmin {
                      try again later, or choose another name"
                 )));
             }
-            sleep(POLL_INTERVAL).await;
+            waiter.wait(changes).await;
         }
         let state = TenantName {
             generation: self.authorizer.namespaces.tenant_generation(tenant),

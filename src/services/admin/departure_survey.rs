@@ -27,13 +27,14 @@ use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::env::chunks::ChunkPage;
 use atoll_runtime::env::link::{Connection, Priority};
 use atoll_runtime::env::store::Store;
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::partition::{ReadError, commits_from};
 use atoll_storage::{Database, NodeChunks};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::admin::departures::Obstacles;
 
@@ -43,7 +44,6 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that the latest writes get to reach the other regions during a check.
 const SHIPPING_TIMEOUT: Duration = Duration::from_secs(2);
-const SHIPPING_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Size of encoded commits at which a page of unshipped writes ends. Small changes are about ten
 /// times as large in JSON.
 const EXPORT_PAGE_BYTES: usize = 256 * 1024;
@@ -65,15 +65,6 @@ fn covers(vectors: &RegionVectors, required: &RegionVectors) -> bool {
                 .get(partition)
                 .is_some_and(|vector| vector.covers_all(required))
     })
-}
-
-/// Pauses before the next query, or fails with `reason` after the deadline.
-async fn wait_for_shipping(deadline: Instant, reason: String) -> Result<(), RequestError> {
-    if Instant::now() >= deadline {
-        return Err(RequestError::unavailable(reason));
-    }
-    sleep(SHIPPING_POLL_INTERVAL).await;
-    Ok(())
 }
 
 /// Sends and serves [`DepartureRequest`]s.
@@ -314,24 +305,26 @@ impl DepartureSurvey {
         let voters: Vec<RegionId> = list.voters().collect();
         for region in voters {
             let deadline = Instant::now() + SHIPPING_TIMEOUT;
+            let mut retrier = RetryPolicy::BACKGROUND.start();
             while !covers(&self.vectors(region, list.epoch()).await?, &local) {
-                wait_for_shipping(
-                    deadline,
-                    format!("{region} has yet to apply changes that this region has"),
-                )
-                .await?;
+                if !retrier.pause_before(deadline).await {
+                    return Err(RequestError::unavailable(format!(
+                        "{region} has yet to apply changes that this region has"
+                    )));
+                }
             }
         }
         let mut after = None;
         loop {
             let mut page = self.stored_chunks(after).await?;
             let deadline = Instant::now() + SHIPPING_TIMEOUT;
+            let mut retrier = RetryPolicy::BACKGROUND.start();
             while let Some((region, count)) = self.retain_unshipped(list, &mut page.ids).await? {
-                wait_for_shipping(
-                    deadline,
-                    format!("{region} has yet to fetch at least {count} object chunks"),
-                )
-                .await?;
+                if !retrier.pause_before(deadline).await {
+                    return Err(RequestError::unavailable(format!(
+                        "{region} has yet to fetch at least {count} object chunks"
+                    )));
+                }
             }
             after = page.next;
             if after.is_none() {

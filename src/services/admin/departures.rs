@@ -16,7 +16,6 @@ use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_coordinator::cluster::membership::RegionListManager;
 use atoll_coordinator::namespaces::handovers::Handovers;
-use atoll_coordinator::request::execution::POLL_INTERVAL;
 use atoll_coordinator::request::executor::Executor;
 use atoll_core::model::cluster::region_list::{
     Epoch, FinalChanges, MemberState, NodeAddress, RegionList, RegionListError, RegionVectors,
@@ -27,10 +26,10 @@ use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
-use atoll_runtime::wait::Subscription;
+use atoll_runtime::wait::{Subscription, wait_until_before};
 use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::admin::departure_survey::DepartureSurvey;
 use crate::admin::durability::DurabilitySurveyor;
@@ -163,14 +162,13 @@ impl Departures {
         self.check_spokes(region)?;
         // A region that has just failed counts as reachable until it has missed several heartbeats.
         let detected_at = Instant::now() + Duration::from_millis(self.peers.timeout_ms()) + RETRY_DELAY;
-        while list.is_voter(&region) && self.membership.is_reachable(&region) {
-            if Instant::now() >= detected_at {
-                return Err(RequestError::Conflict(format!(
-                    "region {region} is reachable, and evicting it could lose its latest writes: \
-                     use `atoll region decommission {region}`, or --force to evict it anyway"
-                )));
-            }
-            sleep(POLL_INTERVAL).await;
+        let changes = || self.peers.subscribe_to_liveness_of(region);
+        let has_failed = || !self.membership.is_reachable(&region);
+        if list.is_voter(&region) && !wait_until_before(detected_at, changes, has_failed).await {
+            return Err(RequestError::Conflict(format!(
+                "region {region} is reachable, and evicting it could lose its latest writes: \
+                 use `atoll region decommission {region}`, or --force to evict it anyway"
+            )));
         }
         let is_available = |voter: &RegionId| self.membership.is_reachable(voter);
         let available = list.voters().filter(is_available).count();

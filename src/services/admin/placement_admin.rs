@@ -21,14 +21,13 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{PartitionCount, RegionId};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_runtime::wait::{RetryPolicy, wait_until_before};
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 /// Default number of partitions, unless the cluster has fewer. A placement holds only part of the
 /// data, and each partition costs memory and heartbeat traffic.
 const PARTITIONS_DEFAULT: u16 = 16;
-/// Interval between checks of a condition that depends on other regions.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for the link to a region that has just started to come up.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -213,13 +212,11 @@ impl PlacementAdmin {
 
     async fn require_reachable(&self, region: RegionId, advice: &str) -> Result<(), RequestError> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
-        while !self.membership.is_reachable(&region) {
-            if Instant::now() >= deadline {
-                return Err(RequestError::unavailable(format!(
-                    "region {region} is unreachable, so nothing was changed: {advice}"
-                )));
-            }
-            sleep(POLL_INTERVAL).await;
+        let changes = || self.peers.subscribe_to_liveness_of(region);
+        if !wait_until_before(deadline, changes, || self.membership.is_reachable(&region)).await {
+            return Err(RequestError::unavailable(format!(
+                "region {region} is unreachable, so nothing was changed: {advice}"
+            )));
         }
         Ok(())
     }
@@ -227,6 +224,7 @@ impl PlacementAdmin {
     /// Waits until a node of `region` can serve the placement. In the local region, that must be
     /// this node.
     async fn wait_until_ready(&self, id: PlacementId, region: RegionId) {
+        let mut retrier = RetryPolicy::ADMIN.start();
         while region != self.identity.region || !self.placement_listeners.is_ready(id) {
             let connections = self.peers.connections(&region);
             let mut queries = Vec::new();
@@ -236,7 +234,7 @@ impl PlacementAdmin {
             if join_all(queries).await.contains(&true) {
                 return;
             }
-            sleep(POLL_INTERVAL).await;
+            retrier.pause().await;
         }
     }
 }

@@ -19,9 +19,9 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
-use atoll_runtime::wait::Subscription;
+use atoll_runtime::wait::{RetryPolicy, Subscription};
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// Interval between attempts while a finalization waits for a node.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -188,8 +188,9 @@ impl Upgrades {
             self.region_table
                 .raise_level(LevelState::requiring(level))
                 .await?;
+            let mut retrier = RetryPolicy::every(RETRY_INTERVAL).start();
             while !self.activate().await? {
-                sleep(RETRY_INTERVAL).await;
+                retrier.pause().await;
             }
             Ok::<_, LevelError>(())
         };

@@ -10,9 +10,10 @@ use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::BackupName;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_core::model::services::ownership::{Relation, TargetOwner, Tenure, relation};
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::DirectoryFingerprint;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::backup::envelope::BlobCipher;
 use crate::backup::error::BackupError;
@@ -27,7 +28,6 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const LEASE: Duration = Duration::from_secs(30);
 /// Time that the other nodes get to record the site of a new node.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(3);
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The use of an external target.
 #[derive(Clone, Copy, derive_more::derive::Display)]
@@ -107,11 +107,12 @@ impl Claim {
     /// Checks that this cluster owns the target now, and returns the generation of the ownership.
     /// Claims a target without an owner. After a reboot, waits for up to [`LEASE`].
     pub(super) async fn prove(&self, target: &Target) -> Result<u64, BackupError> {
+        let mut retrier = RetryPolicy::BACKGROUND.start();
         loop {
             if let Some(generation) = Box::pin(self.check(target)).await? {
                 return Ok(generation);
             }
-            sleep(RETRY_INTERVAL).await;
+            retrier.pause().await;
         }
     }
 
@@ -132,8 +133,9 @@ impl Claim {
     /// Makes this cluster the confirmed owner. Without `is_forced`, only renews the ownership.
     pub(super) async fn take(&self, target: &Target, is_forced: bool) -> Result<(), BackupError> {
         if is_forced {
+            let mut retrier = RetryPolicy::BACKGROUND.start();
             while !Box::pin(self.force(target)).await? {
-                sleep(RETRY_INTERVAL).await;
+                retrier.pause().await;
             }
             tracing::warn!(location = %target.location, "claimed {} by force", self.purpose);
         }

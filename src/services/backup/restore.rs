@@ -25,8 +25,9 @@ use atoll_core::model::services::feed::{Event, Selector};
 use atoll_core::model::services::redaction::{ErasureId, ErasurePart, ErasureScope};
 use atoll_core::model::time::hlc::{Hlc, WallTime};
 use atoll_runtime::env::store::Store;
+use atoll_runtime::wait::{RetryPolicy, wait_until};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::backup::chunks::ChunkReader;
 use crate::backup::error::BackupError;
@@ -44,7 +45,6 @@ use crate::backup::target::Target;
 
 /// Time for which a request is repeated before the whole job is retried.
 pub(super) const RETRY_TIME: Duration = Duration::from_secs(30);
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestorePoint {
@@ -217,6 +217,7 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, BackupError>>>(
 ) -> Result<T, BackupError> {
     let deadline = Instant::now() + RETRY_TIME;
     let mut has_failed = false;
+    let mut retrier = RetryPolicy::BACKGROUND.start();
     loop {
         match operation().await {
             Err(error) if error.is_transient() && Instant::now() < deadline => {
@@ -230,7 +231,7 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, BackupError>>>(
             }
         }
         has_failed = true;
-        sleep(RETRY_INTERVAL).await;
+        retrier.pause().await;
     }
 }
 
@@ -613,14 +614,11 @@ impl<'a> Restore<'a> {
     async fn wait_for_replication(&self) -> Result<(), RequestError> {
         let log = &self.backups.log;
         for (partition, written) in log.partitions.ids().zip(log.frontier().await?.position) {
-            while !log
-                .peers
-                .voters()
-                .iter()
-                .all(|peer| peer.watermark(partition).covers_all(&written))
-            {
-                sleep(RETRY_INTERVAL).await;
-            }
+            let is_replicated = || {
+                let mut voters = log.peers.voters().iter();
+                voters.all(|peer| peer.watermark(partition).covers_all(&written))
+            };
+            wait_until(|| log.peers.subscribe_to_watermarks(), is_replicated).await;
         }
         Ok(())
     }

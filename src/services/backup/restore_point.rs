@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use atoll_core::model::time::hlc::{Hlc, WallTime};
 use atoll_runtime::env::clock::format_wall_time;
-use tokio::time::{Instant, sleep};
+use atoll_runtime::wait::RetryPolicy;
+use tokio::time::Instant;
 
 use crate::backup::error::BackupError;
 use crate::backup::image::END;
@@ -19,7 +20,6 @@ use crate::backup::target::Target;
 
 /// Time for which a restore waits for recent changes to be archived.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The part of a backup that a restore reads.
 pub(super) struct Cut {
@@ -52,8 +52,9 @@ pub(super) async fn find_restore_point(
         progress.start("archiving recent changes", 0);
         let archiving = Box::pin(backups.submit(job.backup, JobKind::Create { snapshot: false })).await?;
         let deadline = Instant::now() + ARCHIVE_TIMEOUT;
+        let mut retrier = RetryPolicy::BACKGROUND.start();
         while backups.jobs.get(archiving.id).await?.state == JobState::Running && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
+            retrier.pause().await;
         }
         manifest = Manifest::load(target).await?;
     }

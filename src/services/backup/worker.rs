@@ -9,8 +9,9 @@ use atoll_core::model::services::backup::BatchKind;
 use atoll_core::model::time::hlc::Hlc;
 use atoll_runtime::env::clock::{Clock as _, format_wall_time};
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
+use atoll_runtime::wait::RetryPolicy;
 use indicatif::HumanBytes;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::backup::archiver::{Archiver, Snapshots};
 use crate::backup::claim::Claim;
@@ -19,7 +20,7 @@ use crate::backup::jobs::{BackupJobRecord, JobKind, JobProgressTracker};
 use crate::backup::manifest::Manifest;
 use crate::backup::prune::prune;
 use crate::backup::repair;
-use crate::backup::service::{BackupService, POLL_INTERVAL};
+use crate::backup::service::BackupService;
 
 /// Maximum delay before a failed round of archiving is repeated.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
@@ -335,6 +336,7 @@ impl ArchiveWorker {
         let mut added = self.step(Step::Archive(Snapshots::Required), progress).await?;
         let deadline = Instant::now() + RESOLVE_TIMEOUT;
         let peers = &Arc::clone(&self.backups.log.peers);
+        let mut retrier = RetryPolicy::BACKGROUND.start();
         while let Some(manifest) = self.manifest() {
             // A clock that was fast when the job started may have been corrected since.
             let log = &self.backups.log;
@@ -360,7 +362,7 @@ impl ArchiveWorker {
                 }));
             }
             progress.start("waiting for all regions to confirm their writes", 0);
-            sleep(POLL_INTERVAL).await;
+            retrier.pause().await;
             added += self.step(Step::Archive(Snapshots::Required), progress).await?;
         }
         Ok(added)

@@ -9,7 +9,6 @@ use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
 use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_coordinator::request::execution::POLL_INTERVAL;
 use atoll_coordinator::request::replicas::Replicas;
 use atoll_core::format::log_requests::{LogEnd, LogPage, LogRequest};
 use atoll_core::format::requests::{PeerRequest, decode_response};
@@ -24,10 +23,11 @@ use atoll_replication::multiraft::{CallKind, Router};
 use atoll_replication::partition::events;
 use atoll_replication::partition::reading::LiveRowReader;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 /// Time for which a read is retried, which allows for a leader election.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,6 +74,7 @@ impl RegionLog {
         request: LogRequest,
     ) -> Result<LogPage, RequestError> {
         let deadline = Instant::now() + TIMEOUT;
+        let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             let attempt = async {
                 match (self.serve(partition, request.clone()).await, &self.router) {
@@ -91,7 +92,7 @@ impl RegionLog {
                 }
             };
             match timeout_at(deadline, Box::pin(attempt)).await {
-                Ok(Err(_)) if Instant::now() + 2 * POLL_INTERVAL < deadline => sleep(POLL_INTERVAL).await,
+                Ok(Err(_)) if Instant::now() + 2 * retrier.next_delay() < deadline => retrier.pause().await,
                 Ok(result) => return result,
                 Err(_) => return Err(unavailable(partition)),
             }
@@ -144,6 +145,7 @@ impl RegionLog {
                 .ids()
                 .find(|partition| !ends.contains_key(partition))
         };
+        let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             ends.extend(Box::pin(self.log_ends()).await);
             let mut calls = FuturesUnordered::new();
@@ -168,7 +170,7 @@ impl RegionLog {
             match missing(&ends) {
                 None => break,
                 Some(partition) if Instant::now() >= deadline => return Err(unavailable(partition)),
-                Some(_) => sleep(POLL_INTERVAL).await,
+                Some(_) => retrier.pause().await,
             }
         }
         Ok(RegionLogEnds {

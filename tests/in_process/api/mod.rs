@@ -35,3 +35,4 @@ mod socket;
 mod sso;
 mod tenants;
 mod traces;
+mod wakeups;

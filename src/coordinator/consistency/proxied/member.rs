@@ -13,6 +13,7 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::{SYSTEM_PARTITION, partition_of};
+use atoll_runtime::wait::{RetryPolicy, wait_until};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -23,7 +24,6 @@ use crate::consistency::global_quorum::query_region_vectors;
 use crate::consistency::proxied::PREFIX;
 use crate::consistency::proxied::record::{Dependencies, DependencyUpdate};
 use crate::iam::IamRecords;
-use crate::request::execution::POLL_INTERVAL;
 use crate::request::executor::Executor;
 
 /// Limit on each step before or after a request. Half of the proxy's timeout for acceptance.
@@ -278,18 +278,20 @@ async fn replicate(executor: &Executor, frontier: &Frontier) {
     for peer in peers.shipping() {
         polls.push(poll_until_applied(peer, &changes));
     }
-    while !exposed().is_empty() {
-        if timeout(POLL_INTERVAL, polls.next()).await.is_ok() {
-            return;
-        }
+    let acknowledged = wait_until(|| peers.subscribe_to_watermarks(), || exposed().is_empty());
+    tokio::select! {
+        biased;
+        () = acknowledged => {}
+        _ = polls.next() => {}
     }
 }
 
 async fn poll_until_applied(peer: &PeerRegion, frontier: &Frontier) {
     let ids = Vec::from_iter(frontier.partitions().iter());
     let mut applied = Frontier::default();
+    let mut retrier = RetryPolicy::REQUEST.start();
     while !frontier.beyond(&applied).is_empty() {
-        sleep(POLL_INTERVAL).await;
+        retrier.pause().await;
         for (partition, vector) in query_region_vectors(peer, ids.clone(), ids.clone()).await {
             applied.insert_vector(partition, &vector);
         }

@@ -10,17 +10,18 @@ use atoll_core::model::causality::releases::INCARNATIONS_MAX;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Key, Namespace, RegionId};
+use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_core::model::records::record::{RecordId, RecordType};
 use atoll_core::model::records::rows::RegisterRow;
+use atoll_runtime::wait::wait_until_before;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::consistency::proxied::PREFIX;
 use crate::iam::IamRecords;
-use crate::request::execution::POLL_INTERVAL;
 
 const FORMAT: u8 = 1;
 /// Maximum wait for the records that a restored disk has lost. Covers the rollback check at startup.
@@ -41,11 +42,10 @@ impl Dependencies {
     pub async fn load(iam: &IamRecords, id: &RecordId) -> Result<Self, RequestError> {
         let local_replica = &iam.executor.guarantees.local_replica;
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
-        while local_replica.is_missing_local_changes(SYSTEM_PARTITION) {
-            if Instant::now() >= deadline {
-                return Err(RequestError::unavailable("recovering from a disk rollback"));
-            }
-            sleep(POLL_INTERVAL).await;
+        let changes = || local_replica.subscribe_to_recovery(PartitionScope::Partition(SYSTEM_PARTITION));
+        let has_recovered = || !local_replica.is_missing_local_changes(SYSTEM_PARTITION);
+        if !wait_until_before(deadline, changes, has_recovered).await {
+            return Err(RequestError::unavailable("recovering from a disk rollback"));
         }
         Self::decode(&iam.read(id.clone()).await?)
     }

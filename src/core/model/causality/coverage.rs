@@ -76,12 +76,16 @@ impl Peer {
 
 /// A partition's replication progress relative to every other region.
 #[derive(Debug, Clone, Default)]
-pub struct Coverage(BTreeMap<RegionId, Peer>);
+pub struct Coverage {
+    peers: BTreeMap<RegionId, Peer>,
+    revision: u64,
+}
 
 impl Coverage {
     /// Records a report from `region`. `applied` is the partition's local version vector.
     pub fn on_report(&mut self, region: RegionId, report: CoverageReport, applied: &VersionVector) {
-        let peer = self.0.entry(region).or_default();
+        self.revision += 1;
+        let peer = self.peers.entry(region).or_default();
         peer.advance(applied);
         peer.pending.retain(|earlier| !report.abandons(earlier));
         // Apply a covered report immediately instead of queuing it. A lagging node's report is
@@ -99,23 +103,36 @@ impl Coverage {
     /// Processes the pending progress reports whose changes are all included in the version vector
     /// `applied`.
     pub fn advance(&mut self, applied: &VersionVector) {
-        for peer in self.0.values_mut() {
+        for peer in self.peers.values_mut() {
+            let before = peer.after;
             peer.advance(applied);
+            if peer.after != before {
+                self.revision += 1;
+            }
         }
+    }
+
+    /// Returns a number that changes whenever [`Self::as_of`] changes for any region.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
     }
 
     /// Returns the highest closed timestamp of `region` through which all its changes have been
     /// applied.
     #[must_use]
     pub fn through(&self, region: RegionId) -> Hlc {
-        self.0.get(&region).map(|peer| peer.through).unwrap_or_default()
+        self.peers
+            .get(&region)
+            .map(|peer| peer.through)
+            .unwrap_or_default()
     }
 
     /// Returns a local time such that `region` assigned the timestamps of all its unapplied and
     /// future commits after that time.
     #[must_use]
     pub fn idle_as_of(&self, region: RegionId) -> Option<Tick> {
-        self.0.get(&region).and_then(|peer| peer.idle_after)
+        self.peers.get(&region).and_then(|peer| peer.idle_after)
     }
 
     /// Returns the local time as of which this partition is up to date with `region`. Every write
@@ -123,7 +140,7 @@ impl Coverage {
     /// has been established since startup.
     #[must_use]
     pub fn as_of(&self, region: RegionId) -> Option<Tick> {
-        self.0.get(&region).and_then(|peer| peer.after)
+        self.peers.get(&region).and_then(|peer| peer.after)
     }
 }
 

@@ -301,8 +301,16 @@ impl MissingChunks {
     /// Returns whether a background request is likely to supply the chunk sooner than a new request.
     #[must_use]
     pub fn is_arriving(&self, id: &ChunkId, now: Tick) -> bool {
+        !self.arriving_for(id, now).is_zero()
+    }
+
+    /// Returns the time after which [`Self::is_arriving`] no longer holds.
+    #[must_use]
+    pub fn arriving_for(&self, id: &ChunkId, now: Tick) -> Duration {
         let requested_at = self.chunks.get(id).and_then(|missing| missing.requested_at);
-        requested_at.is_some_and(|at| now.millis_since(at) < ARRIVAL_MS_MAX)
+        requested_at.map_or(Duration::ZERO, |at| {
+            at.plus_millis(ARRIVAL_MS_MAX).duration_since(now)
+        })
     }
 
     /// Returns whether a pull of any tracked chunk has failed.

@@ -589,7 +589,7 @@ impl Shipper {
         // The peer may have caught up from another source, in which case no pump would run to clear
         // the flag.
         self.publish_needs_resync();
-        self.shared.peers.acknowledged.notify_waiters();
+        self.shared.peers.acknowledged.notify();
         self.ship_when_due().await
     }
 

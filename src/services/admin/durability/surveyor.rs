@@ -18,6 +18,7 @@ use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_core::model::objects::storage_report::DiskState;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_objects::chunks::replicator::ChunkReplicator;
+use atoll_runtime::wait::RetryPolicy;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::{Instant, sleep, timeout};
@@ -278,9 +279,10 @@ impl DurabilitySurveyor {
     /// apply to a node that has just been stopped.
     async fn wait_for_liveness(&self, node: NodeId) {
         let mut was_unresponsive = false;
+        let mut retrier = RetryPolicy::BACKGROUND.start();
         while self.inventory.reachable().contains(&node) && self.inventory.storage(node).await.is_none() {
             was_unresponsive = true;
-            sleep(DETECTION_INTERVAL).await;
+            retrier.pause().await;
         }
         if was_unresponsive {
             // The leader's failure detector can lag behind the local detector.

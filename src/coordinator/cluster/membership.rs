@@ -138,7 +138,7 @@ impl RegionListManager {
     ) -> Result<Arc<RegionList>, RequestError> {
         let mut retrier = RetryPolicy::ADMIN.start();
         loop {
-            let list = self.changeable_list()?;
+            let list = self.changeable_list(deadline).await?;
             let next = transition(&list)?;
             let (mut voters, mut subject): (Vec<RegionId>, _) = (list.voters().collect(), REGIONS);
             if let Some(minority) = self.minority(&list, fallback, deadline).await {
@@ -211,8 +211,14 @@ impl RegionListManager {
         }
     }
 
-    fn changeable_list(&self) -> Result<Arc<RegionList>, RequestError> {
-        self.record_first_list();
+    async fn changeable_list(&self, deadline: Instant) -> Result<Arc<RegionList>, RequestError> {
+        // A new region has no recorded list until shortly after it has reached the other regions.
+        let changes = || self.peers.subscribe().or(self.groups.subscribe());
+        let is_recorded = || {
+            self.record_first_list();
+            !self.peers.list().is_provisional()
+        };
+        wait_until_before(deadline, changes, is_recorded).await;
         let list = Arc::clone(self.peers.list());
         let local = self.identity.region;
         if list.is_provisional() {

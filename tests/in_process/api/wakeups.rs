@@ -1,14 +1,20 @@
 //! Tests that a waiting request continues at the instant at which its condition changes.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use atoll_core::format::keys::meta;
 use atoll_core::model::ids::Namespace;
+use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_node::test_kit::{ports_on, surface};
 use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::store::{Durability, Family};
 use atoll_runtime::wait::wait_until;
+use atoll_storage::partition::set_all_synced;
 use futures_util::future::join;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::harness::api_client::TestServer;
+use crate::harness::api_client::{REGIONS, TestServer};
 
 const PUT: &str = "PUT /v1/data/shop/registers/k";
 const GET: &str = "GET /v1/data/shop/registers/k";
@@ -53,7 +59,9 @@ async fn end_of_a_resync_wakes_a_read() {
         }
     };
     set_resynced(false);
-    woken_by(server.call(GET), || set_resynced(true)).await.expect(200);
+    woken_by(server.call(GET), || set_resynced(true))
+        .await
+        .expect(200);
 }
 
 #[tokio::test(start_paused = true)]
@@ -89,4 +97,43 @@ async fn heartbeat_and_its_timeout_wake_a_wait_for_liveness() {
     let failure = wait_until(changes, || !peers.is_shipping(region));
     timeout(TIMEOUT, failure).await.unwrap();
     assert_eq!(seen_at.elapsed(), Duration::from_millis(peers.timeout_ms() + 1));
+}
+
+/// Starts a node that has not yet reached the other region, and so has a provisional region list.
+async fn start_new_region() -> TestServer {
+    let store = Arc::default();
+    let first = TestServer::start_on(REGIONS, ports_on(&store), surface()).await;
+    let mut reset = set_all_synced(first.node.handles().identity.partitions, false);
+    drop(first);
+    reset.delete(Family::Meta, &meta::region_list());
+    let ports = ports_on(&store);
+    ports.store.write(&[reset], Durability::Synced).unwrap();
+    TestServer::start_on(REGIONS, ports, surface()).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn membership_change_waits_for_the_first_region_list() {
+    let server = start_new_region().await;
+    let membership = &server.node.coordinator().membership;
+    let deadline = Instant::now() + DELAY;
+    let error = membership
+        .change(deadline, |list| Ok(list.clone()))
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("has not yet reached"), "{error}");
+    assert_eq!(Instant::now(), deadline);
+
+    let started_at = Instant::now();
+    let proposed_after = OnceLock::new();
+    let changing = membership.change(started_at + 2 * DELAY, |list| {
+        proposed_after.get_or_init(|| started_at.elapsed());
+        Ok(list.clone())
+    });
+    let syncing = async {
+        sleep(DELAY).await;
+        server.node.handles().groups.set_resynced(SYSTEM_PARTITION, true);
+    };
+    // The change itself fails, because the other region is not running.
+    let _ = join(changing, syncing).await;
+    assert_eq!(proposed_after.get(), Some(&DELAY));
 }

@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn backoff_grows_to_limit_with_jitter() {
-        let delays = |failures| [0, 49, 50, 500].map(|random| BACKOFF.delay_with_jitter(failures, random).as_millis());
+        let delays =
+            |failures| [0, 49, 50, 500].map(|random| BACKOFF.delay_with_jitter(failures, random).as_millis());
         assert_eq!(delays(1), [50, 99, 100, 91]);
         for failures in [5, 11, 12, u32::MAX] {
             assert_eq!(delays(failures), [500, 549, 550, 1000]);

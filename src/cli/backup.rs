@@ -9,22 +9,21 @@ use atoll_core::model::ids::BackupName;
 use atoll_services::backup::{self, JobProgressTracker, Target};
 use clap::{Args, Subcommand};
 use hyper::Method;
-use indicatif::{HumanBytes, HumanDuration, ProgressBar};
-use tokio::time::{Instant, sleep};
+use indicatif::{HumanBytes, HumanDuration};
+use tokio::time::Instant;
 
 use crate::client::{Client, Request, RequestPath};
 use crate::client_command::Context;
 use crate::connection::ConnectionArgs;
 use crate::error::{CliError, CommandOutcome, note};
+use crate::output::ignore_closed_output;
+use crate::progress::{PollPace, Poller, REDRAW_INTERVAL, StatusLine};
 use crate::recovery_secrets::SecretsCommand;
 use crate::restore::{self, RestoreArgs};
 use crate::text;
 
 const BACKUPS: &str = "/v1/cluster/backups";
 const JOBS: &str = "/v1/cluster/backup-jobs";
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval between progress lines if the standard error is not a terminal.
-const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a command that follows a job renews a login with `--auth-key`.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(60);
 /// Allows for a target that times out.
@@ -249,7 +248,8 @@ pub(super) async fn submit(
 pub(super) async fn follow(id: &str, connection: &ConnectionArgs) -> Result<BackupJob, CliError> {
     let mut client = connection.client()?;
     let mut logged_in_at = Instant::now();
-    let mut status = StatusLine::new();
+    let mut status = StatusLine::default();
+    let mut poller = Poller::new(PollPace::Fast);
     let mut job = loop {
         if logged_in_at.elapsed() >= LOGIN_INTERVAL {
             client = connection.client()?;
@@ -264,7 +264,7 @@ pub(super) async fn follow(id: &str, connection: &ConnectionArgs) -> Result<Back
             Err(error) if error.is_temporary() => status.show(format!("{error}; retrying")),
             Err(error) => return Err(error.into()),
         }
-        sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     };
     let mut page = 0;
     while (job.missing.len() as u64) < job.rows.get("missing").copied().unwrap_or(0) {
@@ -340,14 +340,6 @@ pub(super) fn show_report(job: &BackupJob, context: &mut Context) -> Result<(), 
     ignore_closed_output(context.output.line(&lines.join("\n")))
 }
 
-/// A closed pipe would end the command with status 0, even if a job has failed.
-pub(super) fn ignore_closed_output(printed: Result<(), CliError>) -> Result<(), CliError> {
-    match printed {
-        Err(CliError::OutputClosed) => Ok(()),
-        printed => printed,
-    }
-}
-
 async fn verify_offline(
     args: &JobArgs,
     config: &Path,
@@ -362,7 +354,7 @@ async fn verify_offline(
             .collect::<Vec<_>>(),
     )?];
     let progress = JobProgressTracker::default();
-    let mut status = StatusLine::new();
+    let mut status = StatusLine::default();
     let mut verifying = Box::pin(async {
         backup::verify(
             &Target::open(&config.target).await?,
@@ -372,7 +364,7 @@ async fn verify_offline(
         .await
     });
     let message = loop {
-        match tokio::time::timeout(POLL_INTERVAL, &mut verifying).await {
+        match tokio::time::timeout(REDRAW_INTERVAL, &mut verifying).await {
             Ok(result) => break result.map_err(|error| CliError::Input(error.to_string()))?,
             Err(_) => status.show(describe(&JobProgress::from(&progress.report()))),
         }
@@ -476,28 +468,4 @@ fn describe(progress: &JobProgress) -> String {
             .map(|seconds| format!("{} left", HumanDuration(Duration::from_secs(seconds)))),
     ];
     details.into_iter().flatten().collect::<Vec<_>>().join(", ")
-}
-
-/// Shows progress in place on a terminal, and otherwise as occasional lines.
-struct StatusLine {
-    spinner: ProgressBar,
-    log_at: Instant,
-}
-
-impl StatusLine {
-    fn new() -> Self {
-        Self {
-            spinner: ProgressBar::new_spinner(),
-            log_at: Instant::now() + LOG_INTERVAL / 2,
-        }
-    }
-
-    fn show(&mut self, line: String) {
-        if self.spinner.is_hidden() && Instant::now() >= self.log_at {
-            note(&line);
-            self.log_at = Instant::now() + LOG_INTERVAL;
-        }
-        self.spinner.set_message(line);
-        self.spinner.tick();
-    }
 }

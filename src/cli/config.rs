@@ -7,9 +7,8 @@ use clap::Subcommand;
 
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
+use crate::progress::{PollPace, Poller};
 
-/// Interval between checks for whether a reload has taken effect.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time to wait for a reload, which normally takes a second or two.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,11 +38,12 @@ pub async fn run(command: ConfigCommand, context: &mut Context) -> Result<Comman
         ConfigCommand::Reload { new_incarnation } => client.reload_configuration(new_incarnation).await?,
     };
     let started = Instant::now();
+    let mut poller = Poller::new(PollPace::Fast);
     while current.next.is_some()
         && matches!(command, ConfigCommand::Reload { .. })
         && started.elapsed() < TIMEOUT
     {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
         (raw, current) = client.configuration().await?;
     }
     context.show(&raw, &text(&current))?;

@@ -1,7 +1,6 @@
 //! `atoll region decommission` and `atoll region evict`: remove a region and follow the progress.
 
 use std::io::{self, IsTerminal as _};
-use std::time::Duration;
 
 use atoll_api::v1::cluster::departures::RegionDetail;
 use atoll_core::model::ids::RegionId;
@@ -10,10 +9,9 @@ use clap::Args;
 use crate::client::Client;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
+use crate::progress::{PollPace, Poller};
 use crate::{durability, text};
 
-/// Interval between progress checks.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of namespaces that the eviction plan lists by name.
 const HOMES_SHOWN_MAX: usize = 20;
 
@@ -168,7 +166,7 @@ async fn follow(
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
     let region = args.region;
-    let mut last_reported = String::new();
+    let mut poller = Poller::new(PollPace::Slow);
     loop {
         let (raw, detail) = client.region(region).await?;
         let state = detail.state.as_str();
@@ -194,11 +192,7 @@ async fn follow(
         if let Some(obstacle) = &detail.waiting_for {
             progress = format!("{progress}: {}", text::escape(obstacle));
         }
-        if progress != last_reported {
-            note(&progress);
-            last_reported = progress;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.report_and_pause(progress).await;
     }
 }
 

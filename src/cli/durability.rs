@@ -7,12 +7,12 @@ use atoll_core::model::durability::DurabilityState;
 use atoll_core::model::health::Subject;
 use clap::{Args, ValueEnum};
 use indicatif::ProgressBar;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::client::{Client, ClientError};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
-use crate::nodes::POLL_INTERVAL;
+use crate::progress::{PollPace, Poller, REDRAW_INTERVAL};
 use crate::text;
 
 /// Client-side timeout for a request that surveys all data of a region.
@@ -68,35 +68,10 @@ pub(super) fn survey_client(context: &Context) -> Result<Client, CliError> {
 /// Shows a spinner on a terminal until a survey has finished.
 pub(super) async fn with_spinner<T>(survey: impl Future<Output = T>) -> T {
     let spinner = ProgressBar::new_spinner().with_message("checking the redundancy of the region's data");
-    spinner.enable_steady_tick(POLL_INTERVAL);
+    spinner.enable_steady_tick(REDRAW_INTERVAL);
     let result = survey.await;
     spinner.finish_and_clear();
     result
-}
-
-/// Paces a series of surveys, and prints each change of their outcome.
-struct Progress {
-    last_message: String,
-    resumed_at: Instant,
-}
-
-impl Progress {
-    fn new() -> Self {
-        Self {
-            last_message: String::new(),
-            resumed_at: Instant::now(),
-        }
-    }
-
-    /// Pauses for as long as the last survey took, which leaves the disks time for repairs.
-    async fn pause(&mut self, message: String) {
-        if message != self.last_message {
-            note(&text::escape_lines(&message));
-            self.last_message = message;
-        }
-        sleep(self.resumed_at.elapsed().max(POLL_INTERVAL)).await;
-        self.resumed_at = Instant::now();
-    }
 }
 
 /// Runs `node check`.
@@ -104,13 +79,14 @@ pub(super) async fn check(args: CheckArgs, context: &mut Context) -> Result<Comm
     let client = survey_client(context)?;
     let action = args.action.to_string();
     let operation = format!("{action} {}", args.targets.join(", "));
-    let mut progress = Progress::new();
+    let mut poller = Poller::new(PollPace::Adaptive);
     let mut responded_at = Instant::now();
     loop {
         let (raw, verdict) = match with_spinner(client.check_safety(&action, &args.targets)).await {
             Err(error) if args.wait && is_transient(&error) && responded_at.elapsed() < RETRY_PERIOD => {
-                progress
-                    .pause(format!("waiting for the endpoint: {}", error.reason()))
+                let message = format!("waiting for the endpoint: {}", error.reason());
+                poller
+                    .report_and_pause(text::escape_lines(&message).into_owned())
                     .await;
                 continue;
             }
@@ -135,7 +111,9 @@ pub(super) async fn check(args: CheckArgs, context: &mut Context) -> Result<Comm
             context.show(&raw, &message)?;
             return Ok(CommandOutcome::Negative);
         }
-        progress.pause(message).await;
+        poller
+            .report_and_pause(text::escape_lines(&message).into_owned())
+            .await;
     }
 }
 
@@ -150,7 +128,7 @@ pub(super) fn is_unsupported(error: &ClientError) -> bool {
 
 /// Waits until the region has rebuilt all copies that it can, and prints the resulting redundancy.
 pub(super) async fn wait_until_rebuilt(client: &Client) -> Result<DurabilityReport, CliError> {
-    let mut progress = Progress::new();
+    let mut poller = Poller::new(PollPace::Adaptive);
     let mut fewest_remote = u64::MAX;
     let mut fetched_at = Instant::now();
     loop {
@@ -175,7 +153,10 @@ pub(super) async fn wait_until_rebuilt(client: &Client) -> Result<DurabilityRepo
             return Ok(report);
         }
         let work = remaining_work(&report).unwrap_or_else(|| "the redundancy is not known yet".to_owned());
-        progress.pause(work).await;
+        let message = work;
+        poller
+            .report_and_pause(text::escape_lines(&message).into_owned())
+            .await;
     }
 }
 

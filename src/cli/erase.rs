@@ -1,7 +1,5 @@
 //! `atoll erase`: removes a key, a prefix, a namespace or a tenant from every file of every node.
 
-use std::time::Duration;
-
 use atoll_api::v1::cluster::erasures::Erasure;
 use atoll_core::model::ids::{Key, Namespace, Tenant};
 use atoll_core::model::services::redaction::{ErasureId, ErasureIdError};
@@ -11,10 +9,8 @@ use crate::client::Client;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::pages::Paginator;
+use crate::progress::{PollPace, Poller};
 use crate::{args, text};
-
-/// Interval between progress checks.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `erase`.
 #[derive(Debug, Subcommand)]
@@ -145,20 +141,17 @@ async fn show(
     wait: bool,
     context: &mut Context,
 ) -> Result<bool, CliError> {
-    let mut shown = Vec::new();
+    let mut poller = Poller::new(PollPace::Slow);
     while wait && erasure.state != "complete" {
         let mut lines = region_lines(&erasure);
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
         match client.erasure(&erasure.id).await {
             Ok(current) => erasure = current,
             Err(error) if error.is_rate_limited() => {}
             Err(error) if error.is_temporary() => lines.push(format!("atoll: {error}; retrying")),
             Err(error) => return Err(error.into()),
         }
-        for line in lines.iter().filter(|line| !shown.contains(*line)) {
-            note(&text::escape(line));
-        }
-        shown = lines;
+        poller.report(lines.iter().map(|line| text::escape(line).into_owned()).collect());
     }
     let lines = [vec![summary(&erasure)], region_lines(&erasure)].concat();
     context.show(&erasure, &lines.join("\n"))?;

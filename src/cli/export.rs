@@ -18,7 +18,8 @@ use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::load::line::{LineType, RecordLine};
 use crate::pages::Paginator;
-use crate::{backoff, limits, text};
+use crate::retry::RequestRetries;
+use crate::{limits, text};
 
 /// Number of records read concurrently. Each buffers at most one response.
 const READS_IN_FLIGHT: usize = 16;
@@ -261,21 +262,14 @@ fn part_lines(key: &str, body: Body) -> Vec<RecordLine> {
 
 /// Repeats a read after transient failures and rate limiting.
 async fn with_retries<T>(read: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
-    let mut failures = 0;
-    let mut rate_limited = 0;
+    let mut retries = RequestRetries::new(limits::RETRIES_DEFAULT).tolerate_rate_limit();
     loop {
         let error = match read().await {
             Ok(value) => return Ok(value),
             Err(error) => error,
         };
-        if error.is_rate_limited() && rate_limited < limits::RETRIES_MAX {
-            rate_limited += 1;
-        } else if error.is_temporary() && failures < limits::RETRIES_DEFAULT {
-            failures += 1;
-        } else {
-            return Err(error);
-        }
-        tokio::time::sleep(backoff::delay(failures, error.retry_after(), backoff::jitter())).await;
+        let delay = retries.delay_after(&error).ok_or(error)?;
+        tokio::time::sleep(delay).await;
     }
 }
 

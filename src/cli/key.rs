@@ -1,7 +1,6 @@
 //! `atoll key`: manages access keys and the cluster secret that protects them.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use atoll_api::v1::cluster::keys::{AccessKey, UnconfirmedRegion};
 use atoll_auth::AuthKey;
@@ -17,10 +16,8 @@ use crate::client::Client;
 use crate::client::cluster::{ChangedKey, KeyLimit};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
+use crate::progress::{PollPace, Poller};
 use crate::text;
-
-/// Interval between checks for which regions have applied a change.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Subcommands of `key`.
 #[derive(Debug, Subcommand)]
@@ -266,7 +263,7 @@ fn secret_text(changed: &ChangedKey) -> String {
 /// Waits until all reachable regions have applied an access key change. Prints a note about regions
 /// that are unreachable or have a different `auth.key`.
 async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), CliError> {
-    let mut reported = Vec::new();
+    let mut poller = Poller::new(PollPace::Fast);
     loop {
         // A load balancer may route to a region that has not received the change. The session token
         // makes that region report itself as unconfirmed.
@@ -300,11 +297,9 @@ async fn wait_for_regions(client: &Client, changed: &ChangedKey) -> Result<(), C
             }
             return Ok(());
         }
-        if reported != waiting {
-            note(&format!("waiting for {}", waiting.join(", ")));
-            reported = waiting;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller
+            .report_and_pause(format!("waiting for {}", waiting.join(", ")))
+            .await;
     }
 }
 

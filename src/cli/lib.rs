@@ -24,6 +24,8 @@ pub mod limits;
 pub mod lines;
 pub mod output;
 mod pages;
+mod progress;
+mod retry;
 mod storage;
 mod survey;
 pub mod text;
@@ -79,7 +81,6 @@ pub mod fake_node;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use atoll_client::node::backoff;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::client_command::Context;

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use atoll_api::v1::cluster::missing_objects::MissingVersion;
 use atoll_objects::ScanDepth;
-use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::client::Client;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::pages::Paginator;
+use crate::progress::spinner;
 use crate::text;
 
 /// Client-side timeout for one page. A page contains at least one object, which can have millions
@@ -46,10 +46,7 @@ pub(super) async fn run(depth: ScanDepth, context: &mut Context) -> Result<Comma
 
 /// Checks the objects of one engine, and returns whether all their data exists.
 async fn check(client: &Client, depth: ScanDepth, context: &mut Context) -> Result<bool, CliError> {
-    let bar = ProgressBar::new_spinner();
-    if let Ok(style) = ProgressStyle::with_template("{spinner} {human_pos} versions checked, {elapsed}") {
-        bar.set_style(style);
-    }
+    let bar = spinner("{spinner} {human_pos} versions checked, {elapsed}");
     let mut pages = Paginator::new(None, None);
     let mut checked = 0;
     let mut lost = 0;

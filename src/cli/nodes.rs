@@ -1,7 +1,5 @@
 //! `atoll node`: lists the nodes in the endpoint's region and changes its membership online.
 
-use std::time::Duration;
-
 use atoll_api::v1::cluster::nodes::{Nodes, RegionGroup, RegionNode};
 use atoll_cluster::health::durability::DataDurability;
 use atoll_core::model::durability::DurabilityState;
@@ -14,11 +12,9 @@ use crate::client::Client;
 use crate::client_command::Context;
 use crate::durability::{self, CheckArgs};
 use crate::error::{CliError, CommandOutcome, note};
+use crate::progress::{PollPace, Poller};
 use crate::recover::{self, RecoverArgs};
 use crate::text;
-
-/// Interval between progress checks during a membership change.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
@@ -174,7 +170,7 @@ async fn wait(
     is_done: impl Fn(Option<&RegionNode>) -> bool,
 ) -> Result<(), CliError> {
     let name = change.node.as_str();
-    let mut last_reported = None;
+    let mut poller = Poller::new(PollPace::Slow);
     loop {
         let (_, nodes) = client.nodes().await?;
         let found = nodes.nodes.iter().find(|found| found.node == name);
@@ -182,10 +178,9 @@ async fn wait(
             return Ok(());
         }
         let leads = found.map_or(0, |found| found.leads);
-        if last_reported.replace((nodes.settled, leads)) != Some((nodes.settled, leads)) {
-            note(&format!("{name}: {}; this node leads {leads}", progress(&nodes)));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller
+            .report_and_pause(format!("{name}: {}; this node leads {leads}", progress(&nodes)))
+            .await;
     }
 }
 

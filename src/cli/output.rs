@@ -97,6 +97,14 @@ pub fn replacement_options(path: &Path) -> OpenOptions {
     options
 }
 
+/// Ignores a closed pipe, which would end the command with status 0, even if a job has failed.
+pub fn ignore_closed_output(printed: Result<(), CliError>) -> Result<(), CliError> {
+    match printed {
+        Err(CliError::OutputClosed) => Ok(()),
+        printed => printed,
+    }
+}
+
 fn write_error(source: io::Error) -> CliError {
     match source.kind() {
         io::ErrorKind::BrokenPipe => CliError::OutputClosed,

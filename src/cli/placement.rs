@@ -1,7 +1,5 @@
 //! `atoll placement`: manages the sets of regions to which data can be confined.
 
-use std::time::Duration;
-
 use atoll_api::v1::cluster::placements::Placement;
 use atoll_core::model::cluster::placement::{PlacementName, Transit};
 use atoll_core::model::ids::RegionId;
@@ -13,10 +11,9 @@ use crate::client::placements::PLACEMENTS;
 use crate::client::{Request, RequestPath};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
+use crate::progress::{PollPace, Poller};
 use crate::{args, text};
 
-/// Interval between progress checks.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum timeout of a creation, which waits for all members to start their partitions.
 pub(super) const CREATE_TIMEOUT_MS: u64 = 30_000;
 
@@ -223,7 +220,7 @@ async fn change(
         member.query_optional("force", is_forced.then_some("true")),
     );
     let mut operation = format!("change the regions of placement {name}");
-    let mut last_reported = String::new();
+    let mut poller = Poller::new(PollPace::Slow);
     loop {
         let (raw, placement) = client.send_placement(request, &operation).await?;
         let state = placement.state(region.as_str()).unwrap_or("removed");
@@ -232,13 +229,11 @@ async fn change(
             context.show(&raw, &progress)?;
             return Ok(CommandOutcome::from(args.no_wait || state == goal));
         }
-        if progress != last_reported {
-            note(&format!(
+        poller
+            .report_and_pause(format!(
                 "{progress}; `atoll status --placement {name}` shows the details"
-            ));
-            last_reported = progress;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+            ))
+            .await;
         (request, operation) = (
             Request::get(path(name)?),
             format!("get the progress of placement {name}"),

@@ -1,7 +1,5 @@
 //! `atoll storage rebuild` and `atoll storage purge`: adopt or delete unknown object data.
 
-use std::time::Duration;
-
 use atoll_api::v1::cluster::quarantine::Quarantine;
 use atoll_objects::ScanDepth;
 use indicatif::{HumanBytes, ProgressBar};
@@ -9,9 +7,9 @@ use indicatif::{HumanBytes, ProgressBar};
 use crate::client::Client;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
+use crate::progress::{PollPace, Poller};
 use crate::{missing_objects, text};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of scans that may fail, for example during the election that follows a restart.
 const FAILED_SCANS_MAX: u32 = 3;
 
@@ -52,9 +50,10 @@ pub(super) async fn purge(force: bool, context: &mut Context) -> Result<CommandO
 }
 
 async fn wait_for_scan(client: &Client) -> Result<Quarantine, CliError> {
+    let mut poller = Poller::new(PollPace::Slow);
     let bar = ProgressBar::new_spinner();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
         let quarantine = client.storage().await?.1.quarantine;
         if !quarantine.is_scanning {
             bar.finish_and_clear();

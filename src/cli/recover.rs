@@ -10,7 +10,7 @@ use comfy_table::{Cell, presets};
 use crate::client::Client;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
-use crate::nodes::POLL_INTERVAL;
+use crate::progress::{PollPace, Poller};
 use crate::{durability, text};
 
 /// Arguments of `node recover`.
@@ -103,7 +103,7 @@ fn confirm(region: &str) -> Result<(), CliError> {
 /// Waits until the lost nodes are removed and every partition is served by its planned replicas.
 /// Prints progress while waiting.
 async fn wait(client: &Client, plan: &Recovery) -> Result<(), CliError> {
-    let mut last_reported = String::new();
+    let mut poller = Poller::new(PollPace::Slow);
     loop {
         let (_, nodes) = client.nodes().await?;
         let leaving = nodes
@@ -122,11 +122,7 @@ async fn wait(client: &Client, plan: &Recovery) -> Result<(), CliError> {
              nodes are still members",
             nodes.settled, nodes.partitions
         );
-        if progress != last_reported {
-            note(&progress);
-            last_reported = progress;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.report_and_pause(progress).await;
     }
 }
 

@@ -1,7 +1,6 @@
 //! `atoll region`: lists the cluster's regions and changes its membership online.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use atoll_api::v1::cluster::regions::{Region, Regions};
 use atoll_core::config::ClusterConfig;
@@ -14,11 +13,9 @@ use crate::client::Client;
 use crate::client_command::Context;
 use crate::departure::{self, DecommissionArgs, EvictArgs};
 use crate::error::{CliError, CommandOutcome, note};
+use crate::progress::{PollPace, Poller};
 use crate::readmit::{self, ReadmitArgs};
 use crate::text;
-
-/// Interval between progress checks during a membership change.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `region`.
 #[derive(Debug, Subcommand)]
@@ -185,7 +182,7 @@ pub async fn run(command: RegionCommand, context: &mut Context) -> Result<Comman
 
 /// Waits until a joining region is active. Prints progress while waiting.
 pub(super) async fn wait_until_active(client: &Client, name: RegionId) -> Result<(), CliError> {
-    let mut last_reported = None;
+    let mut poller = Poller::new(PollPace::Slow);
     loop {
         let (_, list) = client.regions().await?;
         let region = list.regions.iter().find(|found| found.region == name.as_str());
@@ -197,11 +194,9 @@ pub(super) async fn wait_until_active(client: &Client, name: RegionId) -> Result
         if region.voter {
             return Ok(());
         }
-        let stage = Some((region.epoch.is_some(), region.ready_partitions));
-        if std::mem::replace(&mut last_reported, stage) != stage {
-            note(&format!("{name}: {}", progress(region, list.partitions)));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller
+            .report_and_pause(format!("{name}: {}", progress(region, list.partitions)))
+            .await;
     }
 }
 

@@ -9,14 +9,16 @@ use atoll_core::model::ids::Namespace;
 use clap::Args;
 use hyper::Method;
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use crate::backup::{self, JobArgs, LIST_TIMEOUT, POLL_INTERVAL, flag};
+use crate::backup::{self, JobArgs, LIST_TIMEOUT, flag};
 use crate::client::{Request, RequestPath};
 use crate::client_command::Context;
 use crate::connection::ConnectionArgs;
 use crate::endpoints::BaseUrl;
 use crate::error::{CliError, CommandOutcome, note};
+use crate::output::ignore_closed_output;
+use crate::progress::{PollPace, Poller};
 use crate::{args, placement, text};
 
 /// Time for which the command waits for a cluster or placement that has just been started.
@@ -169,7 +171,7 @@ pub(super) async fn run(args: &RestoreArgs, context: &mut Context) -> Result<Com
     };
     restore.run(global).await?;
     let report = restore.report;
-    backup::ignore_closed_output(context.show_if_json(&report))?;
+    ignore_closed_output(context.show_if_json(&report))?;
     if report.problems.is_empty() {
         return Ok(CommandOutcome::Success);
     }
@@ -197,6 +199,7 @@ async fn create_placement(
 /// Repeats an idempotent request while the cluster is starting.
 async fn until_started<T>(mut request: impl AsyncFnMut() -> Result<T, CliError>) -> Result<T, CliError> {
     let deadline = Instant::now() + STARTUP_TIMEOUT;
+    let mut poller = Poller::new(PollPace::Fast);
     let mut is_reported = false;
     loop {
         match request().await {
@@ -204,7 +207,7 @@ async fn until_started<T>(mut request: impl AsyncFnMut() -> Result<T, CliError>)
                 if !std::mem::replace(&mut is_reported, true) {
                     note(&format!("{error}; retrying"));
                 }
-                sleep(POLL_INTERVAL).await;
+                poller.pause().await;
             }
             result => return result,
         }
@@ -395,7 +398,7 @@ impl ClusterRestore<'_> {
         ));
         let job = backup::follow(&job.id, &engine.connection).await?;
         backup::show_report(&job, self.context)?;
-        backup::ignore_closed_output(self.context.output.flush())?;
+        ignore_closed_output(self.context.output.flush())?;
         if job.state != "succeeded" {
             self.report.problems.push(format!("{subject}: {}", job.message));
         }

@@ -2,7 +2,6 @@
 //! diverged between regions.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use atoll_api::v1::cluster::scrub::Scrub;
 use clap::Args;
@@ -12,11 +11,9 @@ use crate::client::{Client, WithRawJson};
 use crate::client_command::Context;
 use crate::endpoints::SurveyArgs;
 use crate::error::{CliError, CommandOutcome, note};
+use crate::progress::{PollPace, Poller};
 use crate::survey::{self, NodeQueryResult, SurveyTarget};
 use crate::text;
-
-/// Interval between progress checks with `--now`.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `scrub`.
 #[derive(Debug, Args)]
@@ -87,8 +84,9 @@ async fn scrub_now(nodes: &[SurveyTarget], trusted: Option<&str>) -> Vec<Report>
     // earlier scrub's result and hide the failure.
     let started: Vec<bool> = reports.iter().map(|report| report.result.is_ok()).collect();
     let is_busy = |report: &Report| matches!(&report.result, Ok((_, scrub)) if scrub.is_hurried);
+    let mut poller = Poller::new(PollPace::Slow);
     while reports.iter().any(is_busy) {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
         for (index, report) in fetch_reports(nodes).await.into_iter().enumerate() {
             if started[index] {
                 reports[index] = report;

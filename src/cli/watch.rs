@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use atoll_client::node::backoff;
 use atoll_client::node::feed::rejection;
 use atoll_core::model::ids::{ConsumerName, Namespace};
 use clap::Args;
@@ -12,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::client::{Client, RequestPath};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
-use crate::{args, backoff, text};
+use crate::{args, text};
 
 const VALUE_CHARS_MAX: usize = 120;
 /// Minimum interval between updates of a named consumer.

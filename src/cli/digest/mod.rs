@@ -15,12 +15,10 @@ use crate::client::Client;
 use crate::client_command::Context;
 use crate::endpoints::SurveyArgs;
 use crate::error::{CliError, CommandOutcome};
+use crate::progress::{PollPace, Poller};
 use crate::survey::{self, NodeQueryResult, SurveyTarget};
 use crate::{exposure, text};
 use compare::{DigestComparison, Verdict, compare};
-
-/// Interval between polls with `--wait`.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Time for which equal regions can confirm their object data without `--wait`. The exposure is
 /// measured once per second.
@@ -62,6 +60,7 @@ pub async fn run(args: DigestArgs, context: &mut Context) -> Result<CommandOutco
     let nodes = survey::prepare(&args.survey, context).await?;
     let deadline = tokio::time::Instant::now() + args.wait.map_or(MEASUREMENT_WAIT, Duration::from_secs);
     let selected = context.connection.options.placement;
+    let mut poller = Poller::new(PollPace::Fast);
     loop {
         let mut report = Report::fetch(&nodes, selected.is_some_and(|name| !name.is_global())).await;
         if selected.is_none() {
@@ -76,7 +75,7 @@ pub async fn run(args: DigestArgs, context: &mut Context) -> Result<CommandOutco
             context.show(&report.json, &report.lines.join("\n"))?;
             return Ok(CommandOutcome::from(is_equal));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        poller.pause().await;
     }
 }
 

@@ -17,7 +17,8 @@ use super::stats::StopReason;
 use crate::args::random_key;
 use crate::client::ClientError;
 use crate::client::types::{PutOptions, RecordName};
-use crate::{backoff, limits};
+use crate::limits;
+use crate::retry::RequestRetries;
 
 /// Value of `Atoll-Retry` before the first response. The node then checks all regions.
 const UNKNOWN_REGION: &str = "unknown";
@@ -95,23 +96,12 @@ impl LoadWorker {
         invocation: &mut Invocation,
     ) -> Option<Result<Receipt, ClientError>> {
         let shared = &self.shared;
-        let mut failures = 0;
-        let mut rate_limited = 0;
+        let mut retries = RequestRetries::new(shared.args.retries).tolerate_rate_limit();
         while !shared.stop.initialized() {
             let result = self.put_unless_stopped(record, invocation).await?;
             invocation.is_uncertain |= result.as_ref().is_err_and(ClientError::may_have_run);
-            let delay = match &result {
-                // Rate limiting is not a failure: the load runs at the access key's rate limit,
-                // which all connections share.
-                Err(error) if error.is_rate_limited() && rate_limited < limits::RETRIES_MAX => {
-                    rate_limited += 1;
-                    backoff::delay(0, error.retry_after(), backoff::jitter())
-                }
-                Err(error) if error.is_temporary() && failures < shared.args.retries => {
-                    failures += 1;
-                    backoff::delay(failures - 1, error.retry_after(), backoff::jitter())
-                }
-                _ => return Some(result),
+            let Some(delay) = result.as_ref().err().and_then(|error| retries.delay_after(error)) else {
+                return Some(result);
             };
             shared.stats.lock().counts.retries += 1;
             // An error only means that the delay has elapsed.

@@ -5,15 +5,13 @@ use std::io::{self, IsTerminal as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::ProgressBar;
 use parking_lot::Mutex;
 
 use super::stats::{LineCounts, LoadStats};
 use crate::error::note;
+use crate::progress::{self, REDRAW_INTERVAL};
 use crate::{limits, text};
-
-/// Refresh interval of the progress bar, short enough to appear responsive.
-const BAR_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Interval between progress messages when stderr is not a terminal. A one-hour bulk load prints
 /// 360 lines.
@@ -57,7 +55,7 @@ impl LoadProgress {
     /// Periodically reports the progress in `stats`. Never returns.
     pub async fn report_periodically(&self, stats: &Mutex<LoadStats>) {
         let interval = if self.bar.is_some() {
-            BAR_INTERVAL
+            REDRAW_INTERVAL
         } else {
             LINE_INTERVAL
         };
@@ -92,16 +90,10 @@ impl LoadProgress {
 }
 
 fn bar(input_size_bytes: Option<u64>) -> ProgressBar {
-    let (bar, template) = match input_size_bytes {
-        Some(size) => (
-            ProgressBar::new(size),
-            "{wide_bar} {percent:>3} %  {msg}  {eta} left",
-        ),
-        None => (ProgressBar::new_spinner(), "{spinner} {elapsed}  {msg}"),
-    };
-    bar.set_draw_target(ProgressDrawTarget::stderr());
-    bar.set_style(ProgressStyle::with_template(template).expect("the constant templates are valid"));
-    bar
+    match input_size_bytes {
+        Some(size) => progress::bar(size, "{wide_bar} {percent:>3} %  {msg}  {eta} left"),
+        None => progress::spinner("{spinner} {elapsed}  {msg}"),
+    }
 }
 
 fn describe(counts: &LineCounts, elapsed: Duration) -> String {

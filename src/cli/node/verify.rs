@@ -17,12 +17,12 @@ use atoll_node::{init_telemetry, load_cipher};
 use atoll_objects::ScanDepth;
 use atoll_storage::{is_encrypted, permissions};
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::connection::ConnectionArgs;
 use crate::error::CliError;
 use crate::node::fail;
 use crate::output::print_line;
+use crate::progress::{REDRAW_INTERVAL, spinner};
 use crate::{client_command, missing_objects};
 
 /// Arguments of `atoll verify`.
@@ -96,11 +96,8 @@ impl VerifyArgs {
             Err(error) => return fail(&*error),
         };
         let _logs = init_telemetry(false);
-        let bar = ProgressBar::new_spinner();
-        if let Ok(style) = ProgressStyle::with_template("{spinner} partition {pos} done, {elapsed}") {
-            bar.set_style(style);
-        }
-        bar.enable_steady_tick(Duration::from_millis(200));
+        let bar = spinner("{spinner} partition {pos} done, {elapsed}");
+        bar.enable_steady_tick(REDRAW_INTERVAL);
         let grace = Duration::from_millis(self.garbage_grace_ms);
         let check = |dir: &Path| {
             // The copy of a placement is encrypted only when its engine starts.

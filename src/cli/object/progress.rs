@@ -1,15 +1,12 @@
 //! Progress bar for object transfers, with throughput and remaining time. Shown only on a terminal.
 
-use std::io::{self, IsTerminal as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use parking_lot::Mutex;
 
-/// Refresh interval of the progress bar, short enough to appear responsive.
-const INTERVAL: Duration = Duration::from_millis(200);
+use crate::progress::{self, REDRAW_INTERVAL};
 
 const BAR_TEMPLATE: &str = "{wide_bar} {percent:>3} %  {bytes} of {total_bytes}, {bytes_per_sec}  {eta} left";
 const SPINNER_TEMPLATE: &str = "{spinner} {elapsed}  {bytes}, {bytes_per_sec}";
@@ -29,14 +26,11 @@ impl Progress {
     /// Creates a progress bar if `has_sizes` is set, and a spinner otherwise. Use
     /// [`Self::add_expected`] to increase the bar's total.
     pub(super) fn new(has_sizes: bool) -> Self {
-        let bar = match (io::stderr().is_terminal(), has_sizes) {
-            (false, _) => ProgressBar::hidden(),
-            (true, true) => ProgressBar::new(0),
-            (true, false) => ProgressBar::new_spinner(),
+        let bar = if has_sizes {
+            progress::bar(0, BAR_TEMPLATE)
+        } else {
+            progress::spinner(SPINNER_TEMPLATE)
         };
-        let template = if has_sizes { BAR_TEMPLATE } else { SPINNER_TEMPLATE };
-        let style = ProgressStyle::with_template(template);
-        bar.set_style(style.expect("the constant templates are valid"));
         Self {
             bar,
             done: AtomicU64::new(0),
@@ -65,7 +59,7 @@ impl Progress {
     /// Redraws the bar periodically. Never returns.
     pub(super) async fn report_periodically(&self) {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(REDRAW_INTERVAL).await;
             let mut bytes = self.done.load(Ordering::Relaxed);
             self.in_flight.lock().retain(|transferred| {
                 let transferred = transferred.upgrade();
@@ -98,7 +92,7 @@ mod tests {
         active.store(5, Ordering::Relaxed);
         failed.store(7, Ordering::Relaxed);
         for (held, expected) in [(Some(failed), 22), (None, 15)] {
-            let _ = tokio::time::timeout(2 * INTERVAL, progress.report_periodically()).await;
+            let _ = tokio::time::timeout(2 * REDRAW_INTERVAL, progress.report_periodically()).await;
             assert_eq!(progress.bar.position(), expected);
             drop(held);
         }

@@ -9,13 +9,14 @@ use futures_util::{Stream, StreamExt as _};
 use serde::Serialize;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::backup::ignore_closed_output;
 use crate::client::ClientError;
 use crate::client::s3::{ObjectName, S3Client};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::object::progress::Progress;
-use crate::{args, backoff, limits, text};
+use crate::output::ignore_closed_output;
+use crate::retry::RequestRetries;
+use crate::{args, limits, text};
 
 /// Result of transferring one object.
 #[derive(Debug, Serialize)]
@@ -109,19 +110,14 @@ impl<'a> Transfer<'a> {
         attempt: impl AsyncFn(S3Client, Arc<AtomicU64>) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         let invocation = args::random_key();
-        let mut retry = 0;
+        let mut retries = RequestRetries::new(limits::RETRIES_DEFAULT);
         loop {
-            let s3 = self.s3.for_attempt(&invocation, retry + 1)?;
+            let s3 = self.s3.for_attempt(&invocation, retries.failures() + 1)?;
             let result = attempt(s3, self.progress.track_request()).await;
             match result {
-                Err(error)
-                    if error.is_temporary()
-                        && retry < limits::RETRIES_DEFAULT
-                        && self.has_succeeded.load(Ordering::Relaxed) =>
-                {
-                    let delay = backoff::delay(retry, error.retry_after(), backoff::jitter());
+                Err(error) if self.has_succeeded.load(Ordering::Relaxed) => {
+                    let delay = retries.delay_after(&error).ok_or(error)?;
                     tokio::time::sleep(delay).await;
-                    retry += 1;
                 }
                 Err(error) => return Err(error),
                 Ok(response) => {
@@ -168,9 +164,7 @@ async fn collect_totals(
     let mut transfers = pin!(transfers);
     while let Some(transferred) = transfers.next().await {
         let transferred = transferred?;
-        if context.connection.json {
-            ignore_closed_output(context.output.json(&transferred))?;
-        }
+        ignore_closed_output(context.show_if_json(&transferred))?;
         if transferred.is_unchanged {
             totals.unchanged += 1;
         } else {

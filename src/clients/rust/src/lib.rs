@@ -2,6 +2,7 @@
 //!
 #![doc = include_str!("../README.md")]
 
+pub mod admin;
 mod attempts;
 mod client;
 mod config;

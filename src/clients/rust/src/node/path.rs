@@ -94,6 +94,11 @@ impl RequestPath {
             None => self,
         }
     }
+
+    /// Appends `name=true` if `value` is true.
+    pub fn query_flag(self, name: &'static str, value: bool) -> Self {
+        self.query_optional(name, value.then_some("true"))
+    }
 }
 
 #[cfg(test)]

@@ -3,16 +3,16 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use atoll_api::v1::cluster::backups::{Backup, BackupJob, BackupJobs, Backups, ColdStoreOwner, JobProgress};
+use atoll_client::admin::backups::{
+    Backup, BackupAction, BackupJob, BackupJobState, Backups, JobProgress, RestoredRowOutcome,
+};
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::ids::BackupName;
 use atoll_services::backup::{self, JobProgressTracker, Target};
 use clap::{Args, Subcommand};
-use hyper::Method;
 use indicatif::{HumanBytes, HumanDuration};
 use tokio::time::Instant;
 
-use crate::client::{Client, Request, RequestPath};
 use crate::client_command::Context;
 use crate::connection::ConnectionArgs;
 use crate::error::{CliError, CommandOutcome, note};
@@ -22,12 +22,8 @@ use crate::recovery_secrets::SecretsCommand;
 use crate::restore::{self, RestoreArgs};
 use crate::text;
 
-const BACKUPS: &str = "/v1/cluster/backups";
-const JOBS: &str = "/v1/cluster/backup-jobs";
 /// Interval at which a command that follows a job renews a login with `--auth-key`.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(60);
-/// Allows for a target that times out.
-pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Subcommands of `backup`.
 #[derive(Debug, Subcommand)]
@@ -104,22 +100,16 @@ pub struct JobArgs {
     pub(super) no_wait: bool,
 }
 
-pub(super) fn flag(name: &'static str, is_set: bool) -> (&'static str, Option<&'static str>) {
-    (name, is_set.then_some("true"))
-}
-
 /// Runs `backup`.
 pub async fn run(command: BackupCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         BackupCommand::List { config } => list(config.as_deref(), context).await,
         BackupCommand::Create { job, snapshot } => {
-            start(&job, "create", &[flag("snapshot", snapshot)], context).await
+            start(&job, BackupAction::Create { snapshot }, context).await
         }
-        BackupCommand::Claim { job, force } => start(&job, "claim", &[flag("force", force)], context).await,
-        BackupCommand::Prune { job, repack } => {
-            start(&job, "prune", &[flag("repack", repack)], context).await
-        }
-        BackupCommand::Verify { job, config: None } => start(&job, "verify", &[], context).await,
+        BackupCommand::Claim { job, force } => start(&job, BackupAction::Claim { force }, context).await,
+        BackupCommand::Prune { job, repack } => start(&job, BackupAction::Prune { repack }, context).await,
+        BackupCommand::Verify { job, config: None } => start(&job, BackupAction::Verify, context).await,
         BackupCommand::Verify {
             job,
             config: Some(config),
@@ -129,39 +119,29 @@ pub async fn run(command: BackupCommand, context: &mut Context) -> Result<Comman
         BackupCommand::Jobs { id: Some(id) } => wait(&id, context).await,
         BackupCommand::Jobs { id: None } => list_jobs(context).await,
         BackupCommand::Cancel { id } => {
-            let request = Request::new(Method::DELETE, RequestPath::new(JOBS).segment(&id)?);
-            let job: BackupJob = context
-                .connection
-                .client()?
-                .send_json(request, "cancel the job")
-                .await?;
+            let job = context.connection.client()?.cancel_backup_job(&id).await?;
             context.show(&job, &format!("{}: {}", job.state, job.message))?;
-            Ok(CommandOutcome::from(job.state == "canceled"))
+            Ok(CommandOutcome::from(job.state == BackupJobState::Canceled))
         }
     }
 }
 
 async fn list_jobs(context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let list: BackupJobs = context
-        .connection
-        .client()?
-        .send_json(Request::get(RequestPath::new(JOBS)), "list the jobs")
-        .await?;
+    let list = context.connection.client()?.backup_jobs().await?;
     let rows = list.jobs.iter().map(|job| {
-        let status = if job.state == "running" {
+        let status = if job.state == BackupJobState::Running {
             describe_running(job)
         } else {
             job.message.clone()
         };
         [
-            &job.id,
-            &job.requested_at,
-            &job.backup,
-            &job.kind,
-            &job.state,
-            &status,
+            job.id.clone(),
+            job.requested_at.clone(),
+            job.backup.clone(),
+            job.kind.to_string(),
+            job.state.to_string(),
+            status,
         ]
-        .map(String::clone)
     });
     context.show(
         &list,
@@ -176,13 +156,7 @@ async fn list_jobs(context: &mut Context) -> Result<CommandOutcome, CliError> {
 
 /// Runs `storage claim`.
 pub(super) async fn claim_cold_store(force: bool, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let path = RequestPath::new("/v1/cluster/storage/claim").query_optional("force", force.then_some("true"));
-    let request = Request::new(Method::POST, path).with_timeout(LIST_TIMEOUT);
-    let owner: ColdStoreOwner = context
-        .connection
-        .client()?
-        .send_json(request, "claim the cold store")
-        .await?;
+    let owner = context.connection.client()?.claim_cold_store(force).await?;
     context.show(
         &owner,
         &format!("this cluster owns the cold store of {}", owner.region),
@@ -204,14 +178,14 @@ fn select(args: &JobArgs, names: &[&str]) -> Result<usize, CliError> {
 
 pub(super) async fn start(
     args: &JobArgs,
-    action: &str,
-    query: &[(&'static str, Option<&str>)],
+    action: BackupAction<'_>,
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
-    let list = configured(&client).await?.backups;
+    let list = client.configured_backups().await?.backups;
     let names: Vec<&str> = list.iter().map(|backup| backup.name.as_str()).collect();
-    let job = submit(&client, names[select(args, &names)?], action, query).await?;
+    let name = names[select(args, &names)?];
+    let job = client.start_backup_job(name, action).await?;
     if args.no_wait {
         context.show(&job, &format!("started job {}", job.id))?;
         return Ok(CommandOutcome::Success);
@@ -221,27 +195,6 @@ pub(super) async fn start(
         job.id
     ));
     wait(&job.id, context).await
-}
-
-/// Lists the configured backups without reading their targets.
-pub(super) async fn configured(client: &Client) -> Result<Backups, CliError> {
-    let request = Request::get(RequestPath::new(BACKUPS).query("names_only", "true"));
-    Ok(client.send_json::<Backups>(request, "list the backups").await?)
-}
-
-pub(super) async fn submit(
-    client: &Client,
-    backup: &str,
-    action: &str,
-    query: &[(&'static str, Option<&str>)],
-) -> Result<BackupJob, CliError> {
-    let path = RequestPath::new(BACKUPS).segment(backup)?.segment(action)?;
-    let path = query
-        .iter()
-        .fold(path, |path, (name, value)| path.query_optional(name, *value));
-    Ok(client
-        .send_json(Request::new(Method::POST, path), &format!("{action} the backup"))
-        .await?)
 }
 
 /// Shows the progress of a job until it has finished, and returns it with all missing data.
@@ -255,11 +208,8 @@ pub(super) async fn follow(id: &str, connection: &ConnectionArgs) -> Result<Back
             client = connection.client()?;
             logged_in_at = Instant::now();
         }
-        match client
-            .send_json::<BackupJob>(Request::get(RequestPath::new(JOBS).segment(id)?), "get the job")
-            .await
-        {
-            Ok(job) if job.state != "running" => break job,
+        match client.backup_job(id).await {
+            Ok(job) if job.state != BackupJobState::Running => break job,
             Ok(job) => status.show(describe_running(&job)),
             Err(error) if error.is_temporary() => status.show(format!("{error}; retrying")),
             Err(error) => return Err(error.into()),
@@ -267,18 +217,13 @@ pub(super) async fn follow(id: &str, connection: &ConnectionArgs) -> Result<Back
         poller.pause().await;
     };
     let mut page = 0;
-    while (job.missing.len() as u64) < job.rows.get("missing").copied().unwrap_or(0) {
+    while (job.missing.len() as u64) < job.row_count(&RestoredRowOutcome::Missing) {
         page += 1;
-        let path = RequestPath::new(JOBS)
-            .segment(id)?
-            .query("missing_page", &page.to_string());
-        let next: BackupJob = client
-            .send_json(Request::get(path), "list the missing data")
-            .await?;
-        if next.missing.is_empty() {
+        let missing = client.backup_job_missing(id, page).await?;
+        if missing.is_empty() {
             break;
         }
-        job.missing.extend(next.missing);
+        job.missing.extend(missing);
     }
     Ok(job)
 }
@@ -297,11 +242,12 @@ async fn wait(id: &str, context: &mut Context) -> Result<CommandOutcome, CliErro
     let job = follow(id, &context.connection).await?;
     ignore_closed_output(context.show_if_json(&job))?;
     show_report(&job, context)?;
-    if job.state != "succeeded" {
-        return Err(CliError::Input(job.message));
+    if !job.has_succeeded() {
+        return Err(CliError::JobFailed(job.message));
     }
     // Version 1.0.0 reports an incomplete restore as a success.
-    Ok(CommandOutcome::from(!job.rows.contains_key("skipped_corrupt")))
+    let is_complete = job.row_count(&RestoredRowOutcome::SkippedCorrupt) == 0;
+    Ok(CommandOutcome::from(is_complete))
 }
 
 /// Prints the changes and the missing data of a finished job, unless `--json` is set.
@@ -317,14 +263,9 @@ pub(super) fn show_report(job: &BackupJob, context: &mut Context) -> Result<(), 
             .iter()
             .map(|entry| format!("  missing: {}", text::escape(entry))),
     );
-    if job
-        .rows
-        .iter()
-        .filter(|(outcome, _)| *outcome != "unchanged")
-        .map(|(_, count)| count)
-        .sum::<u64>()
-        > lines.len() as u64
-    {
+    let all_rows: u64 = job.rows.values().sum();
+    let notable_rows = all_rows - job.row_count(&RestoredRowOutcome::Unchanged);
+    if notable_rows > lines.len() as u64 {
         lines.push("  ...".to_owned());
     }
     let counts: Vec<String> = job
@@ -332,8 +273,12 @@ pub(super) fn show_report(job: &BackupJob, context: &mut Context) -> Result<(), 
         .iter()
         .map(|(outcome, count)| format!("{} {outcome}", text::count(*count)))
         .collect();
-    lines.extend((!counts.is_empty()).then(|| counts.join(", ")));
-    lines.extend((job.state == "succeeded").then(|| job.message.clone()));
+    if !counts.is_empty() {
+        lines.push(counts.join(", "));
+    }
+    if job.has_succeeded() {
+        lines.push(job.message.clone());
+    }
     if context.connection.json || lines.is_empty() {
         return Ok(());
     }
@@ -346,13 +291,8 @@ async fn verify_offline(
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
     let backups = ClusterConfig::load(config)?.backups;
-    let config = &backups[select(
-        args,
-        &backups
-            .iter()
-            .map(|backup| backup.name.as_str())
-            .collect::<Vec<_>>(),
-    )?];
+    let names: Vec<&str> = backups.iter().map(|backup| backup.name.as_str()).collect();
+    let config = &backups[select(args, &names)?];
     let progress = JobProgressTracker::default();
     let mut status = StatusLine::default();
     let mut verifying = Box::pin(async {
@@ -365,13 +305,13 @@ async fn verify_offline(
     });
     let message = loop {
         match tokio::time::timeout(REDRAW_INTERVAL, &mut verifying).await {
-            Ok(result) => break result.map_err(|error| CliError::Input(error.to_string()))?,
+            Ok(result) => break result.map_err(|error| CliError::JobFailed(error.to_string()))?,
             Err(_) => status.show(describe(&JobProgress::from(&progress.report()))),
         }
     };
     drop(status);
     context.show(
-        &serde_json::json!({ "state": "succeeded", "message": message }),
+        &serde_json::json!({ "state": BackupJobState::Succeeded, "message": message }),
         &message,
     )?;
     Ok(CommandOutcome::Success)
@@ -379,17 +319,8 @@ async fn verify_offline(
 
 async fn list(config: Option<&Path>, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let list = match config {
-        Some(config) => Backups::read(&ClusterConfig::load(config)?.backups, |_| false).await,
-        None => {
-            context
-                .connection
-                .client()?
-                .send_json(
-                    Request::get(RequestPath::new(BACKUPS)).with_timeout(LIST_TIMEOUT),
-                    "list the backups",
-                )
-                .await?
-        }
+        Some(config) => backup::describe_backups(&ClusterConfig::load(config)?.backups, |_| true).await,
+        None => context.connection.client()?.backups().await?,
     };
     let mut text: Vec<String> = list.backups.iter().map(describe_backup).collect();
     if text.is_empty() {

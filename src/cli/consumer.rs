@@ -1,11 +1,9 @@
 //! `atoll consumer`: lists and deletes durable log consumers.
 
-use atoll_api::v1::cluster::consumers::Consumers;
 use atoll_core::model::ids::Namespace;
 use clap::Subcommand;
 use indicatif::HumanBytes;
 
-use crate::client::{Request, RequestPath};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
 use crate::text;
@@ -33,28 +31,23 @@ pub enum ConsumerCommand {
 pub async fn run(command: ConsumerCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (ConsumerCommand::List { namespace } | ConsumerCommand::Delete { namespace, .. }) = &command;
-    let path = match namespace {
-        Some(namespace) => RequestPath::new("/v1/data")
-            .segment(namespace.as_str())?
-            .segment("consumers")?,
-        None => RequestPath::new("/v1/cluster/consumers"),
-    };
+    let namespace = namespace.as_ref().map(Namespace::as_str);
     if let ConsumerCommand::Delete { name, .. } = &command {
-        client.delete_consumer(path.segment(name)?).await?;
+        client.delete_log_consumer(namespace, name).await?;
         context.show(
             &serde_json::json!({ "deleted": name }),
             &format!("deleted consumer {name}"),
         )?;
         return Ok(CommandOutcome::Success);
     }
-    let list: Consumers = client.send_json(Request::get(path), "list the consumers").await?;
+    let list = client.log_consumers(namespace).await?;
     let rows = list.consumers.iter().map(|consumer| {
         let retained = consumer
             .retained_bytes
             .map_or("-".to_owned(), |bytes| HumanBytes(bytes).to_string());
         [
             consumer.name.clone(),
-            consumer.state.clone(),
+            consumer.state.to_string(),
             consumer.updated_at.clone(),
             retained,
         ]

@@ -153,9 +153,8 @@ pub(super) async fn wait_until_rebuilt(client: &Client) -> Result<DurabilityRepo
             return Ok(report);
         }
         let work = remaining_work(&report).unwrap_or_else(|| "the redundancy is not known yet".to_owned());
-        let message = work;
         poller
-            .report_and_pause(text::escape_lines(&message).into_owned())
+            .report_and_pause(text::escape_lines(&work).into_owned())
             .await;
     }
 }

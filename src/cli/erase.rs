@@ -1,6 +1,6 @@
 //! `atoll erase`: removes a key, a prefix, a namespace or a tenant from every file of every node.
 
-use atoll_api::v1::cluster::erasures::Erasure;
+use atoll_client::admin::erasures::{Erasure, ErasureState};
 use atoll_core::model::ids::{Key, Namespace, Tenant};
 use atoll_core::model::services::redaction::{ErasureId, ErasureIdError};
 use clap::{Args, Subcommand};
@@ -142,7 +142,7 @@ async fn show(
     context: &mut Context,
 ) -> Result<bool, CliError> {
     let mut poller = Poller::new(PollPace::Slow);
-    while wait && erasure.state != "complete" {
+    while wait && erasure.state != ErasureState::Complete {
         let mut lines = region_lines(&erasure);
         poller.pause().await;
         match client.erasure(&erasure.id).await {
@@ -155,7 +155,7 @@ async fn show(
     }
     let lines = [vec![summary(&erasure)], region_lines(&erasure)].concat();
     context.show(&erasure, &lines.join("\n"))?;
-    Ok(erasure.state == "complete")
+    Ok(erasure.state == ErasureState::Complete)
 }
 
 async fn list(client: &Client, context: &mut Context) -> Result<CommandOutcome, CliError> {
@@ -163,8 +163,8 @@ async fn list(client: &Client, context: &mut Context) -> Result<CommandOutcome, 
     while let Some(query) = pages.query() {
         let page = client.erasures_page(&query).await?;
         for erasure in &page.erasures {
-            let details = match erasure.state.as_str() {
-                "complete" => Vec::new(),
+            let details = match erasure.state {
+                ErasureState::Complete => Vec::new(),
                 _ => region_lines(erasure),
             };
             context.show(erasure, &[vec![summary(erasure)], details].concat().join("\n"))?;

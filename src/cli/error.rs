@@ -51,6 +51,9 @@ pub enum CliError {
     /// Input data, such as a file or a response, is invalid.
     #[error("{0}")]
     Input(String),
+    /// A job failed or was canceled.
+    #[error("{0}")]
+    JobFailed(String),
     /// The output pipe was closed, as in `atoll keys … | head`. Not treated as a failure.
     #[error("the output pipe was closed")]
     OutputClosed,

@@ -3,17 +3,15 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use atoll_api::v1::cluster::merge_handlers::{HandlerList, HandlerModule, HandlerReport, HandlerSamples};
+use atoll_client::admin::merge_handlers::{HandlerList, HandlerSamples};
 use atoll_core::model::ids::{HandlerName, Tenant};
-use atoll_services::merge_handlers::{Module, Program};
+use atoll_services::merge_handlers::{Module, Program, run_samples};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use hyper::Method;
 use indicatif::HumanBytes;
 
 use crate::args::ValueSource;
-use crate::client::{Request, RequestPath};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::text;
@@ -60,14 +58,12 @@ enum HandlerCommand {
 
 /// Runs `handler`.
 pub async fn run(args: HandlerArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let tenant = args.tenant;
+    let tenant = args.tenant.as_ref().map(Tenant::as_str);
     match args.command {
         HandlerCommand::Add { name, file } => {
-            let mut request = Request::new(Method::PUT, path(tenant, &[name.as_str()])?);
-            request.set_header("content-type", Some("application/wasm"))?;
-            request.body = ValueSource::File(file.into()).read()?;
+            let bytes = ValueSource::File(file.into()).read()?;
             let client = context.connection.client()?;
-            let module: HandlerModule = client.send_json(request, &format!("add handler {name}")).await?;
+            let module = client.add_merge_handler(tenant, name.as_str(), bytes).await?;
             context.show(
                 &module,
                 &format!("stored handler {name} (sha256 {})", module.sha256),
@@ -75,18 +71,13 @@ pub async fn run(args: HandlerArgs, context: &mut Context) -> Result<CommandOutc
         }
         HandlerCommand::List => {
             let client = context.connection.client()?;
-            let request = Request::get(path(tenant, &[])?);
-            let list: HandlerList = client.send_json(request, "list the handlers").await?;
+            let list = client.merge_handlers(tenant).await?;
             context.show(&list, &format_list(&list))?;
         }
         HandlerCommand::Test { handler, values } => return test(tenant, &handler, values, context).await,
         HandlerCommand::Remove { name } => {
-            let request = Request::new(Method::DELETE, path(tenant, &[name.as_str()])?);
-            context
-                .connection
-                .client()?
-                .send(request, &|| format!("remove handler {name}"))
-                .await?;
+            let client = context.connection.client()?;
+            client.remove_merge_handler(tenant, name.as_str()).await?;
             context.show(
                 &serde_json::json!({ "removed": name }),
                 &format!("removed handler {name}"),
@@ -94,12 +85,6 @@ pub async fn run(args: HandlerArgs, context: &mut Context) -> Result<CommandOutc
         }
     }
     Ok(CommandOutcome::Success)
-}
-
-fn path(tenant: Option<Tenant>, segments: &[&str]) -> Result<RequestPath, CliError> {
-    let root = RequestPath::new("/v1/cluster/handlers");
-    let path = segments.iter().copied().try_fold(root, RequestPath::segment)?;
-    Ok(path.query_optional("tenant", tenant.as_ref().map(Tenant::as_str)))
 }
 
 fn format_list(list: &HandlerList) -> String {
@@ -120,7 +105,7 @@ fn format_list(list: &HandlerList) -> String {
 }
 
 async fn test(
-    tenant: Option<Tenant>,
+    tenant: Option<&str>,
     handler: &str,
     values: Vec<OsString>,
     context: &mut Context,
@@ -130,19 +115,12 @@ async fn test(
     let report = if let Some(file) = handler.strip_prefix('@') {
         let module = Module::compile(&ValueSource::File(file.into()).read()?)
             .map_err(|error| CliError::Input(format!("cannot use {file}: {error}")))?;
-        HandlerReport::new(&Program::Module(module), &values)
+        run_samples(&Program::Module(module), &values)
     } else {
         let values_base64 = values.iter().map(|value| STANDARD.encode(value)).collect();
-        let request = Request::json(
-            Method::POST,
-            path(tenant, &[handler, "test"])?,
-            &HandlerSamples { values_base64 },
-        );
-        context
-            .connection
-            .client()?
-            .send_json(request, &format!("test handler {handler}"))
-            .await?
+        let samples = HandlerSamples { values_base64 };
+        let client = context.connection.client()?;
+        client.test_merge_handler(tenant, handler, &samples).await?
     };
     if let Some(error) = &report.error {
         context.show_if_json(&report)?;

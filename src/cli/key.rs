@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use atoll_api::v1::cluster::keys::{AccessKey, UnconfirmedRegion};
 use atoll_auth::AuthKey;
+use atoll_client::admin::auth::RevocationCoverage;
+use atoll_client::admin::keys::{AccessKey, AccessRole, ChangedKey, KeyLimit, UnconfirmedRegion};
 use atoll_core::model::ids::{Namespace, Tenant};
 use atoll_core::model::limits;
 use atoll_runtime::env::error_chain;
@@ -13,7 +14,6 @@ use comfy_table::presets;
 use serde_json::value::RawValue;
 
 use crate::client::Client;
-use crate::client::cluster::{ChangedKey, KeyLimit};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::progress::{PollPace, Poller};
@@ -141,7 +141,6 @@ fn rate_parser() -> RangedI64ValueParser<u32> {
 }
 
 /// Runs `key`.
-#[expect(clippy::too_many_lines, reason = "one match arm per subcommand")]
 pub async fn run(command: KeyCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     // This does not open a connection yet.
     let client = context.connection.client();
@@ -166,7 +165,10 @@ pub async fn run(command: KeyCommand, context: &mut Context) -> Result<CommandOu
             let limit = KeyLimit { rate, burst };
             let policy = policy.as_deref().map(read_policy).transpose()?;
             let policy = policy.as_deref();
-            let request = client.create_access_key(&name, &role, tenant, &namespace, limit, policy);
+            let role = AccessRole::from(role.as_str());
+            let tenant = tenant.as_ref().map(Tenant::as_str);
+            let namespaces: Vec<&str> = namespace.iter().map(Namespace::as_str).collect();
+            let request = client.create_access_key(&name, &role, tenant, &namespaces, limit, policy);
             let (raw, created) = request.await?;
             context.show(&raw, &secret_text(&created))?;
             (client, created, wait)
@@ -209,14 +211,7 @@ pub async fn run(command: KeyCommand, context: &mut Context) -> Result<CommandOu
                         "--wait applies only to access keys: omit it".to_owned(),
                     ));
                 }
-                let scope = client.revoke_sessions(&id).await?;
-                let covered = match scope.as_deref() {
-                    Some("cluster") => "matching credentials of all tenants and of the cluster",
-                    Some("tenant") => "only credentials issued within your tenant",
-                    _ => "only your own credentials; to revoke others, ask an admin",
-                };
-                let line = format!("recorded a revocation for {id}: it covers {covered}");
-                context.show(&serde_json::json!({"id": id, "scope": scope}), &line)?;
+                revoke_sessions(&client, &id, context).await?;
                 return Ok(CommandOutcome::Success);
             }
             let (_, revoked) = client.revoke_access_key(&id).await?;
@@ -229,6 +224,17 @@ pub async fn run(command: KeyCommand, context: &mut Context) -> Result<CommandOu
         wait_for_regions(&client, &changed).await?;
     }
     Ok(CommandOutcome::Success)
+}
+
+async fn revoke_sessions(client: &Client, id: &str, context: &mut Context) -> Result<(), CliError> {
+    let scope = client.revoke_sessions(id).await?;
+    let covered = match scope {
+        Some(RevocationCoverage::Cluster) => "matching credentials of all tenants and of the cluster",
+        Some(RevocationCoverage::Tenant) => "only credentials issued within your tenant",
+        _ => "only your own credentials; to revoke others, ask an admin",
+    };
+    let line = format!("recorded a revocation for {id}: it covers {covered}");
+    context.show(&serde_json::json!({"id": id, "scope": scope}), &line)
 }
 
 fn init(path: &Path, add: bool, context: &mut Context) -> Result<CommandOutcome, CliError> {
@@ -323,7 +329,7 @@ fn table(keys: &[AccessKey]) -> String {
             (None, None) => "all".to_owned(),
         };
         let role = if key.policies.is_empty() {
-            key.role.clone()
+            key.role.to_string()
         } else {
             format!("{}, with a policy", key.role)
         };
@@ -366,6 +372,7 @@ mod tests {
         let client = Client::new(url, &RequestOptions::for_test()).unwrap();
         let changed = ChangedKey {
             id: "00".to_owned(),
+            revision: 1,
             secret: None,
             session: Some("seen".to_owned()),
         };
@@ -378,7 +385,7 @@ mod tests {
         let key = |name: &str, namespaces: Option<&[&str]>, rate, revoked| AccessKey {
             id: "00".to_owned(),
             name: name.to_owned(),
-            role: "reader".to_owned(),
+            role: AccessRole::Reader,
             tenant: None,
             namespaces: namespaces.map(|names| names.iter().map(ToString::to_string).collect()),
             rate,

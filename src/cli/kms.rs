@@ -1,12 +1,10 @@
 //! `atoll kms`: manages the keys for S3 server-side encryption.
 
-use atoll_api::v1::cluster::kms::{KmsKey, KmsKeyList, KmsResealed};
+use atoll_client::admin::kms::{KmsKey, KmsKeyState};
 use atoll_core::model::ids::{KmsKeyName, Tenant};
 use clap::{Args, Subcommand};
-use hyper::Method;
 
 use crate::args::confirm;
-use crate::client::{Request, RequestPath};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
 use crate::text;
@@ -58,70 +56,57 @@ enum KmsCommand {
 
 /// Runs `kms`.
 pub async fn run(args: KmsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let request = |method, segments: &[&str]| -> Result<Request, CliError> {
-        let root = RequestPath::new("/v1/cluster/kms/keys");
-        let path = segments.iter().copied().try_fold(root, RequestPath::segment)?;
-        let tenant = args.tenant.as_ref().map(Tenant::as_str);
-        Ok(Request::new(method, path.query_optional("tenant", tenant)))
-    };
-    let (name, request, state) = match args.command {
+    if let KmsCommand::Destroy { name, yes: false } = &args.command {
+        confirm(&format!("destroying KMS key {name}"), name.as_str())?;
+    }
+    let client = context.connection.client()?;
+    let tenant = args.tenant.as_ref().map(Tenant::as_str);
+    match args.command {
         KmsCommand::Create { name } => {
-            let client = context.connection.client()?;
-            let request = request(Method::PUT, &[name.as_str()])?;
-            let key: KmsKey = client
-                .send_json(request, &format!("create KMS key {name}"))
-                .await?;
+            let key = client.create_kms_key(tenant, name.as_str()).await?;
             context.show(&key, &format!("KMS key {name} is {}", key.state))?;
-            return Ok(CommandOutcome::Success);
         }
-        KmsCommand::List => return list(request(Method::GET, &[])?, context).await,
-        KmsCommand::Reseal => return reseal(context).await,
-        KmsCommand::Disable { name } => (
-            name,
-            request(Method::POST, &[name.as_str(), "disable"])?,
-            "disabled",
-        ),
-        KmsCommand::Enable { name } => (
-            name,
-            request(Method::POST, &[name.as_str(), "enable"])?,
-            "enabled",
-        ),
-        KmsCommand::Destroy { name, yes } => {
-            if !yes {
-                confirm(&format!("destroying KMS key {name}"), name.as_str())?;
-            }
-            (name, request(Method::DELETE, &[name.as_str()])?, "destroyed")
+        KmsCommand::List => {
+            let list = client.kms_keys(tenant).await?;
+            context.show(&list, &table(&list.keys))?;
         }
-    };
-    let client = context.connection.client()?;
-    client.send(request, &|| format!("change KMS key {name}")).await?;
+        KmsCommand::Disable { name } => {
+            client.disable_kms_key(tenant, name.as_str()).await?;
+            show_state(name, &KmsKeyState::Disabled, context)?;
+        }
+        KmsCommand::Enable { name } => {
+            client.enable_kms_key(tenant, name.as_str()).await?;
+            show_state(name, &KmsKeyState::Enabled, context)?;
+        }
+        KmsCommand::Destroy { name, .. } => {
+            client.destroy_kms_key(tenant, name.as_str()).await?;
+            show_state(name, &KmsKeyState::Destroyed, context)?;
+        }
+        KmsCommand::Reseal => {
+            let result = client.reseal_kms_keys().await?;
+            let summary = format!(
+                "KMS keys encrypted with the newest version of auth.key: {}",
+                result.resealed
+            );
+            context.show(&result, &summary)?;
+        }
+    }
+    Ok(CommandOutcome::Success)
+}
+
+fn show_state(name: KmsKeyName, state: &KmsKeyState, context: &mut Context) -> Result<(), CliError> {
     let result = serde_json::json!({ "name": name, "state": state });
-    context.show(&result, &format!("KMS key {name} is {state}"))?;
-    Ok(CommandOutcome::Success)
+    context.show(&result, &format!("KMS key {name} is {state}"))
 }
 
-async fn list(request: Request, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let client = context.connection.client()?;
-    let list: KmsKeyList = client.send_json(request, "list the KMS keys").await?;
-    let rows = list
-        .keys
-        .iter()
-        .map(|key| [&key.name, &key.state, &key.created_at, &key.id].map(String::clone));
-    context.show(
-        &list,
-        &text::columns(["name", "state", "created", "id"], rows, "no KMS keys"),
-    )?;
-    Ok(CommandOutcome::Success)
-}
-
-async fn reseal(context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let request = Request::new(Method::POST, RequestPath::new("/v1/cluster/kms/reseal"));
-    let client = context.connection.client()?;
-    let result: KmsResealed = client.send_json(request, "reseal the KMS keys").await?;
-    let summary = format!(
-        "KMS keys encrypted with the newest version of auth.key: {}",
-        result.resealed
-    );
-    context.show(&result, &summary)?;
-    Ok(CommandOutcome::Success)
+fn table(keys: &[KmsKey]) -> String {
+    let rows = keys.iter().map(|key| {
+        [
+            key.name.clone(),
+            key.state.to_string(),
+            key.created_at.clone(),
+            key.id.clone(),
+        ]
+    });
+    text::columns(["name", "state", "created", "id"], rows, "no KMS keys")
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use atoll_api::v1::cluster::backups::{Backup, BackupJob, RestoreStatus};
+use atoll_client::admin::backups::{Backup, BackupAction, BackupJob, RestoreQuery, RestoreStatus};
 use atoll_core::model::cluster::placement::{GLOBAL, PlacementName};
 use atoll_core::model::ids::Namespace;
 use clap::Args;
@@ -11,8 +11,8 @@ use hyper::Method;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::backup::{self, JobArgs, LIST_TIMEOUT, flag};
-use crate::client::{Request, RequestPath};
+use crate::backup::{self, JobArgs};
+use crate::client::Request;
 use crate::client_command::Context;
 use crate::connection::ConnectionArgs;
 use crate::endpoints::BaseUrl;
@@ -98,7 +98,7 @@ fn parse_time(argument: &str) -> Result<RestoreTime, String> {
 /// Fails if this machine's clock differs from the cluster's. Version 1.0.0 does not report its time.
 async fn check_clock(connection: &ConnectionArgs) -> Result<(), CliError> {
     let client = connection.client()?;
-    let list = until_started(async || backup::configured(&client).await).await?;
+    let list = until_started(async || Ok(client.configured_backups().await?)).await?;
     let text = list.time.unwrap_or_default();
     let Ok(time) = humantime::parse_rfc3339(&text) else {
         return Ok(());
@@ -122,20 +122,20 @@ fn parse_place(text: &str) -> Result<(PlacementName, String), String> {
 }
 
 impl RestoreArgs {
-    fn query(&self) -> Vec<(&'static str, Option<&str>)> {
-        vec![
-            ("at", self.at.as_ref().map(|at| at.text.as_str())),
-            ("namespace", self.namespace.as_ref().map(Namespace::as_str)),
-            ("prefix", self.prefix.as_deref()),
-            ("into", self.into.as_ref().map(Namespace::as_str)),
-            flag("all", self.all),
-            flag("lost", self.lost),
-            flag("dry_run", self.dry_run),
-            flag("keep_extra", self.keep_extra),
-            flag("force", self.force),
-            flag("skip_corrupt", self.skip_corrupt),
-            flag("skip_access_keys", self.skip_access_keys),
-        ]
+    fn action(&self) -> BackupAction<'_> {
+        BackupAction::Restore(RestoreQuery {
+            at: self.at.as_ref().map(|at| at.text.as_str()),
+            namespace: self.namespace.as_ref().map(Namespace::as_str),
+            prefix: self.prefix.as_deref(),
+            into: self.into.as_ref().map(Namespace::as_str),
+            all: self.all,
+            lost: self.lost,
+            dry_run: self.dry_run,
+            keep_extra: self.keep_extra,
+            force: self.force,
+            skip_corrupt: self.skip_corrupt,
+            skip_access_keys: self.skip_access_keys,
+        })
     }
 }
 
@@ -152,14 +152,14 @@ pub(super) async fn run(args: &RestoreArgs, context: &mut Context) -> Result<Com
                 "restore",
             )?;
         }
-        return backup::start(&args.job, "restore", &args.query(), context).await;
+        return backup::start(&args.job, args.action(), context).await;
     }
     if args.job.no_wait || context.connection.options.placement.is_some() {
         note("only one backup is restored; each placement needs a separate command");
-        return backup::start(&args.job, "restore", &args.query(), context).await;
+        return backup::start(&args.job, args.action(), context).await;
     }
     let global = RestoreEngine::connect(&context.connection).await?;
-    let backups = backup::configured(&global.connection.client()?).await?.backups;
+    let backups = global.connection.client()?.configured_backups().await?.backups;
     for (name, regions) in &args.place {
         create_placement(*name, regions, global.connection.clone()).await?;
     }
@@ -175,7 +175,7 @@ pub(super) async fn run(args: &RestoreArgs, context: &mut Context) -> Result<Com
     if report.problems.is_empty() {
         return Ok(CommandOutcome::Success);
     }
-    Err(CliError::Input(report.problems.join("\n")))
+    Err(CliError::JobFailed(report.problems.join("\n")))
 }
 
 async fn create_placement(
@@ -230,11 +230,7 @@ impl RestoreEngine {
                 ..connection.clone()
             };
             endpoints.rotate_left(1);
-            let request = Request::get(RequestPath::new("/v1/cluster/restore")).with_timeout(LIST_TIMEOUT);
-            let status = connection
-                .client()?
-                .send_json(request, "get the state of the restore")
-                .await?;
+            let status = connection.client()?.restore_status().await?;
             Ok(Self { connection, status })
         })
         .await
@@ -301,7 +297,7 @@ impl ClusterRestore<'_> {
             self.restore(&global, named).await?;
         }
         // After a partial result, the placements exist and can be restored too.
-        let has_stopped = |job: &BackupJob| job.state != "succeeded" && job.missing.is_empty();
+        let has_stopped = |job: &BackupJob| !job.has_succeeded() && job.missing.is_empty();
         if args.all && !resumes && self.report.first.as_ref().is_none_or(has_stopped) {
             return Ok(());
         }
@@ -390,8 +386,8 @@ impl ClusterRestore<'_> {
             return Ok(());
         };
         let client = engine.connection.client()?;
-        let query = self.args.query();
-        let job = until_started(async || backup::submit(&client, &source, "restore", &query).await).await?;
+        let action = self.args.action();
+        let job = until_started(async || Ok(client.start_backup_job(&source, action).await?)).await?;
         note(&format!(
             "{subject}: started job {} with backup {source}; if this command is interrupted, repeat it",
             job.id
@@ -399,7 +395,7 @@ impl ClusterRestore<'_> {
         let job = backup::follow(&job.id, &engine.connection).await?;
         backup::show_report(&job, self.context)?;
         ignore_closed_output(self.context.output.flush())?;
-        if job.state != "succeeded" {
+        if !job.has_succeeded() {
             self.report.problems.push(format!("{subject}: {}", job.message));
         }
         if self.report.first.is_none() {

@@ -1,20 +1,13 @@
 //! `atoll sink`: lists sinks and manages their dead-letter queues.
 
-use std::time::Duration;
-
-use atoll_api::v1::cluster::sinks::{DeadLetters, Sinks};
+use atoll_client::admin::sinks::{DeadLetterAction, DeadLetters};
 use atoll_core::model::ids::SinkName;
 use clap::{Args, Subcommand};
-use hyper::Method;
 
-use crate::client::{Client, Request, RequestPath};
+use crate::client::Client;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::{args, text};
-
-const PATH: &str = "/v1/cluster/sinks";
-/// Allows for a delivery that times out.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Subcommands of `sink`.
 #[derive(Debug, Subcommand)]
@@ -47,57 +40,55 @@ pub struct DeadLetterSelection {
 /// Runs `sink`.
 pub async fn run(command: SinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
-    let (selection, method, verb) = match command {
-        SinkCommand::List => return list(&client, context).await,
-        SinkCommand::DeadLetters(selection) => (selection, Method::GET, "list"),
-        SinkCommand::Replay(selection) => (selection, Method::POST, "replay"),
+    match command {
+        SinkCommand::List => list(&client, context).await,
+        SinkCommand::DeadLetters(selection) => {
+            apply(&client, DeadLetterAction::List, &selection, context).await
+        }
+        SinkCommand::Replay(selection) => apply(&client, DeadLetterAction::Replay, &selection, context).await,
         SinkCommand::Discard { selection, yes } => {
             if !yes && selection.id.is_none() {
                 args::confirm("discarding all dead letters", "discard")?;
             }
-            (selection, Method::DELETE, "discard")
+            apply(&client, DeadLetterAction::Discard, &selection, context).await
         }
-    };
-    let mut path = RequestPath::new(PATH)
-        .segment(selection.sink.as_str())?
-        .segment("dead-letters")?;
-    if method == Method::POST {
-        path = path.segment("replay")?;
     }
+}
+
+/// Applies an action to all pages of the selected dead letters, and prints those that remain.
+async fn apply(
+    client: &Client,
+    action: DeadLetterAction,
+    selection: &DeadLetterSelection,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
+    let sink = selection.sink.as_str();
+    let id = selection.id.as_deref();
+    let removes = action != DeadLetterAction::List;
     let mut all = DeadLetters {
         dead_letters: Vec::new(),
         removed: 0,
         next: None,
     };
     loop {
-        let path = path
-            .clone()
-            .query_optional("id", selection.id.as_deref())
-            .query_optional("after", all.next.as_deref());
-        let request = Request::new(method.clone(), path).with_timeout(PAGE_TIMEOUT);
-        let page: DeadLetters = client
-            .send_json(request, &format!("{verb} the dead letters"))
-            .await?;
+        let page = client.dead_letters(sink, action, id, all.next.as_deref()).await?;
         all.dead_letters.extend(page.dead_letters);
-        (all.removed, all.next) = (all.removed + page.removed, page.next);
-        if method != Method::GET {
-            note(&format!(
-                "{verb}ed {}",
-                text::plural(all.removed as u64, "dead letter")
-            ));
+        all.removed += page.removed;
+        all.next = page.next;
+        if removes {
+            let count = text::plural(all.removed as u64, "dead letter");
+            note(&format!("{}ed {count}", action.verb()));
         }
         if all.next.is_none() {
             break;
         }
     }
-    if method != Method::GET && all.dead_letters.is_empty() {
-        context.show_if_json(&all)?
+    if removes && all.dead_letters.is_empty() {
+        context.show_if_json(&all)?;
     } else {
-        context.show(&all, &table(&all))?
+        context.show(&all, &table(&all))?;
     }
-    Ok(CommandOutcome::from(
-        method == Method::GET || all.dead_letters.is_empty(),
-    ))
+    Ok(CommandOutcome::from(!removes || all.dead_letters.is_empty()))
 }
 
 fn table(all: &DeadLetters) -> String {
@@ -118,13 +109,11 @@ fn table(all: &DeadLetters) -> String {
 }
 
 async fn list(client: &Client, context: &mut Context) -> Result<CommandOutcome, CliError> {
-    let list: Sinks = client
-        .send_json(Request::get(RequestPath::new(PATH)), "list the sinks")
-        .await?;
+    let list = client.sinks().await?;
     let rows = list.sinks.iter().map(|sink| {
         [
             sink.name.clone(),
-            sink.protocol.clone(),
+            sink.protocol.to_string(),
             sink.arn.clone(),
             sink.dead_letters.to_string(),
         ]

@@ -1,12 +1,10 @@
 //! Client methods for `/v1/cluster` and the health probes.
 
-use atoll_api::v1::cluster::audit::AuditHeads;
 use atoll_api::v1::cluster::configuration::Configuration;
 use atoll_api::v1::cluster::digest::Digest;
 use atoll_api::v1::cluster::durability::{RegionDurability, SafetyVerdict};
 use atoll_api::v1::cluster::encryption::NodeEncryption;
 use atoll_api::v1::cluster::exposure::Exposure;
-use atoll_api::v1::cluster::keys::AccessKeys;
 use atoll_api::v1::cluster::missing_objects::MissingObjectPage;
 use atoll_api::v1::cluster::nodes::Nodes;
 use atoll_api::v1::cluster::quarantine::Quarantine;
@@ -17,17 +15,15 @@ use atoll_api::v1::cluster::storage::RegionStorage;
 use atoll_api::v1::cluster::upgrade::Upgrade;
 use atoll_api::v1::cluster::workers::Workers;
 use atoll_cluster::health::status::PlacementStatus;
-use atoll_core::model::ids::{Namespace, NodeId, RegionId, Tenant};
+use atoll_core::model::ids::{Namespace, NodeId, RegionId};
 use atoll_objects::ScanDepth;
 use clap::ValueEnum;
 use hyper::Method;
-use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
+use serde::Deserialize;
 
 use super::types::PageQuery;
 use super::{Client, ClientError, Request, RequestPath, WithRawJson};
 
-const ATOLL_SESSION: &str = "atoll-session";
 const ATOLL_TARGET: &str = "atoll-target";
 
 /// The status of a node, including its view of its own region and of peer regions.
@@ -133,41 +129,6 @@ pub struct Health {
     pub state: String,
     /// Reasons why the state is not healthy.
     pub reasons: Vec<String>,
-}
-
-/// The rate limit of an access key. Unlimited if `rate` is `None`.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct KeyLimit {
-    pub rate: Option<u32>,
-    pub burst: Option<u32>,
-}
-
-impl KeyLimit {
-    fn apply(self, path: RequestPath) -> RequestPath {
-        let [rate, burst] = [self.rate, self.burst].map(|number| number.map(|number| number.to_string()));
-        path.query_optional("rate", rate.as_deref())
-            .query_optional("burst", burst.as_deref())
-    }
-}
-
-/// Request body for creating an access key or setting its policy.
-#[derive(Serialize)]
-struct KeyPolicy<'a> {
-    /// The policy that restricts the access key. `None` grants the full permissions of the key's
-    /// role.
-    policy: Option<&'a RawValue>,
-}
-
-/// The result of creating or updating an access key.
-#[derive(Deserialize)]
-pub struct ChangedKey {
-    pub id: String,
-    /// The new secret, if one was generated.
-    pub secret: Option<String>,
-    /// Session token for this key change. Pass it to [`Client::access_keys`] to detect whether the
-    /// responding region has applied the change.
-    #[serde(skip)]
-    pub session: Option<String>,
 }
 
 /// A page of the conflict log, with entries as untyped JSON.
@@ -448,116 +409,6 @@ impl Client {
         Ok(())
     }
 
-    /// Lists access keys. `session` is the session token from an earlier key change. If the
-    /// responding region has not applied that change, it lists itself as unconfirmed.
-    pub async fn access_keys(&self, session: Option<&str>) -> Result<WithRawJson<AccessKeys>, ClientError> {
-        let mut request = Request::get(RequestPath::new("/v1/cluster/keys"));
-        request.set_header(ATOLL_SESSION, session)?;
-        let operation = || "list the keys".to_owned();
-        let response = self.send(request, &operation).await?;
-        self.parse_with_raw(&response.body, &operation)
-    }
-
-    async fn change_access_key(
-        &self,
-        request: Request,
-        operation: &str,
-    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
-        let operation = || operation.to_owned();
-        let response = self.send(request, &operation).await?;
-        let (raw, changed): WithRawJson<ChangedKey> = self.parse_with_raw(&response.body, &operation)?;
-        let session = response.header(ATOLL_SESSION);
-        Ok((raw, ChangedKey { session, ..changed }))
-    }
-
-    /// Creates an access key. An empty `namespaces` allows all namespaces, and `tenant` defaults to
-    /// the caller's tenant.
-    pub async fn create_access_key(
-        &self,
-        name: &str,
-        role: &str,
-        tenant: Option<Tenant>,
-        namespaces: &[Namespace],
-        limit: KeyLimit,
-        policy: Option<&RawValue>,
-    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
-        let namespaces: Vec<&str> = namespaces.iter().map(Namespace::as_str).collect();
-        let namespaces = Some(namespaces.join(",")).filter(|names| !names.is_empty());
-        let path = RequestPath::new("/v1/cluster/keys")
-            .query("name", name)
-            .query("role", role)
-            .query_optional("tenant", tenant.as_ref().map(Tenant::as_str))
-            .query_optional("namespaces", namespaces.as_deref());
-        let request = Request::json(Method::POST, limit.apply(path), &KeyPolicy { policy });
-        self.change_access_key(request, "create an access key").await
-    }
-
-    /// Sets or clears the policy of an access key.
-    pub async fn set_access_key_policy(
-        &self,
-        id: &str,
-        policy: Option<&RawValue>,
-    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
-        let path = key_path(id, "policy")?;
-        let request = Request::json(Method::POST, path, &KeyPolicy { policy });
-        self.change_access_key(request, "change the policy of the key")
-            .await
-    }
-
-    /// Sets or clears the rate limit of an access key.
-    pub async fn limit_access_key(
-        &self,
-        id: &str,
-        limit: KeyLimit,
-    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
-        let path = key_path(id, "limit")?;
-        let request = Request::new(Method::POST, limit.apply(path));
-        self.change_access_key(request, "change the limit of the key")
-            .await
-    }
-
-    /// Generates a new secret. The previous secret remains valid for `overlap_seconds`.
-    pub async fn rotate_access_key(
-        &self,
-        id: &str,
-        overlap_seconds: u64,
-    ) -> Result<WithRawJson<ChangedKey>, ClientError> {
-        let path = key_path(id, "rotate")?.query("overlap_seconds", &overlap_seconds.to_string());
-        let request = Request::new(Method::POST, path);
-        self.change_access_key(request, "rotate the key").await
-    }
-
-    pub async fn revoke_access_key(&self, id: &str) -> Result<WithRawJson<ChangedKey>, ClientError> {
-        let path = key_path(id, "revoke")?;
-        let request = Request::new(Method::POST, path);
-        self.change_access_key(request, "revoke the key").await
-    }
-
-    /// Revokes temporary credentials, or all sessions of an access key or user. Returns the scope.
-    pub async fn revoke_sessions(&self, id: &str) -> Result<Option<String>, ClientError> {
-        let body = serde_json::json!({ "id": id });
-        let request = Request::json(Method::POST, RequestPath::new("/v1/auth/revoke"), &body);
-        let response = self.send(request, &|| "revoke the sessions".to_owned()).await?;
-        Ok(response.header("atoll-revocation-scope"))
-    }
-
-    /// Revokes the client's own session. Succeeds if the session has already ended.
-    pub async fn sign_out(&self) -> Result<(), ClientError> {
-        let request = Request::new(Method::DELETE, RequestPath::new("/v1/auth/session"));
-        let operation = || "revoke the session".to_owned();
-        match self.send(request, &operation).await {
-            Err(ClientError::Rejected { problem, .. }) if problem.status == 401 => Ok(()),
-            result => result.map(drop),
-        }
-    }
-
-    /// Returns the last published audit log line of each node.
-    pub async fn audit_heads(&self) -> Result<Vec<String>, ClientError> {
-        let request = Request::get(RequestPath::new("/v1/cluster/audit"));
-        let response: AuditHeads = self.send_json(request, "get the audit log heads").await?;
-        Ok(response.heads)
-    }
-
     pub async fn conflicts_page(
         &self,
         namespace: Option<&Namespace>,
@@ -576,9 +427,4 @@ impl Client {
         self.send(Request::new(Method::POST, path), &operation).await?;
         Ok(())
     }
-}
-
-fn key_path(id: &str, action: &str) -> Result<RequestPath, ClientError> {
-    let key = RequestPath::new("/v1/cluster/keys").segment(id)?;
-    Ok(key.segment(action)?)
 }

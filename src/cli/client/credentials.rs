@@ -9,8 +9,8 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use atoll_api::v1::auth::Tokens;
 use atoll_auth::{AuthKey, AuthKeyError};
+use atoll_client::admin::auth::Tokens;
 use atoll_net::certificates::{Overwrite, write_atomic};
 use atoll_net::https::ClientTls;
 use atoll_runtime::env::error_chain;

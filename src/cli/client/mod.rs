@@ -9,7 +9,6 @@ pub mod cluster;
 pub mod credentials;
 mod data;
 mod departures;
-mod erasures;
 mod hint;
 pub mod options;
 pub mod placements;

@@ -7,17 +7,16 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use atoll_api::v1::auth::{SignInOptions, TokenRequest, Tokens};
 use atoll_auth::new_secret;
 use atoll_auth::oidc::code_challenge;
+use atoll_client::admin::auth::{TokenRequest, Tokens};
 use atoll_core::model::limits::HEAD_BYTES_MAX;
-use hyper::Method;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::client::options::RequestOptions;
-use crate::client::{Client, ClientError, Request, RequestPath};
+use crate::client::{Client, ClientError, RequestPath};
 use crate::endpoints::BaseUrl;
 use crate::error::{CliError, note};
 
@@ -62,7 +61,9 @@ pub async fn sign_in(
             parameters.remove("login_error").unwrap_or_default(),
         ));
     };
-    Ok(request_tokens(&client, &TokenRequest::AuthorizationCode { code, code_verifier }).await?)
+    Ok(client
+        .request_tokens(&TokenRequest::AuthorizationCode { code, code_verifier })
+        .await?)
 }
 
 /// Renews a login. Blocks on a separate runtime, because credentials are selected by synchronous
@@ -78,24 +79,15 @@ pub(super) fn refresh(
             .enable_all()
             .build()
             .map_err(|error| ClientError::Setup(error.to_string()))?;
-        runtime.block_on(request_tokens(
-            &client,
-            &TokenRequest::RefreshToken { refresh_token },
-        ))
+        runtime.block_on(client.request_tokens(&TokenRequest::RefreshToken { refresh_token }))
     });
     thread
         .join()
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-async fn request_tokens(client: &Client, grant: &TokenRequest) -> Result<Tokens, ClientError> {
-    let request = Request::json(Method::POST, RequestPath::new("/v1/auth/token"), grant);
-    client.send_json(request, "obtain a session").await
-}
-
 async fn select_provider(client: &Client, requested: Option<String>) -> Result<String, CliError> {
-    let request = Request::get(RequestPath::new("/v1/auth/providers"));
-    let options: SignInOptions = client.send_json(request, "list the identity providers").await?;
+    let options = client.sign_in_options().await?;
     let names: Vec<String> = options
         .providers
         .into_iter()

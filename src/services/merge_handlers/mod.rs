@@ -7,6 +7,7 @@ mod built_in;
 #[cfg(test)]
 mod merge_test;
 pub mod registry;
+mod report;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;
 mod wasm;
@@ -15,6 +16,7 @@ use atoll_core::model::limits;
 use atoll_core::model::records::merge::{BuiltIn, MergeError, MergeFailure};
 use bytes::Bytes;
 
+pub use report::{describe_failure, run_samples};
 pub use wasm::{Module, ModuleCache, digest};
 
 /// A handler that is ready to run.

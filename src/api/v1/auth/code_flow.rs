@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_auth::oidc::{CodeFlow, OidcError, Refresh, SignedIn, code_challenge};
 use atoll_auth::session::{SessionOrigin, Ticket};
+use atoll_client::admin::auth::{TokenRequest, Tokens};
 use atoll_core::model::ids::ProviderName;
 use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::env::clock::format_wall_time;
@@ -15,7 +16,6 @@ use axum::http::{Response, header};
 use axum::response::{IntoResponse as _, Redirect};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::credentials::{SESSION_PREFIX, issuable, session_expired};
 use crate::problem::{HttpResult, Problem};
@@ -100,13 +100,6 @@ impl Ticket for Approved {
     const PURPOSE: &'static str = "code";
 }
 
-#[derive(Serialize, Deserialize, ToSchema)]
-#[serde(tag = "grant_type", rename_all = "snake_case", try_from = "TokenFields")]
-pub enum TokenRequest {
-    AuthorizationCode { code: String, code_verifier: String },
-    RefreshToken { refresh_token: String },
-}
-
 /// The fields of a [`TokenRequest`]. Serde would buffer a tagged enum's unknown fields as a tree.
 #[derive(Deserialize)]
 pub struct TokenFields {
@@ -131,18 +124,6 @@ impl TryFrom<TokenFields> for TokenRequest {
             _ => Err("`grant_type` must be `authorization_code` or `refresh_token`"),
         }
     }
-}
-
-#[derive(Serialize, Deserialize, ToSchema)]
-pub struct Tokens {
-    /// A bearer token for `/v1`, valid on all nodes.
-    pub access_token: String,
-    /// Expiry time of the access token (RFC 3339).
-    pub expires_at: String,
-    /// Null if the provider issued no refresh token.
-    pub refresh_token: Option<String>,
-    /// Number of seconds after which the client should use the refresh token.
-    pub refresh_in: u64,
 }
 
 pub(super) async fn login(request: &AuthRequest<'_>) -> HttpResult {

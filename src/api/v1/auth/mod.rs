@@ -7,6 +7,7 @@ mod revoke;
 mod sessions;
 pub mod throttle;
 
+use atoll_client::admin::auth::{KeySignIn, RevokeRequest, SessionInfo, SignInOptions, TokenRequest, Tokens};
 use atoll_core::model::limits::TOKEN_BODY_BYTES_MAX;
 use atoll_core::model::security::access::Role;
 use atoll_runtime::admission::Admissions;
@@ -26,9 +27,6 @@ use crate::reveals::Reveals;
 use crate::{NativeApi, responses};
 use request::AuthRequest;
 
-pub use code_flow::{TokenRequest, Tokens};
-pub use sessions::SignInOptions;
-
 pub type AuthFn = for<'a> fn(&'a AuthRequest<'a>) -> BoxFuture<'a, HttpResult>;
 
 pub const ENDPOINTS: &[Endpoint] = &[
@@ -47,7 +45,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Auth(Some(Role::Reader), |request| Box::pin(sessions::get(request))),
         Reveals::Nothing,
     )
-    .responses(200, "The caller", json::<sessions::SessionInfo>()),
+    .responses(200, "The caller", json::<SessionInfo>()),
     Endpoint::new(
         Post,
         "/v1/auth/session",
@@ -58,8 +56,8 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
     )
     .headers(&[Text("Atoll-Csrf", "Must be `1`")])
-    .request_body("the key", TOKEN_BODY_BYTES_MAX, json::<sessions::KeySignIn>())
-    .responses(200, "The cookie was set", json::<sessions::SessionInfo>()),
+    .request_body("the key", TOKEN_BODY_BYTES_MAX, json::<KeySignIn>())
+    .responses(200, "The cookie was set", json::<SessionInfo>()),
     Endpoint::new(
         Delete,
         "/v1/auth/session",
@@ -79,11 +77,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Auth(Some(Role::Reader), |request| Box::pin(revoke::revoke(request))),
         Reveals::Nothing,
     )
-    .request_body(
-        "the request",
-        TOKEN_BODY_BYTES_MAX,
-        json::<revoke::RevokeRequest>(),
-    )
+    .request_body("the request", TOKEN_BODY_BYTES_MAX, json::<RevokeRequest>())
     .responses(204, "The revocation was recorded", BodyContentType::Empty),
     Endpoint::new(
         Get,

@@ -6,13 +6,12 @@ use atoll_auth::AuthKey;
 use atoll_auth::oidc::Refresh;
 use atoll_auth::session::{Parent, Session, SessionOrigin, Ticket as _};
 use atoll_auth::temporary::{self, TemporaryKey};
+use atoll_client::admin::auth::{REVOCATION_SCOPE_HEADER, RevocationCoverage, RevokeRequest};
 use atoll_core::model::limits;
 use atoll_core::model::security::access::{
     AccessKeyId, Principal, Revocation, RevocationScope, Role, SessionOwner, SessionSelector, UserId,
 };
-use axum::http::{HeaderValue, header};
-use serde::Deserialize;
-use utoipa::ToSchema;
+use axum::http::{HeaderMap, HeaderValue, header};
 
 use crate::access::{self, Caller};
 use crate::problem::{Code, HttpResult, Problem};
@@ -21,14 +20,6 @@ use crate::{body, cookies, credentials, responses};
 
 const LINK_LIFETIME: Duration = Duration::from_secs(limits::LINK_SECONDS_MAX);
 const RENEWAL_PERIOD: Duration = Duration::from_secs(limits::RENEWAL_SECONDS_MAX);
-
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(super) struct RevokeRequest {
-    /// The access key ID of temporary credentials. To revoke all sessions issued so far, the ID of
-    /// an access key or user, or `operator`.
-    id: String,
-}
 
 pub(super) async fn revoke(request: &AuthRequest<'_>) -> HttpResult {
     let caller = request.authenticate().await?.admit(request.security)?;
@@ -42,15 +33,18 @@ pub(super) async fn revoke(request: &AuthRequest<'_>) -> HttpResult {
     request.audit(("auth.revoke", &id), Ok(&caller), None).await;
     // Depends only on the caller and the request, so it does not reveal whether the ID exists.
     let covered = match scope {
-        RevocationScope::Cluster => "cluster",
-        RevocationScope::Tenant(_) if manages_sessions(&caller) => "tenant",
-        RevocationScope::Tenant(_) => "own",
+        RevocationScope::Cluster => RevocationCoverage::Cluster,
+        RevocationScope::Tenant(_) if manages_sessions(&caller) => RevocationCoverage::Tenant,
+        RevocationScope::Tenant(_) => RevocationCoverage::Own,
     };
     let mut response = responses::no_content();
-    response
-        .headers_mut()
-        .insert("atoll-revocation-scope", HeaderValue::from_static(covered));
+    report_coverage(response.headers_mut(), &covered);
     Ok(response)
+}
+
+fn report_coverage(headers: &mut HeaderMap, coverage: &RevocationCoverage) {
+    let value = HeaderValue::from_str(coverage.as_str()).expect("the names are visible ASCII");
+    headers.insert(REVOCATION_SCOPE_HEADER, value);
 }
 
 /// Returns whether the caller may revoke the sessions of others.

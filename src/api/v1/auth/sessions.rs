@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use atoll_auth::oidc::{Refresh, SignedIn};
 use atoll_auth::session::{Parent, Session, SessionOrigin};
+use atoll_client::admin::auth::{CallerKind, KeySignIn, SessionInfo, SignInOptions, SignInProvider};
 use atoll_core::model::limits;
 use atoll_core::model::security::access::{Principal, Resource, Role};
 use atoll_runtime::env::clock::format_wall_time;
 use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse as _;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::access::Caller;
 use crate::credentials::{self, Verified};
@@ -18,68 +17,28 @@ use crate::problem::{HttpResult, Problem};
 use crate::v1::auth::request::AuthRequest;
 use crate::{body, cookies, responses};
 
-#[derive(Serialize, Deserialize, ToSchema)]
-pub struct SignInOptions {
-    pub providers: Vec<SignInProvider>,
-    /// Whether the node can verify access keys.
-    access_keys: bool,
-    /// Whether `GET /v1/auth/session` would succeed.
-    signed_in: bool,
-}
-
-#[derive(Serialize, Deserialize, ToSchema)]
-pub struct SignInProvider {
-    pub name: String,
-    display_name: String,
-}
-
-#[derive(Deserialize, ToSchema)]
-pub(super) struct KeySignIn {
-    /// An access key (`ID.SECRET`), or any other bearer token.
-    key: String,
-}
-
-#[derive(Serialize, ToSchema)]
-pub(super) struct SessionInfo {
-    /// `anonymous`, `access_key`, `operator` or `oidc`.
-    kind: &'static str,
-    /// The ID of the access key or user, as used in policies and in the audit log.
-    id: Option<String>,
-    name: String,
-    provider: Option<String>,
-    role: &'static str,
-    tenant: Option<String>,
-    /// Null if the role applies to all namespaces.
-    namespaces: Option<Vec<String>>,
-    has_policy: bool,
-    is_cluster_admin: bool,
-    /// Whether the admin role is withheld until the user signs in with multi-factor authentication.
-    needs_mfa: bool,
-    /// Expiry time of the session or token (RFC 3339).
-    expires_at: Option<String>,
-}
-
 fn describe(request: &AuthRequest<'_>, caller: &Caller) -> SessionInfo {
     let access = &request.security.access;
     let grant = &caller.grant;
     let session = caller.session.as_deref();
     let user = session.and_then(Session::user);
     let (kind, name) = match caller.principal {
-        Principal::Key(id) => ("access_key", access.name_of(id).map(|(name, _)| name)),
-        Principal::User(_) => ("oidc", user.map(|user| user.name.clone())),
-        Principal::Operator => ("operator", None),
-        Principal::Anonymous | Principal::Store => ("anonymous", None),
+        Principal::Key(id) => (CallerKind::AccessKey, access.name_of(id).map(|(name, _)| name)),
+        Principal::User(_) => (CallerKind::Oidc, user.map(|user| user.name.clone())),
+        Principal::Operator => (CallerKind::Operator, None),
+        Principal::Anonymous | Principal::Store => (CallerKind::Anonymous, None),
     };
     let namespaces = grant.namespaces.as_ref().map(|namespaces| {
         let names = namespaces.iter().filter_map(|namespace| grant.name_of(namespace));
         names.map(str::to_owned).collect()
     });
+    let name = name.unwrap_or_else(|| kind.to_string());
     SessionInfo {
         kind,
         id: caller.principal.username(),
-        name: name.unwrap_or_else(|| kind.to_owned()),
+        name,
         provider: user.map(|user| user.provider.to_string()),
-        role: grant.role.name(),
+        role: grant.role.name().into(),
         tenant: grant.tenant.map(|tenant| tenant.to_string()),
         namespaces,
         has_policy: !grant.policies.is_empty(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use atoll_auth::audit::{AuditCursor, AuditLine};
 use atoll_auth::token;
+use atoll_client::admin::audit::{AuditEntries, AuditHeads};
 use atoll_cluster::metadata::access::AccessCatalog;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Namespace;
@@ -12,10 +13,8 @@ use atoll_core::model::security::access::{AccessKeyId, Grant};
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::clock::format_wall_time;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::timeout;
-use utoipa::ToSchema;
 
 use crate::audit::withhold_keys;
 use crate::endpoints::Endpoint;
@@ -30,28 +29,9 @@ const ENTRIES_DEFAULT: usize = 100;
 /// Maximum number of entries in a page, about 400 KB.
 const ENTRIES_MAX: usize = 1000;
 
-/// The heads of all nodes' audit logs.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct AuditHeads {
-    /// The head of each node's audit log, up to one minute stale. Each head is JSON with the
-    /// `node`, the `sequence` number of its last line, and that line's hash in `previous`.
-    pub heads: Vec<String>,
-}
-
 pub(super) async fn heads(api: &ClusterApi) -> HttpResult {
     let heads = api.audit_heads.list().await?;
     Ok(responses::json(&AuditHeads { heads }))
-}
-
-/// A page of one node's audit log.
-#[derive(Debug, Default, Serialize, ToSchema)]
-pub struct AuditEntries {
-    /// Whether this node has an audit log.
-    enabled: bool,
-    /// Entries, newest first, without the fields `previous` and `proof`.
-    entries: Vec<Value>,
-    /// Opaque cursor to pass as `before` for older entries. Null on the last page.
-    next: Option<String>,
 }
 
 pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {

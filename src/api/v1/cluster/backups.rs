@@ -2,19 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use atoll_client::admin::backups::{
+    BackupJob, BackupJobKind, BackupJobs, Backups, ColdStoreOwner, JobProgress, RestoreStatus,
+};
 use atoll_core::config::BackupConfig;
 use atoll_core::model::cluster::placement::Transit;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Namespace;
 use atoll_runtime::env::clock::{Clock as _, format_wall_time};
 use atoll_services::backup::{
-    BackupError, BackupJobRecord, JobKind, Manifest, Report, RestorePoint, RestoreRequest, RestoreScope,
-    Target,
+    BackupJobRecord, JobKind, RestorePoint, RestoreRequest, RestoreScope, describe_backups,
 };
 use axum::http::StatusCode;
-use futures_util::future::join_all;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::endpoints::Parameter::{Choice, Text};
 use crate::endpoints::Verb::{Delete, Get, Post};
@@ -166,233 +165,19 @@ pub const ENDPOINTS: &[Endpoint] = &[
     .responses(200, "The job", json::<BackupJob>()),
 ];
 
-/// The backups in the responding node's `regions.toml`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Backups {
-    /// The backups, in the order of the file.
-    pub backups: Vec<Backup>,
-    /// Placements without a backup, and backups whose state this region does not read.
-    pub warnings: Vec<String>,
-    /// The cluster's current time.
-    pub time: Option<String>,
-}
-
-/// The state of a backup at its target.
-#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
-pub struct Backup {
-    /// Name of the backup.
-    pub name: String,
-    /// A directory or an `s3://` URL.
-    pub target: String,
-    /// The region that writes the backup. Null if the backup is read-only.
-    pub region: Option<String>,
-    /// The placement whose data is backed up. Null for the data that all regions store.
-    pub placement: Option<String>,
-    /// Whether a key is configured.
-    pub encrypted: bool,
-    /// The reason why the target could not be read, or why the backup of a placement cannot run.
-    pub error: Option<String>,
-    /// Name of the cluster that wrote the backup.
-    pub cluster: Option<String>,
-    /// Time of the last change to the backup.
-    pub updated_at: Option<String>,
-    /// Total size of the backup's files.
-    pub size_bytes: u64,
-    /// The times to which the backup can be restored, oldest first.
-    pub restorable: Vec<RestorableRange>,
-    /// Number of partitions that must be copied before there are new restore points.
-    pub pending_partitions: usize,
-    /// Number of chunks of object data that no reachable node had.
-    pub missing_chunks: usize,
-    /// Time at which the last automatic verification finished.
-    pub verified_at: Option<String>,
-    /// Directories in `batches` that have a missing or corrupt file.
-    #[serde(default)]
-    pub damaged: Vec<String>,
-    /// Directories in `batches` that the manifest does not list. Each is deleted after a week.
-    #[serde(default)]
-    pub quarantined: Vec<String>,
-    /// Open problems, with advice.
-    #[serde(default)]
-    pub warnings: Vec<String>,
-}
-
-/// An inclusive range of restore points.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct RestorableRange {
-    /// The oldest restore point.
-    #[schema(format = DateTime)]
-    pub from: String,
-    /// The newest restore point.
-    #[schema(format = DateTime)]
-    pub through: String,
-}
-
-impl Backups {
-    pub async fn read(configs: &[BackupConfig], is_name_only: impl Fn(&BackupConfig) -> bool) -> Self {
-        Self {
-            backups: join_all(
-                configs
-                    .iter()
-                    .map(|config| describe(config, is_name_only(config))),
-            )
-            .await,
-            warnings: Vec::new(),
-            time: None,
-        }
-    }
-}
-
-impl Backup {
-    /// Reads the state of a backup from its target.
-    async fn read(config: &BackupConfig) -> Self {
-        let loaded: Result<_, BackupError> =
-            async { Manifest::load(&Target::open(&config.target).await?).await }.await;
-        match loaded {
-            Err(error) => Self {
-                error: Some(error.to_string()),
-                ..Self::default()
-            },
-            Ok(manifest) => Self {
-                cluster: Some(manifest.header.cluster.to_string()),
-                updated_at: Some(format_wall_time(manifest.header.revision.created_at)),
-                size_bytes: manifest.size_bytes(),
-                restorable: manifest
-                    .ranges()
-                    .map(|(from, through)| RestorableRange { from, through })
-                    .collect(),
-                pending_partitions: manifest.header.needs_snapshot.len(),
-                missing_chunks: manifest.header.missing_chunks.len(),
-                verified_at: manifest.state.verified_at.map(format_wall_time),
-                damaged: manifest.state.damaged.keys().map(ToString::to_string).collect(),
-                quarantined: manifest.state.quarantined.keys().cloned().collect(),
-                warnings: manifest
-                    .conditions(config.name)
-                    .into_iter()
-                    .flatten()
-                    .map(|condition| format!("{}. {}", condition.summary, condition.remedy))
-                    .collect(),
-                ..Self::default()
-            },
-        }
-    }
-}
-
-/// A list of backup jobs.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct BackupJobs {
-    /// The jobs, oldest first.
-    pub jobs: Vec<BackupJob>,
-}
-
-/// An operation on a backup.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct BackupJob {
-    /// ID of the job. In a placement, it starts with the placement's name and a dot.
-    pub id: String,
-    /// Name of the backup.
-    pub backup: String,
-    /// `create`, `prune`, `verify` or `restore`.
-    pub kind: String,
-    /// The region that runs the job.
-    pub region: String,
-    /// Time of the request.
-    #[schema(format = DateTime)]
-    pub requested_at: String,
-    /// `running`, `succeeded`, `failed` or `canceled`.
-    pub state: String,
-    /// The result, or the error after which a running job is being retried.
-    pub message: String,
-    /// Progress of the current phase.
-    pub progress: JobProgress,
-    /// For a restore, the numbers of rows that were or would be `written`, `deleted`, `undeleted`,
-    /// `repaired`, `unchanged`, `skipped_erased` and `missing`.
-    pub rows: BTreeMap<String, u64>,
-    /// For a restore, the first changes of each kind, and any warnings.
-    pub examples: Vec<String>,
-    /// One page of the data that a failed restore is missing, with the reasons. Empty after the last
-    /// page, and in lists of jobs.
-    #[serde(default)]
-    pub missing: Vec<String>,
-}
-
-/// The state of the restore of a whole cluster or placement.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct RestoreStatus {
-    /// Whether data requests fail until a restore completes.
-    pub pending: bool,
-    /// Whether a restore of a whole backup has completed.
-    pub restored: bool,
-    /// The backup of the lost cluster or placement that has the newest restore point.
-    pub source: Option<String>,
-    /// The reasons why other backups cannot be used.
-    pub warnings: Vec<String>,
-    /// The placements, each with the endpoints that accept its backup jobs. A list is empty if the
-    /// responding node accepts them.
-    pub placements: BTreeMap<String, Vec<String>>,
-}
-
-/// The progress of one phase of a job.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct JobProgress {
-    /// Description of the phase.
-    pub phase: String,
-    /// Null if the amount of work is unknown.
-    pub percent: Option<u64>,
-    /// Bytes processed so far.
-    pub bytes: u64,
-    /// Average rate.
-    pub bytes_per_second: u64,
-    /// Estimated time until the phase ends.
-    pub remaining_seconds: Option<u64>,
-}
-
-impl From<&Report> for JobProgress {
-    fn from(report: &Report) -> Self {
-        let done = report.done.min(report.total);
-        let seconds = report.elapsed.as_secs_f64().max(0.001);
-        Self {
-            phase: report.phase.clone(),
-            percent: (done * 100).checked_div(report.total),
-            bytes: report.bytes,
-            bytes_per_second: (report.bytes as f64 / seconds) as u64,
-            remaining_seconds: (done > 0)
-                .then(|| (seconds * (report.total - done) as f64 / done as f64).ceil() as u64),
-        }
-    }
-}
-
-impl BackupJob {
-    fn new(api: &ClusterApi, job: BackupJobRecord) -> Self {
-        Self {
-            id: api.scope.qualify(job.id),
-            backup: job.backup.to_string(),
-            kind: <&str>::from(&job.kind).to_owned(),
-            region: job.region.to_string(),
-            requested_at: format_wall_time(job.requested_at),
-            state: <&str>::from(job.state).to_owned(),
-            message: job.message,
-            progress: JobProgress::from(&job.report),
-            rows: job.report.rows,
-            examples: job.report.examples,
-            missing: Vec::new(),
-        }
-    }
-}
-
-async fn describe(config: &BackupConfig, is_name_only: bool) -> Backup {
-    let state = if is_name_only {
-        Backup::default()
-    } else {
-        Backup::read(config).await
-    };
-    Backup {
-        name: config.name.to_string(),
-        target: config.target.location.to_string(),
-        encrypted: config.target.key_file.is_some(),
-        placement: config.placement.map(|name| name.to_string()),
-        region: config.region.map(|region| region.to_string()),
-        ..state
+fn describe_job(api: &ClusterApi, job: BackupJobRecord) -> BackupJob {
+    BackupJob {
+        id: api.scope.qualify(job.id),
+        backup: job.backup.to_string(),
+        kind: BackupJobKind::from(&job.kind),
+        region: job.region.to_string(),
+        requested_at: format_wall_time(job.requested_at),
+        state: job.state.into(),
+        message: job.message,
+        progress: JobProgress::from(&job.report),
+        rows: job.report.rows,
+        examples: job.report.examples,
+        missing: Vec::new(),
     }
 }
 
@@ -406,8 +191,8 @@ async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
             .placement
             .filter(|name| !backups.placements.regions(*name).contains(&region))
     };
-    let mut list = Backups::read(&backups.configs, |config| {
-        is_name_only || outside(config).is_some()
+    let mut list = describe_backups(&backups.configs, |config| {
+        !is_name_only && outside(config).is_none()
     })
     .await;
     for (backup, config) in list.backups.iter_mut().zip(&backups.configs) {
@@ -432,7 +217,7 @@ async fn submit(api: &ClusterApi, http: &HttpRequest<'_>, kind: JobKind) -> Http
     let job = api.backups.submit(path::name(http.params[0])?, kind).await?;
     Ok(responses::json_with_status(
         StatusCode::ACCEPTED,
-        &BackupJob::new(api, job),
+        &describe_job(api, job),
     ))
 }
 
@@ -454,15 +239,8 @@ async fn claim(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         .await?;
     Ok(responses::json_with_status(
         StatusCode::ACCEPTED,
-        &BackupJob::new(api, job),
+        &describe_job(api, job),
     ))
-}
-
-/// The owner of a cold store.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct ColdStoreOwner {
-    /// The region of this cluster that writes to the store.
-    pub region: String,
 }
 
 async fn claim_cold_store(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
@@ -551,7 +329,7 @@ async fn jobs(api: &ClusterApi, _: &HttpRequest<'_>) -> HttpResult {
         .list()
         .await?
         .into_iter()
-        .map(|job| BackupJob::new(api, job))
+        .map(|job| describe_job(api, job))
         .collect();
     Ok(responses::json(&BackupJobs { jobs }))
 }
@@ -562,7 +340,7 @@ async fn job(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let missing = jobs.missing(&job, http.query.number("missing_page")?.unwrap_or(0))?;
     Ok(responses::json(&BackupJob {
         missing,
-        ..BackupJob::new(api, job)
+        ..describe_job(api, job)
     }))
 }
 
@@ -597,7 +375,7 @@ async fn restore_status(api: &ClusterApi) -> HttpResult {
 }
 
 async fn cancel(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    Ok(responses::json(&BackupJob::new(
+    Ok(responses::json(&describe_job(
         api,
         api.backups
             .jobs

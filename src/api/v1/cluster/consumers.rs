@@ -1,9 +1,8 @@
 //! Endpoints that list and delete the durable log consumers of the whole cluster.
 
+use atoll_client::admin::consumers::{Consumer, Consumers, LogConsumerState};
 use atoll_cluster::metadata::consumers::ConsumerStatus;
 use atoll_runtime::env::clock::format_wall_time;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::endpoints::Verb::{Delete, Get};
 use crate::endpoints::{BodyContentType, Endpoint, Handler, json};
@@ -32,48 +31,24 @@ pub const ENDPOINTS: &[Endpoint] = &[
     .responses(204, "The consumer was deleted", BodyContentType::Empty),
 ];
 
-/// A list of durable consumers.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Consumers {
-    /// The consumers, sorted by name.
-    pub consumers: Vec<Consumer>,
-}
-
-/// A durable consumer, as observed in the partitions on the responding node.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Consumer {
-    /// Name of the consumer.
-    pub name: String,
-    /// `active`, or `invalidated` if unread changes are no longer in the log.
-    pub state: String,
-    /// Time at which the consumer last stored its position.
-    #[schema(format = DateTime)]
-    pub updated_at: String,
-    /// Estimated size of the log entries that are retained for the consumer. Null for tenants.
-    pub retained_bytes: Option<u64>,
-}
-
-impl Consumers {
-    pub fn new(statuses: Vec<ConsumerStatus>) -> Self {
-        let consumers = statuses.into_iter().map(|status| Consumer {
-            name: status.id.to_string(),
-            state: if status.is_invalidated {
-                "invalidated"
-            } else {
-                "active"
-            }
-            .to_owned(),
-            updated_at: format_wall_time(status.updated_at),
-            retained_bytes: Some(status.retained_bytes),
-        });
-        Self {
-            consumers: consumers.collect(),
-        }
+pub fn describe_consumers(statuses: Vec<ConsumerStatus>) -> Consumers {
+    let consumers = statuses.into_iter().map(|status| Consumer {
+        name: status.id.to_string(),
+        state: if status.is_invalidated {
+            LogConsumerState::Invalidated
+        } else {
+            LogConsumerState::Active
+        },
+        updated_at: format_wall_time(status.updated_at),
+        retained_bytes: Some(status.retained_bytes),
+    });
+    Consumers {
+        consumers: consumers.collect(),
     }
 }
 
 async fn list(api: &ClusterApi, _: &HttpRequest<'_>) -> HttpResult {
-    Ok(responses::json(&Consumers::new(
+    Ok(responses::json(&describe_consumers(
         api.feeds.statuses(|_| true).await?,
     )))
 }

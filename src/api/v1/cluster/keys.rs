@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_client::admin::keys::{AccessKey, AccessKeys, ChangedKey, KeyPolicy, UnconfirmedRegion};
 use atoll_core::model::ids::{Namespace, Tenant};
 use atoll_core::model::limits;
 use atoll_core::model::security::access::{AccessKeyId, Grant, Principal, Role};
@@ -13,12 +14,9 @@ use atoll_runtime::env::clock::{Clock as _, format_wall_time};
 use atoll_services::access::access_keys::{AccessKeyView, ChangedAccessKey};
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode};
-use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::sync::MutexGuard;
-use utoipa::ToSchema;
 
-use crate::body::{self, double_option};
 use crate::headers::{self, ATOLL_SESSION};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
@@ -26,58 +24,7 @@ use crate::query::QueryParams;
 use crate::state::ClusterApi;
 use crate::v1::cluster::tenants;
 use crate::v1::data;
-use crate::{path, responses};
-
-/// The access keys of a cluster.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct AccessKeys {
-    /// The keys, sorted by ID.
-    pub keys: Vec<AccessKey>,
-}
-
-/// An access key, without its secrets.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct AccessKey {
-    /// Access key ID, which is not secret.
-    pub id: String,
-    /// Human-readable name.
-    pub name: String,
-    /// `reader`, `writer` or `admin`.
-    pub role: String,
-    /// The tenant that owns the key. Null for cluster-level keys, or if the caller belongs to the
-    /// same tenant.
-    pub tenant: Option<String>,
-    /// Namespaces the key is restricted to; null if unrestricted.
-    pub namespaces: Option<Vec<String>>,
-    /// Maximum number of requests per second; null if unlimited.
-    pub rate: Option<u32>,
-    /// Maximum number of requests in a burst; null if unlimited.
-    pub burst: Option<u32>,
-    /// Policies attached to the key; omitted if there are none. If regions set different policies
-    /// concurrently, a request must be allowed by every policy.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<serde_json::Value>)]
-    pub policies: Vec<Box<RawValue>>,
-    /// Whether the key has been permanently revoked.
-    pub revoked: bool,
-    /// Revision number, incremented on each change to the key.
-    pub revision: u64,
-    /// Expiry time of the previous secret (RFC 3339); null if no previous secret is still valid.
-    pub rotated_until: Option<String>,
-    /// Regions that have not confirmed this revision.
-    pub unconfirmed: Vec<UnconfirmedRegion>,
-}
-
-/// A region that may still be using an earlier revision of an access key.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct UnconfirmedRegion {
-    /// Region name.
-    pub region: String,
-    /// Whether the region is reachable, in which case it should confirm shortly.
-    pub reached: bool,
-    /// Whether the region has a different `auth.key` and therefore may never accept the access key.
-    pub other_auth_key: bool,
-}
+use crate::{body, path, responses};
 
 /// Converts an access key to its API representation, with names relative to `admin`'s tenant.
 fn describe_key(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey {
@@ -98,7 +45,7 @@ fn describe_key(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey 
     AccessKey {
         id: view.id.to_string(),
         name: key.name,
-        role: key.grant.role.name().to_owned(),
+        role: key.grant.role.name().into(),
         tenant: tenant.map(|tenant| tenant.to_string()),
         namespaces: key.grant.namespaces.map(names),
         rate: key.limit.map(RateLimit::rate),
@@ -120,17 +67,6 @@ fn describe_key(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey 
     }
 }
 
-/// Request body for creating an access key or setting its policy.
-#[derive(Default, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct KeyPolicy<'a> {
-    /// An AWS-style policy without `Principal` that further restricts the key's role. Null grants
-    /// the role's full permissions.
-    #[serde(borrow, deserialize_with = "double_option")]
-    #[schema(value_type = Option<serde_json::Value>)]
-    policy: Option<Option<&'a RawValue>>,
-}
-
 /// Parses the policy in a request body. Returns `None` if it is absent and `Some(None)` if it is
 /// null.
 fn parse_policy(body: &[u8]) -> Result<Option<Option<Policy>>, Problem> {
@@ -143,24 +79,12 @@ fn parse_policy(body: &[u8]) -> Result<Option<Option<Policy>>, Problem> {
     policy.map_err(|error| Problem::invalid(format!("in the body, policy: {error}")))
 }
 
-/// The result of creating or updating an access key.
-#[derive(Serialize, ToSchema)]
-pub struct ChangedKey {
-    /// Access key ID.
-    id: String,
-    /// Revision number, incremented on each change to the key.
-    revision: u64,
-    /// The new secret, if one was generated. It is never logged and cannot be retrieved again.
-    /// Authenticate with `Authorization: Bearer ID.SECRET`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    secret: Option<String>,
-}
-
 fn changed_key_response(api: &ClusterApi, status: StatusCode, key: ChangedAccessKey) -> Response<Body> {
     let changed = ChangedKey {
         id: key.id.to_string(),
         revision: key.revision,
         secret: key.secret,
+        session: None,
     };
     let mut response = responses::json_with_status(status, &changed);
     let session = data::token_header(&api.sessions, &HeaderMap::new(), &key.session);

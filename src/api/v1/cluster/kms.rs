@@ -1,10 +1,9 @@
 //! Endpoints that manage the KMS keys for S3 server-side encryption.
 
+use atoll_client::admin::kms::{KmsKey, KmsKeyList, KmsKeyState, KmsResealed};
 use atoll_cluster::metadata::kms_keys::StoredKey;
 use atoll_core::model::ids::Tenant;
 use atoll_runtime::env::clock::format_wall_time;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
@@ -77,45 +76,17 @@ pub const ENDPOINTS: &[Endpoint] = &[
     .responses(200, "The number of keys", json::<KmsResealed>()),
 ];
 
-/// The KMS keys of a tenant.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct KmsKeyList {
-    /// The keys, sorted by name and then by age.
-    pub keys: Vec<KmsKey>,
-}
-
-/// A KMS key. The secret never leaves the cluster.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct KmsKey {
-    /// The name that S3 requests use as the key ID.
-    pub name: String,
-    /// Distinguishes the keys with one name that were created concurrently or after a destruction.
-    pub id: String,
-    /// `enabled`, `disabled`, `destroyed`, or `unreadable` if this node's `auth.key` cannot decrypt
-    /// the key.
-    pub state: String,
-    /// Creation time in RFC 3339 format.
-    pub created_at: String,
-}
-
-/// The result of encrypting the KMS keys again.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct KmsResealed {
-    /// Number of keys that were encrypted.
-    pub resealed: usize,
-}
-
 fn describe(api: &ClusterApi, tenant: Option<Tenant>, key: &StoredKey) -> KmsKey {
     let state = match key.secret {
-        None => "destroyed",
-        Some(_) if api.kms_keys.reveal(tenant, key, |_| ()).is_err() => "unreadable",
-        Some(_) if key.is_disabled => "disabled",
-        Some(_) => "enabled",
+        None => KmsKeyState::Destroyed,
+        Some(_) if api.kms_keys.reveal(tenant, key, |_| ()).is_err() => KmsKeyState::Unreadable,
+        Some(_) if key.is_disabled => KmsKeyState::Disabled,
+        Some(_) => KmsKeyState::Enabled,
     };
     KmsKey {
         name: key.name.to_string(),
         id: key.id.to_string(),
-        state: state.to_owned(),
+        state,
         created_at: format_wall_time(key.id.created()),
     }
 }

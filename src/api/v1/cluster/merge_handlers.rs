@@ -1,5 +1,6 @@
 //! Endpoints that upload, list, test and remove merge handlers.
 
+use atoll_client::admin::merge_handlers::{HandlerList, HandlerModule, HandlerReport, HandlerSamples};
 use atoll_core::model::ids::{HandlerName, Tenant};
 use atoll_core::model::limits;
 use atoll_core::model::records::merge::{BuiltIn, MergeHandler};
@@ -7,9 +8,7 @@ use atoll_services::merge_handlers::{self, Program};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use utoipa::ToSchema;
 
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
@@ -18,7 +17,6 @@ use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::v1::cluster::keys::tenant;
-use crate::v1::data::merging::HandlerFailure;
 use crate::{body, path, responses};
 
 const TENANT: &[Parameter] = &[Parameter::Text(
@@ -79,66 +77,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
         json::<HandlerReport>(),
     ),
 ];
-
-/// The merge handlers that are available to a tenant.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct HandlerList {
-    /// Names of the built-in handlers.
-    pub built_in: Vec<String>,
-    /// Uploaded modules, sorted by name.
-    pub modules: Vec<HandlerModule>,
-}
-
-/// An uploaded WebAssembly module.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct HandlerModule {
-    /// The name that follows `custom:` in a conflict policy.
-    pub name: String,
-    /// SHA-256 digest of the module, in hexadecimal.
-    pub sha256: String,
-    /// Size of the module.
-    pub size_bytes: u64,
-    /// The tenant's namespaces that use the handler.
-    pub namespaces: Vec<String>,
-}
-
-/// Sample input for a handler.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct HandlerSamples {
-    /// Between 2 and 64 sibling values in base64, oldest first.
-    pub values_base64: Vec<String>,
-}
-
-/// The behavior of a handler on sample values.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct HandlerReport {
-    /// The merged value, or null if the handler failed.
-    pub value_base64: Option<String>,
-    /// The failure, or null if the handler succeeded.
-    pub error: Option<HandlerFailure>,
-    /// Whether a second run returned the same value.
-    pub deterministic: bool,
-    /// Whether the samples in reverse order produced the same value.
-    pub order_independent: bool,
-    /// Whether merging the result with the samples produced the same value.
-    pub idempotent: bool,
-}
-
-impl HandlerReport {
-    /// Runs `program` on `values` and on variations of them.
-    pub fn new(program: &Program, values: &[Bytes]) -> Self {
-        let result = program.merge(values);
-        let reproduces = |values: Vec<Bytes>| result.is_ok() && program.merge(&values) == result;
-        Self {
-            deterministic: reproduces(values.to_vec()),
-            order_independent: reproduces(values.iter().rev().cloned().collect()),
-            idempotent: reproduces(values.iter().chain(&result).cloned().collect()),
-            value_base64: result.as_ref().ok().map(|value| STANDARD.encode(value)),
-            error: result.err().map(HandlerFailure::from),
-        }
-    }
-}
 
 fn describe(
     api: &ClusterApi,
@@ -215,7 +153,7 @@ async fn test(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let values = parse_samples(http.body)?;
     let admission = api.admitter.admit(http.body.len(), http.caller.usage.as_ref())?;
     let deadline = Instant::now() + api.settings.write_timeout;
-    let work = move |program: &Program| HandlerReport::new(program, &values);
+    let work = move |program: &Program| merge_handlers::run_samples(program, &values);
     let report = api
         .merge_handlers
         .run(tenant, handler, &admission, deadline, work)

@@ -38,6 +38,10 @@ pub mod unshipped;
 pub mod upgrade;
 pub mod workers;
 
+use atoll_client::admin::audit::{AuditEntries, AuditHeads};
+use atoll_client::admin::erasures::{Erasure, Erasures};
+use atoll_client::admin::keys::{AccessKeys, ChangedKey, KeyPolicy};
+use atoll_client::admin::tenants::Tenants;
 use atoll_core::model::consensus::NodeChange;
 use atoll_core::model::limits;
 
@@ -393,7 +397,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "The session token returned by a key change. A region that has not received the change \
          lists itself in `unconfirmed`",
     )])
-    .responses(200, "The access keys", json::<keys::AccessKeys>()),
+    .responses(200, "The access keys", json::<AccessKeys>()),
     Endpoint::new(
         Post,
         "/v1/cluster/keys",
@@ -401,7 +405,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Handler::Admins("key.create", |api, http| Box::pin(keys::create(api, http))),
         Reveals::Settings,
     )
-    .request_body("the body", KEY_BODY_BYTES_MAX, json::<keys::KeyPolicy<'_>>())
+    .request_body("the body", KEY_BODY_BYTES_MAX, json::<KeyPolicy<'_>>())
     .query(&[
         Text("name", "Human-readable name"),
         Text("role", "`reader`, `writer` or `admin`"),
@@ -421,7 +425,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
     .responses(
         201,
         "The access key and its secret, which cannot be retrieved again",
-        json::<keys::ChangedKey>(),
+        json::<ChangedKey>(),
     ),
     Endpoint::new(
         Post,
@@ -431,7 +435,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Settings,
     )
     .query(&[RATE, BURST])
-    .responses(200, "Changed", json::<keys::ChangedKey>()),
+    .responses(200, "Changed", json::<ChangedKey>()),
     Endpoint::new(
         Post,
         "/v1/cluster/keys/{id}/policy",
@@ -439,8 +443,8 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Handler::Admins("key.policy", |api, http| Box::pin(keys::set_policy(api, http))),
         Reveals::Settings,
     )
-    .request_body("the body", KEY_BODY_BYTES_MAX, json::<keys::KeyPolicy<'_>>())
-    .responses(200, "Changed", json::<keys::ChangedKey>()),
+    .request_body("the body", KEY_BODY_BYTES_MAX, json::<KeyPolicy<'_>>())
+    .responses(200, "Changed", json::<ChangedKey>()),
     Endpoint::new(
         Post,
         "/v1/cluster/keys/{id}/rotate",
@@ -456,7 +460,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
     .responses(
         200,
         "The new secret, which cannot be retrieved again",
-        json::<keys::ChangedKey>(),
+        json::<ChangedKey>(),
     ),
     Endpoint::new(
         Post,
@@ -466,7 +470,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Handler::Admins("key.revoke", |api, http| Box::pin(keys::revoke(api, http))),
         Reveals::Settings,
     )
-    .responses(200, "Revoked, or was already revoked", json::<keys::ChangedKey>()),
+    .responses(200, "Revoked, or was already revoked", json::<ChangedKey>()),
     Endpoint::new(
         Get,
         "/v1/cluster/audit",
@@ -475,7 +479,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Handler::Operators("audit.heads", |api, _| Box::pin(audit::heads(api))),
         Reveals::Nothing,
     )
-    .responses(200, "The audit log heads", json::<audit::AuditHeads>()),
+    .responses(200, "The audit log heads", json::<AuditHeads>()),
     Endpoint::new(
         Get,
         "/v1/cluster/audit/entries",
@@ -498,7 +502,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             "If `false`, omits the reads of this API unless they were denied",
         ),
     ])
-    .responses(200, "A page of the audit log", json::<audit::AuditEntries>()),
+    .responses(200, "A page of the audit log", json::<AuditEntries>()),
     Endpoint::new(
         Get,
         "/v1/cluster/conflicts",
@@ -557,7 +561,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Handler::Admins("tenant.list", |api, http| Box::pin(tenants::list(api, http))),
         Reveals::Settings,
     )
-    .responses(200, "The tenants", json::<tenants::Tenants>()),
+    .responses(200, "The tenants", json::<Tenants>()),
     Endpoint::new(
         Post,
         "/v1/cluster/erasures",
@@ -579,7 +583,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Text("prefix", "Erases all keys with this prefix"),
         Text("all", "If `true`, erases all keys"),
     ])
-    .responses(202, "The erasure has started", json::<erasures::Erasure>()),
+    .responses(202, "The erasure has started", json::<Erasure>()),
     Endpoint::new(
         Get,
         "/v1/cluster/erasures",
@@ -597,7 +601,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             "Maximum number of results. Defaults to and is capped at 1000",
         ),
     ])
-    .responses(200, "A page of erasures", json::<erasures::Erasures>()),
+    .responses(200, "A page of erasures", json::<Erasures>()),
     Endpoint::new(
         Get,
         "/v1/cluster/erasures/{erasure}",
@@ -605,7 +609,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Handler::Admins("erasure.get", |api, http| Box::pin(erasures::get(api, http))),
         Reveals::Names,
     )
-    .responses(200, "The erasure", json::<erasures::Erasure>()),
+    .responses(200, "The erasure", json::<Erasure>()),
 ];
 
 const REGION: &[Parameter] = &[Text(

@@ -1,11 +1,10 @@
 //! Endpoints for sinks and their dead-letter queues.
 
+use atoll_client::admin::sinks::{DeadLetter, DeadLetters, DeliveryProtocol, Sink, Sinks};
+use atoll_core::config::SinkProtocol;
 use atoll_core::model::ids::SinkName;
 use atoll_runtime::env::clock::format_wall_time;
 use atoll_services::cdc::sink;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use utoipa::ToSchema;
 
 use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Delete, Get, Post};
@@ -68,73 +67,20 @@ pub const ENDPOINTS: &[Endpoint] = &[
     .responses(200, "The number of deleted dead letters", json::<DeadLetters>()),
 ];
 
-/// The sinks in the responding node's `regions.toml`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Sinks {
-    /// The sinks, in the order of the file.
-    pub sinks: Vec<Sink>,
-}
-
-/// A destination for events.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Sink {
-    /// Name of the sink.
-    pub name: String,
-    /// `webhook`, `nats` or `kafka`.
-    pub protocol: String,
-    /// The ARN for bucket notification configurations.
-    pub arn: String,
-    /// Number of entries in the dead-letter queue.
-    pub dead_letters: usize,
-}
-
-/// A page of a dead-letter queue.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct DeadLetters {
-    /// The dead letters of the page that remain in the queue.
-    pub dead_letters: Vec<DeadLetter>,
-    /// Number of dead letters that the request delivered or discarded.
-    pub removed: usize,
-    /// The cursor of the next page, or null on the last page.
-    pub next: Option<String>,
-}
-
-/// An event that a sink kept rejecting, or a notice that events were lost.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct DeadLetter {
-    /// ID of the dead letter.
-    pub id: String,
-    /// The region that tried to deliver the event.
-    pub region: String,
-    /// Time at which the event entered the queue.
-    #[schema(format = DateTime)]
-    pub failed_at: String,
-    /// The last error.
-    pub reason: String,
-    /// Namespace or bucket of the event. Null for a notice.
-    pub namespace: Option<String>,
-    /// Key of the event. Null for a notice.
-    pub key: Option<String>,
-    /// The message, if the event is an S3 notification.
-    pub notification: Option<Value>,
-}
-
-impl From<sink::DeadLetterRecord> for DeadLetter {
-    fn from(letter: sink::DeadLetterRecord) -> Self {
-        let record = letter.event.map(|event| event.row.record);
-        Self {
-            id: letter.id,
-            region: letter.region.to_string(),
-            failed_at: format_wall_time(letter.failed_at),
-            reason: letter.reason,
-            namespace: record
-                .as_ref()
-                .map(|record| record.namespace.plain_name().to_owned()),
-            key: record.map(|record| record.key.to_string()),
-            notification: letter
-                .notification
-                .and_then(|json| serde_json::from_slice(&json).ok()),
-        }
+fn describe(letter: sink::DeadLetterRecord) -> DeadLetter {
+    let record = letter.event.map(|event| event.row.record);
+    DeadLetter {
+        id: letter.id,
+        region: letter.region.to_string(),
+        failed_at: format_wall_time(letter.failed_at),
+        reason: letter.reason,
+        namespace: record
+            .as_ref()
+            .map(|record| record.namespace.plain_name().to_owned()),
+        key: record.map(|record| record.key.to_string()),
+        notification: letter
+            .notification
+            .and_then(|json| serde_json::from_slice(&json).ok()),
     }
 }
 
@@ -143,7 +89,11 @@ async fn list(api: &ClusterApi, _: &HttpRequest<'_>) -> HttpResult {
     for config in &api.sinks.configs {
         sinks.push(Sink {
             name: config.name.to_string(),
-            protocol: <&str>::from(config.protocol).to_owned(),
+            protocol: match config.protocol {
+                SinkProtocol::Webhook => DeliveryProtocol::Webhook,
+                SinkProtocol::Nats => DeliveryProtocol::Nats,
+                SinkProtocol::Kafka => DeliveryProtocol::Kafka,
+            },
             arn: config.arn(),
             dead_letters: api.sinks.count_dead_letters(config.name).await?,
         });
@@ -167,7 +117,7 @@ async fn select(
 
 async fn dead_letters(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let (_, letters, next) = select(api, http).await?;
-    let dead_letters = letters.into_iter().map(DeadLetter::from).collect();
+    let dead_letters = letters.into_iter().map(describe).collect();
     Ok(responses::json(&DeadLetters {
         dead_letters,
         removed: 0,
@@ -185,7 +135,7 @@ async fn replay(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let failed = letters.into_iter().zip(results).filter_map(|(letter, result)| {
         Some(DeadLetter {
             reason: result.err()?,
-            ..letter.into()
+            ..describe(letter)
         })
     });
     Ok(responses::json(&DeadLetters {

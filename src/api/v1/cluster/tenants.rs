@@ -2,22 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use atoll_client::admin::tenants::Tenants;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Tenant;
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
 use crate::state::ClusterApi;
-
-/// The tenants that the caller may manage.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Tenants {
-    /// Tenant names, sorted.
-    tenants: Vec<String>,
-}
 
 pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let admin = &http.caller.grant;

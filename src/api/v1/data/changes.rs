@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use atoll_client::admin::consumers::Consumers;
 use atoll_core::format::consumer::{ConsumerId, PARSED_BYTES_PER_CHARACTER};
 use atoll_core::model::ids::{ConsumerName, Namespace};
 use atoll_core::model::records::record::RecordType;
@@ -25,7 +26,7 @@ use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::{Reveals, Viewer};
 use crate::state::DataApi;
-use crate::v1::cluster::consumers::Consumers;
+use crate::v1::cluster::consumers::describe_consumers;
 use crate::v1::data::event_stream::{EventStream, Format, StreamOptions, Subscriber};
 use crate::{body, headers, path, responses};
 
@@ -252,7 +253,7 @@ async fn list_consumers(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
         .feeds
         .statuses(move |id| matches!(id, ConsumerId::Feed(other, _) if *other == namespace))
         .await?;
-    let mut list = Consumers::new(found);
+    let mut list = describe_consumers(found);
     for consumer in &mut list.consumers {
         consumer.name = consumer.name.rsplit('/').next().unwrap_or_default().to_owned();
         // The logs are shared, so their size would reveal the activity of other tenants.

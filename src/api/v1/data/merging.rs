@@ -1,20 +1,19 @@
 //! Applies a namespace's merge handler to the result of a register read.
 
+use atoll_client::admin::merge_handlers::HandlerFailure;
 use atoll_coordinator::request::response::Response;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::records::change::{ConflictPolicy, Content};
-use atoll_core::model::records::merge::MergeError;
 use atoll_core::model::records::rows::{RegisterRow, Row};
 use atoll_core::model::request::Request;
 use atoll_core::model::results::QueryResult;
 use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::env::clock::Clock as _;
+use atoll_services::merge_handlers::describe_failure;
 use axum::http::HeaderValue;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use utoipa::ToSchema;
 
 use crate::state::DataApi;
 
@@ -23,25 +22,6 @@ pub(super) struct Merged {
     pub(super) now: WallTime,
     pub(super) handler: HeaderValue,
     pub(super) result: Result<Content, HandlerFailure>,
-}
-
-/// The failure of a merge handler.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub struct HandlerFailure {
-    /// `missing_handler`, `invalid_module`, `invalid_input`, `invalid_output`, `out_of_fuel`,
-    /// `out_of_memory` or `trap`.
-    reason: String,
-    /// A human-readable explanation.
-    pub detail: String,
-}
-
-impl From<MergeError> for HandlerFailure {
-    fn from(error: MergeError) -> Self {
-        Self {
-            reason: <&str>::from(error.reason).to_owned(),
-            detail: error.to_string(),
-        }
-    }
 }
 
 /// Returns the register in a response if its namespace has a merge handler.
@@ -100,7 +80,7 @@ pub(super) async fn merge(
                 "merge handler {name} failed, because {error}; all siblings are intact: fix the \
                  handler, or merge the siblings and write the result with their context"
             ),
-            ..error.into()
+            ..describe_failure(&error)
         }),
     };
     let handler = HeaderValue::try_from(name).expect("handler names are visible ASCII");

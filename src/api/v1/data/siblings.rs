@@ -4,6 +4,7 @@
 //! versions. It is opaque to clients. It includes tombstones and expired versions, because the
 //! client has observed their effect and its write must replace them too.
 
+use atoll_client::admin::merge_handlers::HandlerFailure;
 use atoll_core::model::limits;
 use atoll_core::model::records::change::Content;
 use atoll_core::model::records::record::Version;
@@ -14,8 +15,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use utoipa::ToSchema;
-
-use crate::v1::data::merging::HandlerFailure;
 
 /// Placeholder for the causal context of a register with no versions. It is needed because not all
 /// HTTP implementations support empty header values.

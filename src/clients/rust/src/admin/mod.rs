@@ -4,7 +4,17 @@
 //! document. A client may talk to a node of another version. Therefore unknown fields are ignored,
 //! a new field must be optional or have a default, and every enum has an `Unrecognized` variant.
 
+pub mod audit;
+pub mod auth;
+pub mod backups;
+pub mod consumers;
+pub mod erasures;
+pub mod keys;
+pub mod kms;
+pub mod merge_handlers;
 mod open_enum;
+pub mod sinks;
+pub mod tenants;
 
 use hyper::Method;
 use serde::de::DeserializeOwned;
@@ -32,8 +42,14 @@ impl NodeClient {
     }
 
     /// Sends a request without a body and discards the response.
-    async fn request_empty(&self, method: Method, path: RequestPath, operation: &str) -> Result<(), ClientError> {
-        self.send(Request::new(method, path), &|| operation.to_owned()).await?;
+    async fn request_empty(
+        &self,
+        method: Method,
+        path: RequestPath,
+        operation: &str,
+    ) -> Result<(), ClientError> {
+        self.send(Request::new(method, path), &|| operation.to_owned())
+            .await?;
         Ok(())
     }
 
@@ -43,7 +59,11 @@ impl NodeClient {
         self.parse_with_raw(&response.body, &operation)
     }
 
-    fn parse_with_raw<T: DeserializeOwned>(&self, body: &[u8], operation: DescribeOperation<'_>) -> AdminResult<T> {
+    fn parse_with_raw<T: DeserializeOwned>(
+        &self,
+        body: &[u8],
+        operation: DescribeOperation<'_>,
+    ) -> AdminResult<T> {
         Ok((self.parse(body, operation)?, self.parse(body, operation)?))
     }
 }

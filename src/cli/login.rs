@@ -3,6 +3,8 @@
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 use std::path::PathBuf;
 
+use atoll_client::admin::auth::SignOutResult;
+use atoll_core::model::security::access::AccessKeyId;
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
@@ -16,6 +18,10 @@ use crate::text;
 
 /// Maximum input length, larger than any access key or JWT.
 const KEY_BYTES_MAX: u64 = 64 * 1024;
+
+const NOT_REVOKED_WARNING: &str = "warning: the session was not revoked, because the cluster's upgrade is \
+    not finalized, so any copy of this login remains valid; to revoke it, run `atoll upgrade finalize` and \
+    then `atoll key revoke --sessions ID` with the user's ID or `operator`";
 
 /// Arguments of `login`.
 #[derive(Debug, Args)]
@@ -99,10 +105,22 @@ pub async fn log_out(context: &mut Context) -> Result<CommandOutcome, CliError> 
         };
         context.connection.options.key = Some(key.clone());
         let client = Client::new(node, &context.connection.options)?;
-        client.sign_out().await?;
+        if let Some(warning) = end_session(&client, &key).await? {
+            note(warning);
+        }
         credentials::remove_login(&key).map_err(|source| CliError::io("remove the saved login", source))?;
     }
     Ok(CommandOutcome::Success)
+}
+
+/// Revokes the session of a login. Returns a warning if the session remains valid.
+async fn end_session(client: &Client, key: &BearerKey) -> Result<Option<&'static str>, CliError> {
+    let result = client.sign_out().await?;
+    let (id, _) = key.parts();
+    // A login with an access key has no session.
+    let has_session = AccessKeyId::parse(id).is_none();
+    let remains_valid = has_session && result == SignOutResult::NotRevoked;
+    Ok(remains_valid.then_some(NOT_REVOKED_WARNING))
 }
 
 /// Saves a key and a copy of the CA file for each node, and returns the path of the login file.
@@ -141,4 +159,35 @@ fn read_key() -> Result<BearerKey, CliError> {
         let message = "invalid access key: expected ID.SECRET, as printed by `atoll key create`";
         CliError::Input(message.to_owned())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_client::admin::auth::REVOCATION_SCOPE_HEADER;
+    use axum::Router;
+    use axum::http::StatusCode;
+    use axum::response::AppendHeaders;
+    use axum::routing::delete;
+
+    use super::*;
+    use crate::client::options::RequestOptions;
+    use crate::fake_node;
+
+    #[tokio::test]
+    async fn logout_warns_only_if_a_session_remains_valid() {
+        let revoked = Some((REVOCATION_SCOPE_HEADER, "own"));
+        for (login, status, header, warns) in [
+            ("session.token", StatusCode::NO_CONTENT, None, true),
+            ("session.token", StatusCode::NO_CONTENT, revoked, false),
+            ("session.token", StatusCode::UNAUTHORIZED, None, false),
+            ("0123456789abcdef0123.secret", StatusCode::NO_CONTENT, None, false),
+        ] {
+            let sign_out = delete(move || async move { (status, AppendHeaders(header)) });
+            let url = fake_node::start(Router::new().route("/v1/auth/session", sign_out)).await;
+            let client = Client::new(url, &RequestOptions::for_test()).unwrap();
+            let key = BearerKey::parse(login).unwrap();
+            let warning = end_session(&client, &key).await.unwrap();
+            assert_eq!(warning.is_some(), warns, "{login} {status} {header:?}");
+        }
+    }
 }

@@ -43,7 +43,13 @@ async fn sign_out_revokes_copied_cookie_in_all_regions_and_after_restart() {
     let eu = tenants.cluster.eu();
     let copied = sign_in(tenants.http, &tenants.victim).await;
     let other = sign_in(tenants.http, &tenants.victim).await;
-    expect(204, tenants.http, "DELETE /v1/auth/session", &copied, b"").await;
+    let connection = connect(tenants.http).await;
+    let (status, response) = exchange(connection, "DELETE /v1/auth/session", &copied, b"").await;
+    assert_eq!(status, 204, "{response}");
+    assert!(
+        response.to_lowercase().contains("atoll-revocation-scope: own"),
+        "{response}"
+    );
     expect(401, tenants.http, "GET /v1/data", &copied, b"").await;
     wait_until("the revocation is replicated", async || {
         let (status, response) = exchange(connect(eu.port).await, "GET /v1/data", &copied, b"").await;

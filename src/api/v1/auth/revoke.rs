@@ -117,15 +117,18 @@ fn authorize(
 }
 
 /// Needs no CSRF header, because a cross-origin DELETE always requires a CORS preflight. A failure
-/// keeps the cookies, so that the client can retry.
+/// keeps the cookies, so that the client can retry. The response reports no revocation scope while
+/// the cluster cannot revoke sessions.
 pub(super) async fn sign_out(request: &AuthRequest<'_>) -> HttpResult {
+    let mut response = responses::no_content();
     if let Ok(auth_key) = request.auth_key()
         && request.access_keys.can_revoke_sessions()
-        && let Some(session) = Box::pin(presented_session(request, auth_key)).await?
     {
-        Box::pin(end_session(request, session)).await?;
+        if let Some(session) = Box::pin(presented_session(request, auth_key)).await? {
+            Box::pin(end_session(request, session)).await?;
+        }
+        report_coverage(response.headers_mut(), &RevocationCoverage::Own);
     }
-    let mut response = responses::no_content();
     request.set_cookies(response.headers_mut(), None);
     Ok(response)
 }

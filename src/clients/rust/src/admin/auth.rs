@@ -107,6 +107,15 @@ open_enum! {
     }
 }
 
+/// The effect of a sign-out on the session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SignOutResult {
+    /// The session was revoked, or had already ended.
+    Ended,
+    /// The session remains valid, because revocation requires feature level 3.
+    NotRevoked,
+}
+
 impl NodeClient {
     pub async fn sign_in_options(&self) -> Result<SignInOptions, ClientError> {
         let request = Request::get(RequestPath::new("/v1/auth/providers"));
@@ -129,12 +138,16 @@ impl NodeClient {
     }
 
     /// Revokes the client's own session. Succeeds if the session has already ended.
-    pub async fn sign_out(&self) -> Result<(), ClientError> {
+    pub async fn sign_out(&self) -> Result<SignOutResult, ClientError> {
         let request = Request::new(Method::DELETE, RequestPath::new("/v1/auth/session"));
         let operation = || "revoke the session".to_owned();
         match self.send(request, &operation).await {
-            Err(ClientError::Rejected { problem, .. }) if problem.status == 401 => Ok(()),
-            result => result.map(drop),
+            Err(ClientError::Rejected { problem, .. }) if problem.status == 401 => Ok(SignOutResult::Ended),
+            Err(error) => Err(error),
+            Ok(response) if response.headers.contains_key(REVOCATION_SCOPE_HEADER) => {
+                Ok(SignOutResult::Ended)
+            }
+            Ok(_) => Ok(SignOutResult::NotRevoked),
         }
     }
 }

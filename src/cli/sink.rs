@@ -55,7 +55,7 @@ pub async fn run(command: SinkCommand, context: &mut Context) -> Result<CommandO
     }
 }
 
-/// Applies an action to all pages of the selected dead letters, and prints those that remain.
+/// Applies an action to all pages of the selection, and prints the remaining dead letters.
 async fn apply(
     client: &Client,
     action: DeadLetterAction,

@@ -83,7 +83,7 @@ pub struct DeadLetter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeadLetterAction {
     List,
-    /// Sends the dead letters again, and deletes those that the sink accepts.
+    /// Sends each dead letter again, and deletes it if the sink accepts it.
     Replay,
     /// Deletes the dead letters without sending them.
     Discard,

@@ -105,7 +105,7 @@ impl RequestPath {
 mod tests {
     use percent_encoding::percent_decode_str;
 
-use super::*;
+    use super::*;
 
     fn encoded(segment: &str) -> String {
         RequestPath::new("/v1").segment(segment).unwrap().to_string()["/v1/".len()..].to_owned()

@@ -174,7 +174,7 @@ async fn run(
     }
     let mut remote = None;
     if api.engines.is_active()
-        || (!endpoint.is_in_namespace() && parts.headers.contains_key(&ATOLL_PLACEMENT))
+        || (endpoint.engine.reads_placement_header() && parts.headers.contains_key(&ATOLL_PLACEMENT))
     {
         match Box::pin(placements::native::route(api, &route, parts)).await? {
             Some(EngineRoute::Local(engine)) => {

@@ -1,6 +1,6 @@
 //! Entries of the endpoint table, which `routes` assembles.
 //!
-//! Each entry holds the method, path, handler, accepted parameters and OpenAPI documentation.
+//! Each entry holds the method, path, handler, engine, accepted parameters and OpenAPI documentation.
 //! Entries are defined next to their handlers, with one file per record type.
 
 use atoll_core::model::records::record::RecordType;
@@ -92,6 +92,42 @@ pub enum Handler {
     Probe(HandlerFn<HealthApi>),
 }
 
+/// The rule that selects the engine for an endpoint's requests (decision 0126).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EngineChoice {
+    /// The global engine. `Atoll-Placement` is ignored.
+    Global,
+    /// The engine that stores the namespace in the first path parameter.
+    Namespace,
+    /// Like [`Self::Namespace`], but also accepted while the namespace's binding is changing, so
+    /// that the request can finish an interrupted change.
+    NamespaceSettings,
+    /// The global engine, for state that all engines share. A change that names a placement in
+    /// `Atoll-Placement` is rejected.
+    ClusterWide,
+    /// The engine that `Atoll-Placement` names. Defaults to the global engine.
+    Header,
+    /// Like [`Self::Header`], but proxied even if the placement forbids transit. Requests and
+    /// responses must not contain keys or values.
+    Monitoring,
+    /// The placement of the `namespace` query parameter. Falls back to [`Self::Header`].
+    NamespaceInQuery,
+    /// The placement in a first path parameter of the form `PLACEMENT.ID`. Falls back to
+    /// [`Self::Header`].
+    IdInPath,
+    /// Like [`Self::IdInPath`], for the `id` query parameter.
+    IdInQuery,
+    /// The placement of the backup in the first path parameter. Falls back to [`Self::Header`].
+    Backup,
+}
+
+impl EngineChoice {
+    /// Returns whether the `Atoll-Placement` request header is parsed.
+    pub fn reads_placement_header(self) -> bool {
+        !matches!(self, Self::Global | Self::Namespace | Self::NamespaceSettings)
+    }
+}
+
 /// Name of the only record write that requires the admin role. Batches cannot contain it.
 pub const RECLAIM: &str = "reclaim";
 
@@ -177,6 +213,7 @@ pub struct Endpoint {
     pub literals: [&'static str; 4],
     pub handler: Handler,
     pub reveals: Reveals,
+    pub engine: EngineChoice,
     /// OpenAPI description. The first line is the summary.
     pub description: &'static str,
     pub query: &'static [Parameter],
@@ -194,6 +231,7 @@ impl Endpoint {
         description: &'static str,
         handler: Handler,
         reveals: Reveals,
+        engine: EngineChoice,
     ) -> Self {
         let mut param_count = 0;
         let mut literals = [""; 4];
@@ -219,6 +257,7 @@ impl Endpoint {
             literals,
             handler,
             reveals,
+            engine,
             description,
             query: &[],
             headers: &[],
@@ -291,7 +330,10 @@ impl Endpoint {
 
     /// Returns whether the first path parameter is a namespace.
     pub fn is_in_namespace(&self) -> bool {
-        self.literals[0] == "/v1/data/"
+        matches!(
+            self.engine,
+            EngineChoice::Namespace | EngineChoice::NamespaceSettings
+        )
     }
 
     /// Returns the audit log action name, such as `register.put`. Action names are stable across

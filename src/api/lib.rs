@@ -5,7 +5,7 @@
 //! separate protocol and port. The other modules are shared:
 //!
 //! - `endpoints` and `routes`: the endpoint table
-//! - `state`: the components that each API uses
+//! - `state` and `engine`: the components that each API uses in one engine
 //! - `dispatch`: the request pipeline
 //! - `credentials`, `cookies` and `access`: authentication and authorization
 //! - `reveals`: the tenant data that each endpoint can reveal
@@ -31,6 +31,7 @@ mod cookies;
 mod credentials;
 mod dispatch;
 pub mod endpoints;
+mod engine;
 mod errors;
 mod headers;
 mod health;
@@ -53,29 +54,22 @@ pub mod state;
 mod traces;
 pub mod v1;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::ready;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use atoll_cluster::rpc::request_handler::PeerRequestHandler;
-use atoll_core::model::cluster::placement::PlacementName;
-use atoll_runtime::supervision::Supervisor;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Response, header};
 use axum::response::IntoResponse as _;
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
-use parking_lot::RwLock;
-use tokio::time::Instant;
 use tower::Service;
 
 use crate::console::stored_content::BrowserUse;
 use crate::problem::Problem;
-use crate::s3::access_log::delivery;
-use crate::s3::state::S3Api;
 
 // The parsers of the data API that the fuzzer calls.
 #[cfg(feature = "testing")]
@@ -84,58 +78,45 @@ pub use v1::data::maps::parse_update;
 pub use v1::data::siblings::{encode_context, parse_context};
 
 pub use dispatch::NativeApi;
+pub use engine::EngineApi;
 pub use observer::{IgnoreRequests, ObservedRequest, RequestKind, RequestObserver};
 pub use openapi::DOCUMENT;
+pub use placements::EngineRouter;
 pub use relay::DevCluster;
 pub use responses::region_header;
 pub use state::RenderMetrics;
 
-/// The complete HTTP service of one region. It handles every path, so no other routes can be merged
+/// The complete HTTP service of a node. It handles every path, so no other routes can be merged
 /// into it.
 #[derive(Clone)]
-pub struct ApiService(pub Arc<Apis>);
+pub struct ApiService {
+    /// Every request starts in the global engine. The [`EngineRouter`] finds the other engines.
+    global: Arc<EngineApi>,
+}
 
 type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
-pub struct Apis {
-    pub native: Arc<NativeApi>,
-    pub s3: Arc<S3Api>,
-    /// The running placement engines. Empty except in the global engine.
-    placements: RwLock<BTreeMap<PlacementName, ApiService>>,
-}
-
 impl std::fmt::Debug for ApiService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ApiService({})", self.0.s3.identity.region)
+        write!(f, "ApiService({})", self.global.s3.identity.region)
     }
 }
 
 impl ApiService {
-    pub fn new(native: NativeApi, s3: S3Api) -> Self {
-        let native = Arc::new(native);
-        let s3 = Arc::new(s3);
-        let service = Self(Arc::new(Apis {
-            native,
-            s3,
-            placements: RwLock::default(),
-        }));
-        service.link_router();
-        service
+    /// Creates the service, and attaches the global engine to the node's [`EngineRouter`].
+    pub fn new(global: Arc<EngineApi>) -> Self {
+        global.native.engines.attach(&global);
+        Self { global }
     }
 
-    /// Starts the worker that delivers S3 server access logs.
-    pub fn start_access_logs(&self, supervisor: &Supervisor) {
-        delivery::start(Arc::clone(&self.0.s3), supervisor);
+    #[cfg(any(test, feature = "testing"))]
+    pub fn global(&self) -> &EngineApi {
+        &self.global
     }
 
-    /// Delivers the buffered access log records. Must precede the draining of the partitions.
-    pub fn flush_access_logs(&self, deadline: Instant) -> BoxFuture<'_, ()> {
-        Box::pin(delivery::flush(&self.0.s3, deadline))
-    }
-
-    /// Returns the handler for requests that other nodes relay to this node.
+    /// Returns the handler for the HTTP requests that other nodes send to this node.
     pub fn relay_handler(&self) -> Weak<dyn PeerRequestHandler> {
-        Arc::<Apis>::downgrade(&self.0)
+        Arc::<EngineApi>::downgrade(&self.global)
     }
 
     /// Starts a request that arrived on the HTTP port.
@@ -144,16 +125,11 @@ impl ApiService {
             return Ok(Box::pin(ready(Ok(response))));
         }
         let browser = BrowserUse::of(request.headers())?;
-        let relay = &self.0.native.data.relay;
+        let relay = &self.global.native.data.relay;
         if let Some(target) = relay.target(request.uri().path(), request.headers())? {
             request.extensions_mut().insert(target);
         }
-        let request = s3::gateway::route(request);
-        let pending: ResponseFuture = if request.extensions().get::<s3::S3Port>().is_some() {
-            Box::pin(s3::handle(Arc::clone(&self.0.s3), request))
-        } else {
-            Box::pin(dispatch::dispatch(Arc::clone(&self.0.native), request))
-        };
+        let pending = self.global.handle(s3::gateway::route(request));
         let Some(browser) = browser else {
             return Ok(pending);
         };
@@ -179,7 +155,7 @@ impl Service<Request> for ApiService {
 
     fn call(&mut self, request: Request) -> Self::Future {
         if request.extensions().get::<s3::S3Port>().is_some() {
-            return Box::pin(s3::handle(Arc::clone(&self.0.s3), request));
+            return Box::pin(s3::handle(Arc::clone(&self.global.s3), request));
         }
         let problem = match self.call_http_port(request) {
             Ok(pending) => return pending,
@@ -188,7 +164,10 @@ impl Service<Request> for ApiService {
         // The body has not been read, so the connection cannot be reused.
         let problem = problem
             .with_header(header::CONNECTION, HeaderValue::from_static("close"))
-            .with_header(headers::ATOLL_REGION.clone(), self.0.native.region_header.clone());
+            .with_header(
+                headers::ATOLL_REGION.clone(),
+                self.global.native.region_header.clone(),
+            );
         Box::pin(ready(Ok(problem.into_response())))
     }
 }

@@ -251,7 +251,7 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
         (true, "query", endpoint.query),
         (true, "header", endpoint.headers),
         (is_relayable(endpoint.path), "header", TARGET),
-        (endpoint.path.starts_with("/v1/cluster/"), "header", PLACEMENT),
+        (endpoint.engine.reads_placement_header(), "header", PLACEMENT),
         (endpoint.has_entity_tag(), "header", conditions),
         (is_admitted, "header", DATA_HEADERS),
         (is_admitted && writes, "header", IDEMPOTENCY),

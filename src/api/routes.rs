@@ -66,6 +66,29 @@ fn search(path: &str, predicate: impl Fn(&Endpoint) -> bool) -> Option<RouteMatc
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::endpoints::EngineChoice;
+
+    /// Authorization reads the namespace only if the engine choice declares one.
+    #[test]
+    fn engine_choices_match_the_paths_and_parameters() {
+        for endpoint in all() {
+            let path = endpoint.path;
+            let has_parameter = |name: &str| endpoint.query.iter().any(|parameter| parameter.name() == name);
+            let is_cluster = path.starts_with("/v1/cluster/");
+            assert_eq!(
+                endpoint.is_in_namespace(),
+                path.starts_with("/v1/data/"),
+                "{path}"
+            );
+            assert_eq!(endpoint.engine.reads_placement_header(), is_cluster, "{path}");
+            match endpoint.engine {
+                EngineChoice::NamespaceInQuery => assert!(has_parameter("namespace"), "{path}"),
+                EngineChoice::IdInQuery => assert!(has_parameter("id"), "{path}"),
+                EngineChoice::IdInPath | EngineChoice::Backup => assert!(endpoint.param_count > 0, "{path}"),
+                _ => {}
+            }
+        }
+    }
 
     #[test]
     fn every_path_routes_to_its_endpoint() {

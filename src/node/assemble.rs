@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{ApiService, RequestObserver};
+use atoll_api::{ApiService, EngineApi, EngineRouter, RequestObserver};
 use atoll_cluster::engine_state::EngineStateParts;
 use atoll_cluster::rpc::Peers;
 use atoll_cluster::state::group_table::GroupTable;
@@ -124,7 +124,7 @@ pub struct Engine {
     peers: Peers,
     /// Background tasks of the Raft groups. `None` in a single-node region.
     groups: Option<GroupTasks>,
-    surface: ApiService,
+    pub(super) api: Arc<EngineApi>,
 }
 
 impl Engine {
@@ -186,8 +186,13 @@ impl Engine {
             cold.as_deref(),
         )?;
         let metrics = wiring::metrics::bind(&handles, hooks.render_metrics);
-        let surface = wiring::api::build(
+        let router = match &handles.parent {
+            Some(parent) => Arc::clone(&parent.router),
+            None => Arc::new(EngineRouter::new(&handles)),
+        };
+        let api = wiring::api::build(
             cluster,
+            Arc::clone(&router),
             &handles,
             &coordinator,
             objects,
@@ -195,7 +200,10 @@ impl Engine {
             hooks.requests,
             metrics,
         );
-        coordinator.relay_handler.set(surface.relay_handler());
+        if handles.parent.is_none() {
+            let service = ApiService::new(Arc::clone(&api));
+            coordinator.relay_handler.set(service.relay_handler());
+        }
 
         wiring::operations::start(&handles, &coordinator.node_admin, &subtrees.coordinator);
         if handles.parent.is_none() {
@@ -231,7 +239,7 @@ impl Engine {
             raft,
         };
         wiring::redaction::start(&handles, &coordinator, parts, &subtrees.erasure);
-        surface.start_access_logs(&subtrees.objects);
+        api.start_access_logs(&subtrees.objects);
         consumers.feeds.start(&subtrees.feeds);
         consumers.sinks.start(&subtrees.feeds);
         consumers.backups.start(&subtrees.backup);
@@ -246,7 +254,7 @@ impl Engine {
                 networks,
                 handles: Arc::clone(&handles),
                 coordinator: Arc::clone(&coordinator),
-                surface: surface.clone(),
+                router,
                 sites: Arc::clone(&consumers.backups.sites),
             })
         });
@@ -262,7 +270,7 @@ impl Engine {
             network: ports.network,
             peers: joined.peers,
             groups,
-            surface,
+            api,
         })
     }
 
@@ -277,7 +285,7 @@ impl Engine {
     }
 
     pub fn surface(&self) -> ApiService {
-        self.surface.clone()
+        ApiService::new(Arc::clone(&self.api))
     }
 
     /// Returns the component that executes requests for records and namespaces.
@@ -331,7 +339,7 @@ impl Engine {
     /// Drains the partitions and transfers their leadership to other nodes.
     pub(super) async fn hand_over(&mut self, deadline: Instant) {
         let node = self.handles.identity.node;
-        self.surface.flush_access_logs(deadline).await;
+        self.api.flush_access_logs(deadline).await;
         for partition in self.partitions.iter() {
             if timeout_at(deadline, partition.drain()).await.is_err() {
                 tracing::warn!(%node, partition = %partition.partition(), "the partition did not drain in time");

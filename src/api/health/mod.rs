@@ -8,7 +8,7 @@ use axum::http::{HeaderValue, StatusCode};
 
 use crate::endpoints::Handler::Probe;
 use crate::endpoints::Verb::Get;
-use crate::endpoints::{BodyContentType, Endpoint, Parameter, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Parameter, json};
 use crate::problem::HttpResult;
 use crate::responses;
 use crate::reveals::Reveals;
@@ -45,6 +45,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Checks that the process is responsive.",
         Probe(|_, _| Box::pin(probes::live())),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .responses(200, "The process is alive", json::<probes::Health>()),
     Endpoint::new(
@@ -53,6 +54,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Checks whether this node can serve requests.",
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.ready))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .query(&[LEAVING])
     .responses(200, "The node can serve requests", json::<probes::Health>())
@@ -68,6 +70,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Checks whether this region should receive traffic.",
         Probe(|api, http| Box::pin(probes::probe(api, http, |health| health.region_serves))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .query(&[LEAVING, DRAINED, REBUILDING, PARTIAL])
     .responses(200, "The region should receive traffic", json::<probes::Health>())
@@ -83,6 +86,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Checks the redundancy of this region's data. Intended for monitoring, not for load balancers.",
         Probe(|api, _| Box::pin(probes::durability(api))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .responses(200, "No data is at risk", json::<probes::DurabilityHealth>())
     .responses(
@@ -96,6 +100,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Returns this node's Prometheus metrics.",
         Probe(|api, http| Box::pin(metrics::get(api, http.headers))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .headers(&[Parameter::Text(
         "Accept",
@@ -108,6 +113,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Returns this OpenAPI document.",
         Probe(|api, _| Box::pin(document(api))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .responses(
         200,

@@ -25,7 +25,7 @@ use crate::placements::outbound::request_context;
 use crate::placements::switching::{CATCH_UP_HEADER, DEPENDENCIES_HEADER, catch_up, take_dependencies};
 use crate::relay::{encode_headers, inbound};
 use crate::server::OpenEndedResponse;
-use crate::{ApiService, NativeApi, s3};
+use crate::{EngineApi, NativeApi, s3};
 
 /// Serves the stream of one proxied request. `api` belongs to the global engine.
 pub async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8], mut stream: Stream) {
@@ -36,7 +36,7 @@ pub async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8], mut stream: S
     let Ok(access) = take_dependencies::<BucketAccess>(&mut proxied.request.headers) else {
         return;
     };
-    let executor = Arc::clone(&engine.0.native.data.executor);
+    let executor = Arc::clone(&engine.native.data.executor);
     let readiness = match &access {
         Some(access) => access.prepare(&executor).await,
         None => DependencyReadiness::Ready,
@@ -85,7 +85,7 @@ pub async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8], mut stream: S
     }
 }
 
-async fn execute(engine: ApiService, mut request: Request<Body>) -> Response<Body> {
+async fn execute(engine: Arc<EngineApi>, mut request: Request<Body>) -> Response<Body> {
     if request.headers_mut().remove(CATCH_UP_HEADER).is_some() {
         Box::pin(catch_up(&engine)).await;
     }
@@ -104,7 +104,7 @@ fn accept(
     api: &NativeApi,
     from: PeerNode,
     sealed: &[u8],
-) -> Result<(ProxiedRequest, ApiService, Permits), RelayOutcome> {
+) -> Result<(ProxiedRequest, Arc<EngineApi>, Permits), RelayOutcome> {
     let context = request_context(from, api.data.relay.local());
     let mut ciphers = RelayCipher::all(api.security.access.rules.auth_key.as_deref()).into_iter();
     let opened =
@@ -114,15 +114,15 @@ fn accept(
     let engine = api
         .engines
         .running(proxied.engine)
-        .filter(|engine| is_serving && !engine.0.s3.replicas.is_resyncing())
+        .filter(|engine| is_serving && !engine.s3.replicas.is_resyncing())
         .ok_or(RelayOutcome::NotServing)?;
     // No load balancer keeps proxied requests away from an unhealthy node.
-    let data = &engine.0.native.data;
+    let data = &engine.native.data;
     if data.feeds.health.has_healthier_peer(data.clock.tick()) {
         return Err(RelayOutcome::NotServing);
     }
     let usage = api.security.access.usage(proxied.principal);
-    let admission = match engine.0.native.data.admitter.admit(0, usage.as_ref()) {
+    let admission = match engine.native.data.admitter.admit(0, usage.as_ref()) {
         Ok(admission) => admission,
         Err(RequestError::Overloaded(_)) => return Err(RelayOutcome::Overloaded),
         Err(_) => return Err(RelayOutcome::NotServing),

@@ -12,9 +12,11 @@ mod residency;
 mod selection;
 mod switching;
 
-use std::sync::{Arc, OnceLock};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::engine_state::EngineState;
 use atoll_cluster::metadata::authorizer::Authorizer;
 use atoll_coordinator::consistency::proxied::member::BucketAccess;
 use atoll_coordinator::consistency::proxied::record::Recorder;
@@ -25,15 +27,11 @@ use atoll_core::model::namespaces::binding::{Binding, Location};
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::back_reference::BackReference;
 use atoll_runtime::telemetry::counts::NodeCounters;
-use axum::body::Body;
-use axum::extract::Request;
-use axum::http::Response;
-use futures_util::future::BoxFuture;
+use parking_lot::RwLock;
 use tokio::time::{Instant, sleep};
 
-use crate::headers::ATOLL_PLACEMENT;
+use crate::EngineApi;
 use crate::problem::Problem;
-use crate::{ApiService, Apis, dispatch, s3};
 
 pub(super) use inbound::serve;
 pub(super) use outbound::proxy;
@@ -53,9 +51,32 @@ pub(super) enum Routed {
     Remotely,
 }
 
+/// The engines that a request uses.
+#[derive(Clone, Copy)]
+pub(super) struct RequiredEngines {
+    /// The engine that executes the request.
+    pub(super) engine: Location,
+    /// The engine that stores the source of a copy.
+    pub(super) source: Location,
+}
+
+impl RequiredEngines {
+    pub(super) fn only(engine: Location) -> Self {
+        Self { engine, source: None }
+    }
+}
+
+/// The handling of a request for a namespace whose binding keeps changing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WhileChanging {
+    Reject,
+    /// Lets a settings request finish an interrupted change.
+    Accept,
+}
+
 /// The destination of a request that the current engine does not execute.
 pub(super) enum EngineRoute {
-    Local(ApiService),
+    Local(Arc<EngineApi>),
     Remote(Remote),
 }
 
@@ -70,7 +91,7 @@ pub(super) struct Remote {
     pub(super) access: Option<Box<BucketAccess>>,
 }
 
-/// Gives one engine's APIs access to the other engines.
+/// The node's map of running engines, and its routes to the engines in other regions.
 pub struct EngineRouter {
     residency: Residency,
     counters: Arc<NodeCounters>,
@@ -78,21 +99,42 @@ pub struct EngineRouter {
     last_members: switching::LastMembers,
     recorder: Recorder,
     rejections: Arc<selection::Rejections>,
-    /// The global engine's service. Weak, because that service owns the attached engines.
-    global: OnceLock<BackReference<Apis>>,
+    /// Weak, because the handlers of every engine use this router.
+    running: RwLock<BTreeMap<Location, BackReference<EngineApi>>>,
 }
 
 impl EngineRouter {
-    pub fn new(residency: Residency, counters: Arc<NodeCounters>) -> Self {
+    /// Creates a router without engines. The global engine's state defines the placements.
+    pub fn new(global: &EngineState) -> Self {
         Self {
-            residency,
-            counters,
+            residency: Residency {
+                region: global.identity.region,
+                scope: global.scope.clone(),
+                groups: Arc::clone(&global.groups),
+            },
+            counters: Arc::clone(&global.counters),
             latencies: selection::Latencies::default(),
             last_members: switching::LastMembers::default(),
             recorder: Recorder::default(),
             rejections: Arc::default(),
-            global: OnceLock::new(),
+            running: RwLock::default(),
         }
+    }
+
+    /// Starts to pass requests to an engine. The caller must keep `engine` alive.
+    pub fn attach(&self, engine: &Arc<EngineApi>) {
+        self.running
+            .write()
+            .insert(engine.location(), BackReference::new(engine));
+    }
+
+    /// Stops passing new requests to a placement's engine.
+    pub fn detach(&self, name: PlacementName) {
+        self.running.write().remove(&Some(name));
+    }
+
+    pub fn residency(&self) -> &Residency {
+        &self.residency
     }
 
     /// Returns whether the cluster has placements.
@@ -100,7 +142,7 @@ impl EngineRouter {
         self.residency.scope.global_peers.has_placements()
     }
 
-    /// Returns whether the current engine stores `name` regardless of the caller's tenant. Such a
+    /// Returns whether the global engine stores `name` regardless of the caller's tenant. Such a
     /// request needs no routing, and is therefore authenticated only once. `name` is the text from
     /// the request, and may be invalid.
     pub(super) fn is_global_for_all_tenants(&self, name: &str) -> bool {
@@ -110,7 +152,6 @@ impl EngineRouter {
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
         is_plain
-            && scope.placement.is_none()
             && groups.holds(SYSTEM_PARTITION)
             && !scope.global_namespaces.bindings.is_bound_in_any_tenant(name)
     }
@@ -120,12 +161,8 @@ impl EngineRouter {
     }
 
     /// Returns an engine of this node, if the engine is running.
-    fn running(&self, engine: Location) -> Option<ApiService> {
-        let global = self.global.get()?.upgrade()?;
-        match engine {
-            Some(name) => global.placements.read().get(&name).cloned(),
-            None => Some(ApiService(global)),
-        }
+    fn running(&self, engine: Location) -> Option<Arc<EngineApi>> {
+        self.running.read().get(&engine)?.upgrade()
     }
 
     /// Returns the authorizer that has a bucket's policy, or `None` if this node lacks the policy.
@@ -136,7 +173,7 @@ impl EngineRouter {
             Binding::Changing { .. } => return None,
         };
         let engine = self.running(location)?;
-        let authorizer = Arc::clone(&engine.0.native.security.authorizer);
+        let authorizer = Arc::clone(&engine.native.security.authorizer);
         authorizer.groups.holds(SYSTEM_PARTITION).then_some(authorizer)
     }
 
@@ -144,18 +181,17 @@ impl EngineRouter {
     /// global bucket name depends on the bindings.
     ///
     /// # Errors
-    /// 503 if the binding remains unknown or keeps changing. A settings request is accepted during
-    /// a change, so that it can finish an interrupted change.
+    /// 503 if the binding remains unknown or keeps changing.
     pub(super) async fn locate(
         &self,
         resolve: impl Fn() -> Namespace,
-        is_settings: bool,
+        while_changing: WhileChanging,
     ) -> Result<Location, Problem> {
         let lookup = || self.residency.binding(&resolve());
         let settled =
             settle(|| lookup().filter(|binding| !matches!(binding, Binding::Changing { .. }))).await;
         let binding = settled
-            .or_else(|| lookup().filter(|_| is_settings))
+            .or_else(|| lookup().filter(|_| while_changing == WhileChanging::Accept))
             .ok_or_else(|| {
                 RequestError::unavailable(format!(
                     "the placement of {} is being changed, or this node has not synced it yet: \
@@ -167,22 +203,23 @@ impl EngineRouter {
         Ok(binding.location().filter(|name| self.definition(*name).is_some()))
     }
 
-    /// Routes a request for `engine` that also reads from `source`. Returns `None` if the current
-    /// engine executes the request.
+    /// Routes a request. Returns `None` if the `current` engine executes the request.
     pub(super) async fn route(
         &self,
-        (engine, source): (Location, Location),
-        is_routed: bool,
+        current: Location,
+        required: RequiredEngines,
+        routed: Option<Routed>,
     ) -> Result<Option<EngineRoute>, Problem> {
+        let RequiredEngines { engine, source } = required;
         let remote = self.remote(engine, source)?;
-        if remote.is_none() && engine == self.residency.scope.name() {
+        if remote.is_none() && engine == current {
             return Ok(None);
         }
         let unavailable = |cause| {
             let region = self.residency.region;
             RequestError::unavailable(format!("{cause} in {region}: nothing was changed; try again"))
         };
-        if is_routed {
+        if routed.is_some() {
             return Err(unavailable("the namespace has another placement").into());
         }
         if let Some(remote) = remote {
@@ -245,49 +282,4 @@ async fn settle<T>(lookup: impl Fn() -> Option<T>) -> Option<T> {
         sleep(SETTLE_POLL_INTERVAL).await;
     }
     lookup()
-}
-
-impl ApiService {
-    /// Makes a placement engine available to this global service.
-    pub fn attach_placement(&self, name: PlacementName, engine: Self) {
-        engine
-            .0
-            .native
-            .engines
-            .global
-            .get_or_init(|| BackReference::new(&self.0));
-        self.0.placements.write().insert(name, engine);
-    }
-
-    /// Stops passing new requests to a placement engine.
-    pub fn detach_placement(&self, name: PlacementName) {
-        self.0.placements.write().remove(&name);
-    }
-
-    /// Connects the router of a new global service to that service.
-    pub(super) fn link_router(&self) {
-        let router = &self.0.native.engines;
-        if router.residency.scope.placement.is_none() {
-            router.global.get_or_init(|| BackReference::new(&self.0));
-        }
-    }
-
-    /// Executes a routed request. The future is boxed because the pipelines call each other.
-    pub(super) fn execute(self, mut request: Request, routed: Routed) -> BoxFuture<'static, Response<Body>> {
-        request.extensions_mut().insert(routed);
-        let is_s3 = request.extensions().get::<s3::S3Port>().is_some();
-        Box::pin(async move {
-            let Ok(mut response) = if is_s3 {
-                Box::pin(s3::handle(Arc::clone(&self.0.s3), request)).await
-            } else {
-                Box::pin(dispatch::dispatch(Arc::clone(&self.0.native), request)).await
-            };
-            if let Some(name) = self.0.native.engines.residency.scope.name() {
-                let name = name.as_str().parse().expect("labels are valid header values");
-                response.headers_mut().insert(&ATOLL_PLACEMENT, name);
-            }
-            response.extensions_mut().insert(routed);
-            response
-        })
-    }
 }

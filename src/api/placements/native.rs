@@ -1,54 +1,33 @@
-//! Selects the engine for a request to the native API.
+//! Selects the engine for a request to the native API, as its endpoint declares.
 
 use atoll_coordinator::routing::relay::RelayTarget;
 use atoll_core::model::cluster::placement::{PlacementError, PlacementName, Transit};
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::namespaces::binding::Location;
 use atoll_core::model::security::access::Grant;
+use atoll_services::backup::BackupService;
 use axum::extract::Request;
+use axum::http::HeaderMap;
 use axum::http::request::Parts;
 
 use crate::body::RequestBody;
-use crate::endpoints::{Handler, RouteMatch};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, RouteMatch};
 use crate::headers::{self, ATOLL_PLACEMENT};
 use crate::http_request::HttpRequest;
 use crate::placements::selection::PinKey;
-use crate::placements::{EngineRoute, Remote, Routed, proxy};
+use crate::placements::{EngineRoute, Remote, RequiredEngines, Routed, WhileChanging, proxy};
 use crate::problem::{HttpResult, Problem};
-use crate::v1::cluster::placed::placement_of;
+use crate::query::QueryParams;
 use crate::{NativeApi, credentials, path};
-
-/// Sections of `/v1/cluster` whose state only the global engine can change.
-const GLOBAL_SECTIONS: [&str; 9] = [
-    "audit",
-    "config",
-    "dns",
-    "handlers",
-    "keys",
-    "kms",
-    "placements",
-    "regions",
-    "tenants",
-];
-/// Sections of `/v1/cluster` without keys or values, which are proxied even if transit is forbidden.
-const MONITORING_SECTIONS: [&str; 6] = ["digest", "links", "nodes", "scrub", "status", "workers"];
-
-/// Returns the path segment after `/v1/cluster/`.
-fn section(route: &RouteMatch<'_>) -> Option<&'static str> {
-    route
-        .endpoint
-        .path
-        .strip_prefix("/v1/cluster/")?
-        .split('/')
-        .next()
-}
 
 /// Returns the valid namespace or tenant that a request names in its path or query.
 pub fn namespace(grant: &Grant, route: &RouteMatch<'_>, parts: &Parts) -> Option<Namespace> {
     if route.endpoint.is_in_namespace() {
         return path::configurable(grant, route.params[0]).ok();
     }
-    section(route).filter(|section| matches!(*section, "conflicts" | "erasures"))?;
+    if route.endpoint.engine != EngineChoice::NamespaceInQuery {
+        return None;
+    }
     let mut pairs = form_urlencoded::parse(parts.uri.query()?.as_bytes());
     let (_, name) = pairs.find(|(name, _)| name == "namespace")?;
     grant.configurable(&name).ok()
@@ -60,40 +39,59 @@ pub async fn route(
     route: &RouteMatch<'_>,
     parts: &Parts,
 ) -> Result<Option<EngineRoute>, Problem> {
-    let routed = parts.extensions.get::<Routed>();
-    let section = section(route);
+    let routed = parts.extensions.get::<Routed>().copied();
+    let choice = route.endpoint.engine;
+    let current = api.cluster.scope.name();
     let is_global = if route.endpoint.is_in_namespace() {
-        api.engines.is_global_for_all_tenants(route.params[0])
+        current.is_none() && api.engines.is_global_for_all_tenants(route.params[0])
     } else {
-        section.is_none()
+        choice == EngineChoice::Global
     };
-    if is_global || routed == Some(&Routed::Locally) {
+    if is_global || routed == Some(Routed::Locally) {
         return Ok(None);
     }
     let engine = select_engine(api, route, parts).await?;
-    let is_monitoring = section.is_some_and(|section| MONITORING_SECTIONS.contains(&section));
+    let is_monitoring = choice == EngineChoice::Monitoring;
     if let Some(target) = parts.extensions.get::<RelayTarget>() {
-        return check_relay(api, engine.filter(|_| !is_monitoring), *target);
+        if is_monitoring {
+            return Ok(None);
+        }
+        return check_relay(api, engine, *target);
     }
-    let mut route = api.engines.route((engine, None), routed.is_some()).await?;
-    if let Some(EngineRoute::Remote(remote)) = route.as_mut().filter(|_| is_monitoring) {
+    let mut route = api
+        .engines
+        .route(current, RequiredEngines::only(engine), routed)
+        .await?;
+    if is_monitoring && let Some(EngineRoute::Remote(remote)) = &mut route {
         remote.transit = Transit::Proxy;
     }
     Ok(route)
 }
 
 async fn select_engine(api: &NativeApi, route: &RouteMatch<'_>, parts: &Parts) -> Result<Location, Problem> {
-    let verified =
-        credentials::authenticate(&api.security, &parts.headers, route.endpoint.verb.writes()).await?;
-    let is_settings = route.endpoint.path == "/v1/data/{namespace}";
-    let named = match namespace(&verified.caller.grant, route, parts).filter(|name| !name.is_whole_tenant()) {
-        Some(namespace) => api.engines.locate(|| namespace.clone(), is_settings).await?,
-        None => placement_of(&api.cluster, route, parts.uri.query()),
+    let endpoint = route.endpoint;
+    let verified = credentials::authenticate(&api.security, &parts.headers, endpoint.verb.writes()).await?;
+    let namespace = namespace(&verified.caller.grant, route, parts);
+    let named = match endpoint.engine {
+        EngineChoice::Global
+        | EngineChoice::ClusterWide
+        | EngineChoice::Header
+        | EngineChoice::Monitoring => None,
+        EngineChoice::Namespace | EngineChoice::NamespaceInQuery => {
+            locate(api, namespace, WhileChanging::Reject).await?
+        }
+        EngineChoice::NamespaceSettings => locate(api, namespace, WhileChanging::Accept).await?,
+        EngineChoice::IdInPath => placement_in_id(route.params[0]),
+        EngineChoice::IdInQuery => {
+            let query = QueryParams::parse(parts.uri.query(), endpoint.query).ok();
+            query.and_then(|query| placement_in_id(query.text("id")?))
+        }
+        EngineChoice::Backup => placement_of_backup(&api.cluster.backups, route.params[0]),
     };
-    let requested = requested_placement(route, parts)?;
-    if let Some((named, requested)) = named
-        .zip(requested)
-        .filter(|(named, requested)| named != requested)
+    let requested = requested_placement(endpoint, &parts.headers)?;
+    if let Some(named) = named
+        && let Some(requested) = requested
+        && named != requested
     {
         return Err(Problem::invalid(format!(
             "the request refers to placement {named}, but Atoll-Placement is {requested}: omit the header"
@@ -107,24 +105,59 @@ async fn select_engine(api: &NativeApi, route: &RouteMatch<'_>, parts: &Parts) -
     }
 }
 
-/// Parses `Atoll-Placement`, if the header applies to the endpoint.
-fn requested_placement(route: &RouteMatch<'_>, parts: &Parts) -> Result<Location, Problem> {
-    let Some((section, value)) = section(route).zip(headers::single(&parts.headers, &ATOLL_PLACEMENT)?)
-    else {
+/// Returns the placement of a namespace. Tenants and invalid names have no placement.
+async fn locate(
+    api: &NativeApi,
+    namespace: Option<Namespace>,
+    while_changing: WhileChanging,
+) -> Result<Location, Problem> {
+    let Some(namespace) = namespace.filter(|name| !name.is_whole_tenant()) else {
         return Ok(None);
     };
+    api.engines.locate(|| namespace.clone(), while_changing).await
+}
+
+/// Returns the placement in an ID of the form `PLACEMENT.ID`.
+fn placement_in_id(id: &str) -> Location {
+    let (placement, _) = id.split_once('.')?;
+    placement.parse().ok()
+}
+
+fn placement_of_backup(backups: &BackupService, raw_name: &str) -> Location {
+    let name = path::decode(raw_name).ok()?;
+    let config = backups
+        .configs
+        .iter()
+        .find(|config| config.name.as_str() == name)?;
+    // The global engine explains a placement that does not exist.
+    config.placement.filter(|name| backups.placements.exists(*name))
+}
+
+/// Parses `Atoll-Placement`, if the header applies to the endpoint.
+fn requested_placement(endpoint: &Endpoint, request: &HeaderMap) -> Result<Location, Problem> {
+    let Some(value) = headers::single(request, &ATOLL_PLACEMENT)? else {
+        return Ok(None);
+    };
+    if !endpoint.engine.reads_placement_header() {
+        return Ok(None);
+    }
     let name = headers::text(&ATOLL_PLACEMENT, value)?
         .parse::<PlacementName>()
         .map_err(|error| Problem::invalid(format!("invalid Atoll-Placement header: {error}")))?;
-    match GLOBAL_SECTIONS.contains(&section) {
-        _ if name.is_global() => Ok(None),
-        true if route.endpoint.verb.writes() => Err(Problem::invalid(format!(
-            "changes to /v1/cluster/{section} apply to the whole cluster: omit Atoll-Placement (--placement)"
-        ))),
-        // Each engine has its own region list, which is derived from the placement's definition.
-        true if section != "regions" => Ok(None),
-        _ => Ok(Some(name)),
+    if name.is_global() {
+        return Ok(None);
     }
+    if endpoint.engine != EngineChoice::ClusterWide {
+        return Ok(Some(name));
+    }
+    if !endpoint.verb.writes() {
+        return Ok(None);
+    }
+    let resource = endpoint.path.trim_start_matches("/v1/cluster/");
+    let section = resource.split('/').next().unwrap_or(resource);
+    Err(Problem::invalid(format!(
+        "changes to /v1/cluster/{section} apply to the whole cluster: omit Atoll-Placement (--placement)"
+    )))
 }
 
 /// Prevents `Atoll-Target` from carrying data out of a placement that forbids transit. The target

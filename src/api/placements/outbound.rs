@@ -70,7 +70,7 @@ pub async fn proxy(
 ) -> HttpResult {
     let stopping = || RequestError::unavailable("this node is stopping: nothing was changed; try again");
     let global = engines.running(None).ok_or_else(stopping)?;
-    let mut exchange = Exchange::prepare(&global.0.native, remote, caller, parts, body).await?;
+    let mut exchange = Exchange::prepare(&global.native, remote, caller, parts, body).await?;
     let result = Box::pin(exchange.run(remote, pin, body)).await;
     let counts = engines.counters.placements.get(remote.placement);
     match result {

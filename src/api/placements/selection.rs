@@ -74,7 +74,7 @@ impl EngineRouter {
         let Some(global) = self.running(None) else {
             return Vec::new();
         };
-        let router = &global.0.native.data.relay.router;
+        let router = &global.native.data.relay.router;
         let mut connections = router.peers.connections(&region);
         connections.retain(|connection| {
             let node = Some(connection.peer().node);

@@ -12,7 +12,7 @@ use atoll_core::model::namespaces::binding::Location;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
-use crate::ApiService;
+use crate::EngineApi;
 
 /// Internal header that makes a member run [`catch_up`] before a proxied request.
 pub(super) const CATCH_UP_HEADER: &str = "atoll-catch-up";
@@ -46,9 +46,9 @@ impl LastMembers {
     }
 
     /// Prepares a local engine for a request, if this node proxied the preceding request.
-    pub(super) async fn switch_to_local(&self, engine: Location, service: &ApiService) {
+    pub(super) async fn switch_to_local(&self, engine: Location, api: &EngineApi) {
         if self.get(engine).is_some() {
-            Box::pin(catch_up(service)).await;
+            Box::pin(catch_up(api)).await;
             self.0.lock().remove(&engine);
         }
     }
@@ -56,8 +56,8 @@ impl LastMembers {
 
 /// Waits until a placement engine has the writes of the other members. Skips unreachable members,
 /// so that the placement stays available during a partition.
-pub(super) async fn catch_up(engine: &ApiService) {
-    let executor = engine.0.native.data.executor.as_ref();
+pub(super) async fn catch_up(engine: &EngineApi) {
+    let executor = engine.native.data.executor.as_ref();
     let Some(placement) = executor.scope.name() else {
         return;
     };

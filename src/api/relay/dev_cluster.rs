@@ -18,7 +18,7 @@ pub struct DevCluster(Arc<Mutex<BTreeMap<PeerNode, BackReference<NativeApi>>>>);
 impl DevCluster {
     /// Adds a node, both as a target and as a source of relayed requests.
     pub fn register(&self, service: &ApiService) {
-        let api = &service.0.native;
+        let api = &service.global.native;
         let relay = &api.data.relay;
         self.0.lock().insert(relay.local(), BackReference::new(api));
         relay.dev_cluster.get_or_init(|| self.clone());

@@ -23,7 +23,7 @@ use crate::relay::{
     RelayedBy, check_path, decode_headers, encode_headers, request_context, response_context,
 };
 use crate::server::Encrypted;
-use crate::{Apis, NativeApi, dispatch, placements};
+use crate::{EngineApi, NativeApi, dispatch, placements};
 
 /// Maximum size of a relayed response body. Leaves room for the headers in a forwarded response.
 const BODY_BYTES_MAX: usize = limits::FORWARDED_RESPONSE_BYTES_MAX - 2 * limits::HEAD_BYTES_MAX;
@@ -42,7 +42,7 @@ impl AsRef<[u8]> for ChargedOutcome {
 }
 
 #[async_trait]
-impl PeerRequestHandler for Apis {
+impl PeerRequestHandler for EngineApi {
     async fn handle_peer_request(&self, from: PeerNode, sealed: &[u8]) -> Result<Bytes, DecodeError> {
         let api = &self.native;
         let context = request_context(from, api.data.relay.local());

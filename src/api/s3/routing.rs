@@ -22,7 +22,7 @@ use s3s::{S3Request, S3Response};
 
 use crate::body::RequestBody;
 use crate::credentials::CallerIdentity;
-use crate::placements::{self, EngineRoute, Remote, Routed};
+use crate::placements::{self, EngineRoute, Remote, RequiredEngines, Routed, WhileChanging};
 use crate::responses;
 use crate::s3::audit::Trail;
 use crate::s3::call::Call;
@@ -33,12 +33,14 @@ use crate::s3::{gateway, guard, service_builder};
 
 /// Returns the response to a request, or `None` if the current engine must execute the request.
 pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>> {
-    let routed = call.head.extensions.get::<Routed>();
+    let routed = call.head.extensions.get::<Routed>().copied();
+    let current = call.api.scope.name();
     let (bucket, key) = call.bucket_and_key();
     let bucket = bucket.as_str();
-    let is_global =
-        call.api.engines.is_global_for_all_tenants(bucket) && copy_source(&call.head.headers).is_none();
-    if bucket.is_empty() || is_global || routed == Some(&Routed::Locally) {
+    let is_global = current.is_none()
+        && call.api.engines.is_global_for_all_tenants(bucket)
+        && copy_source(&call.head.headers).is_none();
+    if bucket.is_empty() || is_global || routed == Some(Routed::Locally) {
         return Ok(None);
     }
     let is_signable = call.gateway().is_none() && call.head.method != Method::OPTIONS;
@@ -48,7 +50,7 @@ pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>
     // Prevents the request from being logged as a failed authentication.
     *call.trail.lock() = Trail::default();
     let engines = locate(call, bucket, key.is_empty()).await?;
-    let mut remote = match call.api.engines.route(engines, routed.is_some()).await? {
+    let mut remote = match call.api.engines.route(current, engines, routed).await? {
         None => {
             // Signatures are verified again during execution, together with the body.
             call.signer.lock().holder.take_if(|_| is_signable);
@@ -65,7 +67,7 @@ pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>
     if remote.transit == Transit::Redirect {
         return Ok(Some(redirect(call, &remote, bucket)));
     }
-    check_copy_conditions(call, engines.0)?;
+    check_copy_conditions(call, engines.engine)?;
     remote.access = Namespace::new(caller.grant.tenant, bucket).ok().map(|own| {
         Box::new(BucketAccess {
             bucket: call.resolve_bucket(own, bucket),
@@ -98,7 +100,7 @@ fn check_copy_conditions(call: &Call, destination: Location) -> S3Result<()> {
 }
 
 /// Returns the engines of the request's bucket and of its copy source.
-async fn locate(call: &Call, bucket: &str, is_bucket_request: bool) -> S3Result<(Location, Location)> {
+async fn locate(call: &Call, bucket: &str, is_bucket_request: bool) -> S3Result<RequiredEngines> {
     let head = &call.head;
     let engines = &call.api.engines;
     let tenant = match head.method {
@@ -111,7 +113,7 @@ async fn locate(call: &Call, bucket: &str, is_bucket_request: bool) -> S3Result<
             .and_then(|verified| verified.caller.grant.tenant),
     };
     let Ok(own) = Namespace::new(tenant, bucket) else {
-        return Ok((None, None));
+        return Ok(RequiredEngines::only(None));
     };
     let is_plain = is_bucket_request && guard::check_subresource("CreateBucket", head).is_ok();
     let resolve = || {
@@ -123,14 +125,24 @@ async fn locate(call: &Call, bucket: &str, is_bucket_request: bool) -> S3Result<
         }
     };
     let is_settings = is_plain && matches!(head.method, Method::PUT | Method::DELETE);
-    let engine = engines.locate(resolve, is_settings).await?;
+    let while_changing = if is_settings {
+        WhileChanging::Accept
+    } else {
+        WhileChanging::Reject
+    };
+    let engine = engines.locate(resolve, while_changing).await?;
     if let Some(CopySource::Bucket { bucket, .. }) = copy_source(&head.headers)
         && let Ok(own) = Namespace::new(tenant, &bucket)
     {
-        let source = engines.locate(|| call.resolve_bucket(own.clone(), &bucket), false);
-        return Ok((engine, source.await?));
+        let source = engines
+            .locate(
+                || call.resolve_bucket(own.clone(), &bucket),
+                WhileChanging::Reject,
+            )
+            .await?;
+        return Ok(RequiredEngines { engine, source });
     }
-    Ok((engine, None))
+    Ok(RequiredEngines::only(engine))
 }
 
 /// Returns the request's counterpart in the engine of a copy source, or `None` if the current engine
@@ -140,10 +152,13 @@ pub(super) async fn source_call(call: &Call, bucket: &Namespace) -> S3Result<Opt
     if !engines.is_active() {
         return Ok(None);
     }
-    let location = engines.locate(|| bucket.clone(), false).await?;
-    match engines.route((location, None), false).await? {
+    let location = engines.locate(|| bucket.clone(), WhileChanging::Reject).await?;
+    match engines
+        .route(call.api.scope.name(), RequiredEngines::only(location), None)
+        .await?
+    {
         None => Ok(None),
-        Some(EngineRoute::Local(engine)) => Ok(Some(Box::new(call.in_engine(Arc::clone(&engine.0.s3))))),
+        Some(EngineRoute::Local(engine)) => Ok(Some(Box::new(call.in_engine(Arc::clone(&engine.s3))))),
         Some(EngineRoute::Remote(_)) => {
             Err(RequestError::unavailable("the placement of the source bucket has changed: try again").into())
         }

@@ -5,7 +5,7 @@ use atoll_core::model::ids::RegionId;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::endpoints::{Endpoint, Handler, Verb, json};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, Verb, json};
 use crate::problem::HttpResult;
 use crate::responses;
 use crate::reveals::Reveals;
@@ -17,6 +17,7 @@ pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     "Identifies this node, and lists the cluster's regions with their endpoints.",
     Handler::Namespaces("topology.get", |api, _| Box::pin(get(api))),
     Reveals::Nothing,
+    EngineChoice::Global,
 )
 .responses(200, "The regions", json::<Topology>())];
 

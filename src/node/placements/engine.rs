@@ -169,6 +169,7 @@ impl EngineSlot {
         let list = host.handles.peers.list();
         let nodes = |region| Some((region, list.entry(&region)?.nodes.clone()));
         let parent = Arc::new(ParentEngine {
+            router: Arc::clone(&host.router),
             sites: Arc::clone(&self.host.sites),
             id: self.id,
             handles: Arc::clone(&host.handles),
@@ -192,7 +193,7 @@ impl EngineSlot {
         host.coordinator
             .placements
             .register(self.id.name, assembly.executor());
-        host.surface.attach_placement(self.id.name, assembly.surface());
+        host.router.attach(&assembly.api);
         *self.assembly.lock() = Some(assembly);
         let weak = Arc::downgrade(&engine);
         self.set_status(Ok(engine));
@@ -299,7 +300,7 @@ impl EngineSlot {
             return;
         };
         attempt.followers.cancel();
-        self.host.surface.detach_placement(self.id.name);
+        self.host.router.detach(self.id.name);
         self.host.coordinator.placements.unregister(self.id.name);
         self.set_status(Err("the engine has stopped".to_owned()));
         let assembly = self.assembly.lock().take();

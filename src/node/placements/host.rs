@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::ApiService;
+use atoll_api::EngineRouter;
 use atoll_cluster::rpc::placements::PlacementNetworks;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord};
@@ -67,7 +67,7 @@ pub struct HostParts {
     pub handles: Arc<Handles>,
     pub coordinator: Arc<Coordinator>,
     pub sites: Arc<Sites>,
-    pub surface: ApiService,
+    pub router: Arc<EngineRouter>,
 }
 
 /// Owns the placement engines of a node. Dropping it cancels them.

@@ -28,6 +28,7 @@ pub use storage::{EngineStorage, PlacementStorage};
 
 /// The components of the global engine, for the wiring of a placement's engine.
 pub struct ParentEngine {
+    pub router: Arc<atoll_api::EngineRouter>,
     /// The placement of the engine that is being wired.
     pub id: PlacementId,
     pub handles: Arc<Handles>,

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::placements::{EngineRouter, Residency};
+use atoll_api::placements::EngineRouter;
 use atoll_api::relay::Relay;
 use atoll_api::s3::access_log::AccessLogBuffer;
 use atoll_api::s3::state::S3Api;
 use atoll_api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
 use atoll_api::v1::auth::throttle::SignInThrottle;
-use atoll_api::{ApiService, DOCUMENT, NativeApi, RenderMetrics, RequestObserver, region_header};
+use atoll_api::{DOCUMENT, EngineApi, NativeApi, RenderMetrics, RequestObserver, region_header};
 use atoll_cluster::metadata::key_usage::RateLimiter;
 use atoll_coordinator::consistency::lookups::RemoteLookups;
 use atoll_core::config::ClusterConfig;
@@ -25,13 +25,14 @@ use crate::wiring::handles::Handles;
 #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
 pub fn build(
     config: &ClusterConfig,
+    engines: Arc<EngineRouter>,
     node: &Handles,
     coordinator: &Coordinator,
     objects: Objects,
     (erasures, consumers): (Arc<ErasureService>, &LogConsumers),
     observer: Arc<dyn RequestObserver>,
     render_metrics: RenderMetrics,
-) -> ApiService {
+) -> Arc<EngineApi> {
     let settings = Arc::new(ApiSettings {
         write_timeout: config.http.request_timeout,
         body_timeout: Duration::from_millis(limits::BODY_READ_MS_MAX),
@@ -58,18 +59,8 @@ pub fn build(
         lifecycle_day: Day(config.objects.lifecycle_day),
         sinks: config.sinks.clone(),
     });
-    let residency = Residency {
-        region: node.identity.region,
-        scope: node.scope.clone(),
-        groups: Arc::clone(
-            node.parent
-                .as_ref()
-                .map_or(&node.groups, |parent| &parent.handles.groups),
-        ),
-    };
-    let engines = Arc::new(EngineRouter::new(residency.clone(), Arc::clone(&node.counters)));
     let security = Arc::new(Security {
-        residency,
+        residency: engines.residency().clone(),
         encrypts_at_rest: config.encryption.is_some(),
         access: Arc::clone(&node.access),
         authorizer: Arc::clone(&node.authorizer),
@@ -169,7 +160,10 @@ pub fn build(
         cluster,
         health,
     };
-    ApiService::new(native, s3)
+    Arc::new(EngineApi {
+        native: Arc::new(native),
+        s3: Arc::new(s3),
+    })
 }
 
 fn remote_lookups(node: &Handles, coordinator: &Coordinator) -> RemoteLookups {

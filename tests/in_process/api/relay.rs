@@ -262,7 +262,7 @@ async fn a_loopback_node_without_authentication_stays_private() {
         ("POST /v1/cluster/scrub", "127.0.0.1", 403),
         ("GET /v1/data/shop/changes", "127.0.0.1", 400),
     ] {
-        let api = Arc::clone(&server.node.surface().0.native);
+        let api = Arc::clone(&server.node.surface().global().native);
         let response = inbound::execute(api, peer("eu-west"), relayed(target, address), true).await;
         assert_eq!(response.status, status, "{target} from {address}");
     }
@@ -278,7 +278,7 @@ async fn a_peer_cannot_administer_another_region_without_auth_key() {
         ("eu-west", "GET /v1/cluster/status", true, false),
         ("eu-west", PUT, true, false),
     ] {
-        let api = Arc::clone(&server.node.surface().0.native);
+        let api = Arc::clone(&server.node.surface().global().native);
         let response = inbound::execute(api, peer(from), relayed(target, "192.0.2.7"), is_over_link).await;
         assert_eq!(response.status == 403, is_forbidden, "{target} from {from}");
     }

@@ -20,7 +20,7 @@ use crate::body::RequestBody;
 use crate::endpoints::Handler::Auth;
 use crate::endpoints::Parameter::{Number, Text};
 use crate::endpoints::Verb::{Delete, Get, Post};
-use crate::endpoints::{BodyContentType, Endpoint, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, json};
 use crate::parsing::{self, ParsedSize};
 use crate::problem::HttpResult;
 use crate::reveals::Reveals;
@@ -36,6 +36,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists the ways to sign in.",
         Auth(None, |request| Box::pin(sessions::options(request))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .responses(200, "The sign-in options", json::<SignInOptions>()),
     Endpoint::new(
@@ -44,6 +45,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Describes the caller, and renews a single sign-on cookie if necessary.",
         Auth(Some(Role::Reader), |request| Box::pin(sessions::get(request))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .responses(200, "The caller", json::<SessionInfo>()),
     Endpoint::new(
@@ -54,6 +56,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          require the header `Atoll-Csrf: 1`.",
         Auth(None, |request| Box::pin(sessions::create(request))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .headers(&[Text("Atoll-Csrf", "Must be `1`")])
     .request_body("the key", TOKEN_BODY_BYTES_MAX, json::<KeySignIn>())
@@ -66,6 +69,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          token in `x-amz-security-token`.",
         Auth(None, |request| Box::pin(revoke::sign_out(request))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .responses(204, "The session has ended", BodyContentType::Empty),
     Endpoint::new(
@@ -76,6 +80,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          The response header `Atoll-Revocation-Scope` is `own`, `tenant` or `cluster`.",
         Auth(Some(Role::Reader), |request| Box::pin(revoke::revoke(request))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .request_body("the request", TOKEN_BODY_BYTES_MAX, json::<RevokeRequest>())
     .responses(204, "The revocation was recorded", BodyContentType::Empty),
@@ -85,6 +90,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Starts a sign-in with an identity provider.",
         Auth(None, |request| Box::pin(code_flow::login(request))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .query(&[
         Text("provider", "The name of the provider"),
@@ -105,6 +111,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Receives the authorization response of an identity provider.",
         Auth(None, |request| Box::pin(code_flow::callback(request))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .responses(
         303,
@@ -117,6 +124,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Exchanges a native client's code or refresh token for a bearer token.",
         Auth(None, |request| Box::pin(code_flow::token(request))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .request_body("the request", TOKEN_BODY_BYTES_MAX, json::<TokenRequest>())
     .responses(200, "The new tokens", json::<Tokens>()),
@@ -127,6 +135,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          Permissions are checked each time the link is used.",
         Auth(Some(Role::Reader), |request| Box::pin(presign::create(request))),
         Reveals::Nothing,
+        EngineChoice::Global,
     )
     .request_body(
         "the request",

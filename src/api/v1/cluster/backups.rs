@@ -17,7 +17,7 @@ use axum::http::StatusCode;
 
 use crate::endpoints::Parameter::{Choice, Text};
 use crate::endpoints::Verb::{Delete, Get, Post};
-use crate::endpoints::{Endpoint, Handler, Parameter, json};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{Code, HttpResult, Problem};
 use crate::reveals::Reveals;
@@ -36,6 +36,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists the configured backups and the times to which they can be restored.",
         Handler::Operators("backup.list", |api, http| Box::pin(list(api, http))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .query(&[flag("names_only", "Does not read the targets")])
     .responses(200, "The backups", json::<Backups>()),
@@ -45,6 +46,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Archives all changes so far, without waiting for the schedule.",
         Handler::Operators("backup.create", |api, http| Box::pin(create(api, http))),
         Reveals::Nothing,
+        EngineChoice::Backup,
     )
     .query(&[flag(
         "snapshot",
@@ -57,6 +59,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Removes the restore points that are older than the retention period.",
         Handler::Operators("backup.prune", |api, http| Box::pin(prune(api, http))),
         Reveals::Nothing,
+        EngineChoice::Backup,
     )
     .query(&[flag(
         "repack",
@@ -69,6 +72,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Makes this cluster the owner of a backup's target, and adds a restore point.",
         Handler::Operators("backup.claim", |api, http| Box::pin(claim(api, http))),
         Reveals::Nothing,
+        EngineChoice::Backup,
     )
     .query(&[flag("force", "Takes the target from its current owner")])
     .responses(202, "The job", json::<BackupJob>()),
@@ -78,6 +82,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Makes this cluster the owner of the region's cold store.",
         Handler::Operators("storage.claim", |api, http| Box::pin(claim_cold_store(api, http))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .query(&[flag("force", "Takes the cold store from its current owner")])
     .responses(200, "The owner", json::<ColdStoreOwner>()),
@@ -89,6 +94,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(submit(api, http, JobKind::Verify))
         }),
         Reveals::Nothing,
+        EngineChoice::Backup,
     )
     .responses(202, "The job", json::<BackupJob>()),
     Endpoint::new(
@@ -97,6 +103,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Restores one namespace or bucket, or a whole backup into an empty cluster.",
         Handler::Operators("backup.restore", |api, http| Box::pin(restore(api, http))),
         Reveals::Values,
+        EngineChoice::Backup,
     )
     .query(&[
         Text(
@@ -136,6 +143,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns the state of the restore of the cluster, or of a placement.",
         Handler::Operators("backup.restore_status", |api, _| Box::pin(restore_status(api))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .responses(200, "The state", json::<RestoreStatus>()),
     Endpoint::new(
@@ -144,6 +152,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists the unfinished backup jobs, and those of the last seven days.",
         Handler::Operators("backup_job.list", |api, http| Box::pin(jobs(api, http))),
         Reveals::Names,
+        EngineChoice::Header,
     )
     .responses(200, "The jobs", json::<BackupJobs>()),
     Endpoint::new(
@@ -152,6 +161,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns the progress or result of a backup job.",
         Handler::Operators("backup_job.get", |api, http| Box::pin(job(api, http))),
         Reveals::Names,
+        EngineChoice::IdInPath,
     )
     .query(&[Text("missing_page", "The page of `missing`, starting at 0")])
     .responses(200, "The job", json::<BackupJob>()),
@@ -161,6 +171,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Cancels a backup job. Its earlier changes remain.",
         Handler::Operators("backup_job.cancel", |api, http| Box::pin(cancel(api, http))),
         Reveals::Names,
+        EngineChoice::IdInPath,
     )
     .responses(200, "The job", json::<BackupJob>()),
 ];

@@ -5,7 +5,7 @@ use atoll_cluster::metadata::consumers::ConsumerStatus;
 use atoll_runtime::env::clock::format_wall_time;
 
 use crate::endpoints::Verb::{Delete, Get};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::reveals::Reveals;
@@ -19,6 +19,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists the backups, sinks and named feed consumers for which logs are retained.",
         Handler::Operators("consumer.list", |api, http| Box::pin(list(api, http))),
         Reveals::Settings,
+        EngineChoice::Header,
     )
     .responses(200, "The consumers", json::<Consumers>()),
     Endpoint::new(
@@ -27,6 +28,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Deletes a consumer, which releases the log entries that it has not read.",
         Handler::Operators("consumer.delete", |api, http| Box::pin(delete(api, http))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .responses(204, "The consumer was deleted", BodyContentType::Empty),
 ];

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 use super::{regions, unshipped};
 use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Delete, Get, Post};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
@@ -23,6 +23,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns a region's state, its homes and the progress of its departure.",
         Handler::Operators("region.get", |api, http| Box::pin(get(api, http))),
         Reveals::Settings,
+        EngineChoice::Header,
     )
     .responses(200, "The region", json::<RegionDetail>()),
     Endpoint::new(
@@ -34,6 +35,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(decommission(api, http))
         }),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(&[SUCCESSOR])
     .responses(202, "The decommission is in progress", json::<RegionDetail>()),
@@ -43,6 +45,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Cancels a decommission. Homes that have already moved do not move back.",
         Handler::Operators("region.reactivate", |api, http| Box::pin(cancel(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(&[Text("force", "If `true`, does not require a majority of regions")])
     .responses(200, "The region is active again", json::<RegionDetail>()),
@@ -53,6 +56,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          received are abandoned.",
         Handler::Operators("region.evict", |api, http| Box::pin(evict(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(&[
         SUCCESSOR,
@@ -77,6 +81,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lets a removed region join again. Its nodes must restart with empty data directories.",
         Handler::Operators("region.readmit", |api, http| Box::pin(readmit(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(&[Text(
         "nodes",
@@ -92,6 +97,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(unshipped::list(api, http))
         }),
         Reveals::Values,
+        EngineChoice::Header,
     )
     .query(&[Text(
         "after",
@@ -104,6 +110,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns a chunk or a manifest of an object that this node's removed region had not shipped.",
         Handler::Operators("region.chunk", |api, http| Box::pin(unshipped::chunk(api, http))),
         Reveals::Values,
+        EngineChoice::Header,
     )
     .responses(
         200,

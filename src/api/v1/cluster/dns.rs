@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::endpoints::Verb::{Get, Post};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{Code, HttpResult, PROBLEM_MEDIA_TYPE, Problem};
 use crate::reveals::Reveals;
@@ -28,6 +28,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns the drained regions, and the health of each region according to each name server.",
         Handler::Operators("dns.status", |api, _| Box::pin(status(api))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "The state of DNS routing", json::<DnsStatus>()),
     Endpoint::new(
@@ -36,6 +37,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Removes a region from the global DNS name. The region keeps serving requests.",
         Handler::Operators("dns.drain", |api, http| Box::pin(set_drained(api, http, true))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .responses(204, "The region is drained", BodyContentType::Empty)
     .responses(
@@ -49,6 +51,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns a drained region to the global DNS name.",
         Handler::Operators("dns.resume", |api, http| Box::pin(set_drained(api, http, false))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .responses(204, "The region is no longer drained", BodyContentType::Empty),
 ];

@@ -6,7 +6,7 @@ use atoll_core::model::ids::Tenant;
 use atoll_runtime::env::clock::format_wall_time;
 
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::reveals::Reveals;
@@ -26,6 +26,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists the KMS keys for S3 server-side encryption.",
         Handler::Admins("kms.list", |api, http| Box::pin(list(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(TENANT)
     .responses(200, "The keys", json::<KmsKeyList>()),
@@ -35,6 +36,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Creates a KMS key.\n\nIf a key with this name exists, it is returned unchanged.",
         Handler::Admins("kms.create", |api, http| Box::pin(create(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(TENANT)
     .responses(200, "The key", json::<KmsKey>()),
@@ -44,6 +46,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Disables a KMS key in every region.\n\nIts objects cannot be read until the key is enabled.",
         Handler::Admins("kms.disable", |api, http| Box::pin(set_disabled(api, http, true))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(TENANT)
     .responses(204, "The key is disabled", BodyContentType::Empty),
@@ -53,6 +56,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Enables a disabled KMS key in every region.",
         Handler::Admins("kms.enable", |api, http| Box::pin(set_disabled(api, http, false))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(TENANT)
     .responses(204, "The key is enabled", BodyContentType::Empty),
@@ -63,6 +67,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          the tenant has a bucket with Object Lock, and with 503 while a region is unreachable.",
         Handler::Admins("kms.destroy", |api, http| Box::pin(destroy(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(TENANT)
     .responses(204, "The key is destroyed", BodyContentType::Empty),
@@ -72,6 +77,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Encrypts the KMS keys of all tenants with the newest version of `auth.key`.",
         Handler::Operators("kms.reseal", |api, _| Box::pin(reseal(api))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "The number of keys", json::<KmsResealed>()),
 ];

@@ -4,7 +4,7 @@ use atoll_core::model::cluster::bandwidth::CAP_MBIT_MAX;
 
 use crate::endpoints::Parameter::Number;
 use crate::endpoints::Verb::{Delete, Post};
-use crate::endpoints::{BodyContentType, Endpoint, Handler};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, PROBLEM_MEDIA_TYPE, Problem};
 use crate::reveals::Reveals;
@@ -19,6 +19,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          and persists across restarts. The other region applies the cap once it has replicated.",
         Handler::Operators("link.cap", |api, http| Box::pin(cap(api, http))),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .query(&[Number(
         "mbit",
@@ -36,6 +37,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Removes the bandwidth cap of the link to a region.",
         Handler::Operators("link.uncap", |api, http| Box::pin(set_cap(api, http, None))),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .responses(204, "Removed, or the link had no cap", BodyContentType::Empty),
 ];

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
@@ -31,6 +31,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists the merge handlers that `custom:` conflict policies can use.",
         Handler::Admins("handler.list", |api, http| Box::pin(list(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(TENANT)
     .responses(200, "The handlers", json::<HandlerList>()),
@@ -41,6 +42,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          any module with the same name.",
         Handler::Admins("handler.add", |api, http| Box::pin(add(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(TENANT)
     .request_body(
@@ -55,6 +57,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Removes an uploaded merge handler.\n\nFails with 409 while a namespace uses the handler.",
         Handler::Admins("handler.remove", |api, http| Box::pin(remove(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(TENANT)
     .responses(204, "The handler was removed", BodyContentType::Empty),
@@ -64,6 +67,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Runs a merge handler on sample values. Nothing is stored.",
         Handler::Admins("handler.test", |api, http| Box::pin(test(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(TENANT)
     .request_body(

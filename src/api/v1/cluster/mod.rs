@@ -22,7 +22,6 @@ pub mod link_caps;
 pub mod merge_handlers;
 pub mod missing_objects;
 pub mod nodes;
-pub mod placed;
 pub mod placements;
 pub mod quarantine;
 pub mod recovery;
@@ -47,7 +46,7 @@ use atoll_core::model::limits;
 
 use crate::endpoints::Parameter::{Choice, Number, Text};
 use crate::endpoints::Verb::{Get, Post};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, PROBLEM_MEDIA_TYPE};
 use crate::reveals::Reveals;
@@ -63,6 +62,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns the status of this node and its links, or of a node in another region.",
         Handler::Operators("cluster.status", |api, http| Box::pin(status::get(api, http))),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .query(REGION)
     .responses(200, "The node status", json::<status::Status>()),
@@ -72,6 +72,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns the digest and version vector of every partition in this region or another region.",
         Handler::Operators("cluster.digest", |api, http| Box::pin(digest::get(api, http))),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .query(REGION)
     .responses(200, "The digest", json::<digest::Digest>()),
@@ -81,6 +82,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns the progress of this node's scrub.",
         Handler::Operators("scrub.get", |api, _| Box::pin(scrub::get(api))),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .responses(200, "The scrub progress", json::<scrub::Scrub>()),
     Endpoint::new(
@@ -90,6 +92,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          other regions. The scrub is complete when `is_hurried` is false again.",
         Handler::Operators("scrub.begin", |api, http| Box::pin(scrub::start(api, http))),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .query(&[Text(
         "trust",
@@ -105,6 +108,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(missing_objects::list(api, http))
         }),
         Reveals::Names,
+        EngineChoice::Header,
     )
     .query(&[
         Text(
@@ -128,6 +132,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists this node's background workers with their state, progress and last error.",
         Handler::Operators("worker.list", |api, http| Box::pin(workers::list(api, http))),
         Reveals::Names,
+        EngineChoice::Monitoring,
     )
     .responses(200, "The workers", json::<workers::Workers>()),
     Endpoint::new(
@@ -136,6 +141,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns this region's object storage: usage by tier, the redundancy of stripes, and disks.",
         Handler::Operators("storage.get", |api, _| Box::pin(storage::get(api))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .responses(200, "The storage", json::<storage::RegionStorage>()),
     Endpoint::new(
@@ -145,6 +151,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          catalog. The scan is complete when `quarantine.is_scanning` of the storage is false again.",
         Handler::Operators("storage.rebuild", |api, _| Box::pin(quarantine::rebuild(api))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .responses(202, "The scan has started", json::<quarantine::Quarantine>()),
     Endpoint::new(
@@ -155,6 +162,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(quarantine::purge(api, http))
         }),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .query(&[Text(
         "force",
@@ -167,6 +175,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns the cluster's feature level and the version of every node.",
         Handler::Operators("upgrade.get", |api, _| Box::pin(upgrade::get(api))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .responses(200, "The state of the upgrade", json::<upgrade::Upgrade>()),
     Endpoint::new(
@@ -178,6 +187,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(upgrade::finalize(api, http))
         }),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .responses(200, "The upgrade is finalized", json::<upgrade::Upgrade>()),
     Endpoint::new(
@@ -186,6 +196,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns the state of this node's encryption at rest.",
         Handler::Operators("encryption.get", |api, _| Box::pin(encryption::get(api))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .responses(200, "The state", json::<encryption::NodeEncryption>()),
     Endpoint::new(
@@ -197,6 +208,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(encryption::rewrap(api, http))
         }),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .query(&[Text(
         "force",
@@ -213,6 +225,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns this node's active configuration.",
         Handler::Operators("config.get", |api, _| Box::pin(configuration::get(api))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "The configuration", json::<configuration::Configuration>()),
     Endpoint::new(
@@ -224,6 +237,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(configuration::reload(api, http))
         }),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .query(&[Text(
         "new_incarnation",
@@ -240,6 +254,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists the cluster's regions with their state, epoch, incarnation and progress.",
         Handler::Operators("region.list", |api, _| Box::pin(regions::list(api))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .responses(200, "The regions", json::<regions::Regions>()),
     Endpoint::new(
@@ -248,6 +263,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Adds a region. It joins as a learner, resyncs, and becomes active once it has caught up.",
         Handler::Operators("region.add", |api, http| Box::pin(regions::add(api, http))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .query(&[
         Text("region", "Name of the new region"),
@@ -263,6 +279,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists the nodes of this region.",
         Handler::Operators("node.list", |api, _| Box::pin(nodes::list(api))),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .responses(200, "The nodes", json::<nodes::Nodes>()),
     Endpoint::new(
@@ -272,6 +289,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          objects that cannot be read.",
         Handler::Operators("durability.get", |api, http| Box::pin(durability::get(api, http))),
         Reveals::Names,
+        EngineChoice::Header,
     )
     .query(&[Text(
         "fresh",
@@ -286,6 +304,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(durability::check(api, http))
         }),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .query(&[
         Text("action", "`stop` or `destroy`"),
@@ -301,6 +320,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(nodes::change(api, http, NodeChange::Add))
         }),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .responses(
         204,
@@ -316,6 +336,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(nodes::change(api, http, NodeChange::Drain))
         }),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .query(&[FORCE])
     .responses(
@@ -329,6 +350,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Removes a node from this region, whether or not it is running.",
         Handler::Operators("node.remove", |api, http| Box::pin(nodes::remove(api, http))),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .query(&[
         FORCE,
@@ -349,6 +371,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          fences and removes the lost nodes. Acknowledged writes can be lost. Safe to repeat.",
         Handler::Operators("node.recover", |api, http| Box::pin(recovery::recover(api, http))),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .query(&[
         FORCE,
@@ -366,6 +389,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          lost: changes travel through a third region, or wait until the link is resumed.",
         Handler::Operators("link.pause", |api, http| Box::pin(set_paused(api, http, true))),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .responses(204, "Paused, or was already paused", BodyContentType::Empty),
     Endpoint::new(
@@ -374,6 +398,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Resumes replication to and from a region.",
         Handler::Operators("link.resume", |api, http| Box::pin(set_paused(api, http, false))),
         Reveals::Nothing,
+        EngineChoice::Monitoring,
     )
     .responses(204, "Resumed, or was not paused", BodyContentType::Empty),
     Endpoint::new(
@@ -383,6 +408,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          If a disk has lost writes, a lock can be granted twice.",
         Handler::Operators("homes.resume", |api, _| Box::pin(resume_homes(api))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .responses(204, "Resumed, or was not waiting", BodyContentType::Empty),
     Endpoint::new(
@@ -391,6 +417,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists access keys, including revoked keys. Secrets are not returned.",
         Handler::Admins("key.list", |api, http| Box::pin(keys::list(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .headers(&[Text(
         "Atoll-Session",
@@ -404,6 +431,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Creates an access key. The body may contain a policy.",
         Handler::Admins("key.create", |api, http| Box::pin(keys::create(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .request_body("the body", KEY_BODY_BYTES_MAX, json::<KeyPolicy<'_>>())
     .query(&[
@@ -433,6 +461,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Sets the per-region rate limit of an access key. Omit `rate` to remove the limit.",
         Handler::Admins("key.limit", |api, http| Box::pin(keys::limit(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(&[RATE, BURST])
     .responses(200, "Changed", json::<ChangedKey>()),
@@ -442,6 +471,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Sets the policy that restricts an access key's role.",
         Handler::Admins("key.policy", |api, http| Box::pin(keys::set_policy(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .request_body("the body", KEY_BODY_BYTES_MAX, json::<KeyPolicy<'_>>())
     .responses(200, "Changed", json::<ChangedKey>()),
@@ -452,6 +482,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          period, and older secrets expire immediately.",
         Handler::Admins("key.rotate", |api, http| Box::pin(keys::rotate(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .query(&[Text(
         "overlap_seconds",
@@ -469,6 +500,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          other regions once the change is replicated.",
         Handler::Admins("key.revoke", |api, http| Box::pin(keys::revoke(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "Revoked, or was already revoked", json::<ChangedKey>()),
     Endpoint::new(
@@ -478,6 +510,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          log against its head.",
         Handler::Operators("audit.heads", |api, _| Box::pin(audit::heads(api))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "The audit log heads", json::<AuditHeads>()),
     Endpoint::new(
@@ -487,6 +520,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          tenant. A page can be empty even if more pages follow.",
         Handler::Admins("audit.list", |api, http| Box::pin(audit::entries(api, http))),
         Reveals::Names,
+        EngineChoice::ClusterWide,
     )
     .query(&[
         Text(
@@ -509,6 +543,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists this region's conflict log.",
         Handler::Admins("conflict.list", |api, http| Box::pin(conflicts::get(api, http))),
         Reveals::Values,
+        EngineChoice::NamespaceInQuery,
     )
     .query(&[
         Choice(
@@ -540,6 +575,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(conflict_restore::restore(api, http))
         }),
         Reveals::Values,
+        EngineChoice::IdInQuery,
     )
     .query(&[Text("id", "The ID of an entry in this region's conflict log")])
     .responses(204, "The version was written", BodyContentType::Empty)
@@ -560,6 +596,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          admins see only their tenant.",
         Handler::Admins("tenant.list", |api, http| Box::pin(tenants::list(api, http))),
         Reveals::Settings,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "The tenants", json::<Tenants>()),
     Endpoint::new(
@@ -572,6 +609,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(erasures::create(api, http))
         }),
         Reveals::Names,
+        EngineChoice::NamespaceInQuery,
     )
     .query(&[
         Text(
@@ -590,6 +628,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists pending and completed erasures, oldest first. Tenants see only their own erasures.",
         Handler::Admins("erasure.list", |api, http| Box::pin(erasures::list(api, http))),
         Reveals::Names,
+        EngineChoice::Header,
     )
     .query(&[
         Text(
@@ -608,6 +647,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns the progress of an erasure in each region.",
         Handler::Admins("erasure.get", |api, http| Box::pin(erasures::get(api, http))),
         Reveals::Names,
+        EngineChoice::IdInPath,
     )
     .responses(200, "The erasure", json::<Erasure>()),
 ];

@@ -14,7 +14,7 @@ use super::regions::deadline;
 use crate::body::parse_object;
 use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
@@ -34,6 +34,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists the placements with their regions.",
         Handler::Operators("placement.list", |api, _| Box::pin(list(api))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "The placements", json::<Placements>()),
     Endpoint::new(
@@ -42,6 +43,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Returns a placement.",
         Handler::Operators("placement.get", |api, http| Box::pin(get(api, http))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "The placement", json::<Placement>()),
     Endpoint::new(
@@ -51,6 +53,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          repeat.",
         Handler::Operators("placement.put", |api, http| Box::pin(put(api, http))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .request_body("the body", BODY_BYTES_MAX, json::<PlacementDefinition>())
     .responses(200, "The placement", json::<Placement>()),
@@ -60,6 +63,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Deletes a placement that no namespace or tenant uses.",
         Handler::Operators("placement.delete", |api, http| Box::pin(delete(api, http))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .responses(204, "Deleted", BodyContentType::Empty),
     Endpoint::new(
@@ -68,6 +72,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lets a placement that is waiting for a restore serve requests without its data.",
         Handler::Operators("placement.open", |api, http| Box::pin(open(api, http))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .query(&[Text("force", "Must be `true`")])
     .responses(200, "The placement", json::<Placement>()),
@@ -80,6 +85,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(add_region(api, http))
         }),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .responses(200, "The region is joining or active", json::<Placement>()),
     Endpoint::new(
@@ -90,6 +96,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             Box::pin(remove_region(api, http))
         }),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .query(&[Text(
         "force",

@@ -6,7 +6,7 @@ use atoll_core::model::ids::RegionId;
 use super::regions::{self, Regions};
 use crate::endpoints::Parameter::{Choice, Number, Text};
 use crate::endpoints::Verb::Post;
-use crate::endpoints::{Endpoint, Handler, Parameter, json};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::http_request::HttpRequest;
 use crate::path;
 use crate::problem::{HttpResult, Problem};
@@ -20,6 +20,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Makes a region a primary, which executes the writes of its clients.",
         Handler::Operators("region.promote", |api, http| Box::pin(set_role(api, http, false))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .query(&[Text(
         "force",
@@ -33,6 +34,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
          settings of a secondary. The region's homes move to a primary in the background.",
         Handler::Operators("region.demote", |api, http| Box::pin(set_role(api, http, true))),
         Reveals::Nothing,
+        EngineChoice::ClusterWide,
     )
     .query(&[PRIMARY, TAKEOVER])
     .responses(200, "The region is a secondary", json::<Regions>()),

@@ -8,7 +8,7 @@ use atoll_services::cdc::sink;
 
 use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Delete, Get, Post};
-use crate::endpoints::{Endpoint, Handler, Parameter, json};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
@@ -32,6 +32,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists the configured sinks.",
         Handler::Operators("sink.list", |api, http| Box::pin(list(api, http))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .responses(200, "The sinks", json::<Sinks>()),
     Endpoint::new(
@@ -40,6 +41,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Lists the events that a sink has rejected, oldest first.",
         Handler::Operators("dead_letter.list", |api, http| Box::pin(dead_letters(api, http))),
         Reveals::Values,
+        EngineChoice::Header,
     )
     .query(SELECTION)
     .responses(200, "A page of dead letters", json::<DeadLetters>()),
@@ -49,6 +51,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Sends a page of dead letters again, and deletes those that the sink accepts.",
         Handler::Operators("dead_letter.replay", |api, http| Box::pin(replay(api, http))),
         Reveals::Values,
+        EngineChoice::Header,
     )
     .query(SELECTION)
     .responses(
@@ -62,6 +65,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Deletes a page of dead letters without sending them.",
         Handler::Operators("dead_letter.discard", |api, http| Box::pin(discard(api, http))),
         Reveals::Nothing,
+        EngineChoice::Header,
     )
     .query(SELECTION)
     .responses(200, "The number of deleted dead letters", json::<DeadLetters>()),

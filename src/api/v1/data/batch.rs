@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use crate::endpoints::{Endpoint, Handler, RECLAIM, Verb, json};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, RECLAIM, Verb, json};
 use crate::http_request::HttpRequest;
 use crate::problem::Problem;
 use crate::reveals::Reveals;
@@ -33,6 +33,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
      the whole batch is rejected.",
     Handler::Batch,
     Reveals::Addressed,
+    EngineChoice::Namespace,
 )
 .request_body(
     "the body",

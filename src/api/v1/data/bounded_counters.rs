@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, RECLAIM, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, RECLAIM, json};
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
 use crate::v1::data::batch::{OperationEffect, text_if_large};
@@ -33,6 +33,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          be fetched from other regions, and with 404 if the counter does not exist.",
         Handler::Write(BoundedCounter, "add", add),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .request_body("the body", REQUEST_BODY_BYTES_MAX, json::<Addition>())
     .responses(200, "The value in this region", json::<OperationEffect>()),
@@ -42,6 +43,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Reads a bounded counter.",
         Handler::Read(BoundedCounter, |read, result| render(read, result, false)),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(200, "The value in this region", json::<BoundedValue>()),
     Endpoint::new(
@@ -51,6 +53,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          executes the request. A namespace without a home region is assigned one.",
         Handler::Write(BoundedCounter, "create", create),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .request_body("the body", REQUEST_BODY_BYTES_MAX, json::<NewBoundedCounter>())
     .responses(204, "Created", BodyContentType::Empty),
@@ -60,6 +63,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Deletes a bounded counter, including concurrent additions in other regions.",
         Handler::Write(BoundedCounter, "delete", delete),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(204, "Deleted", BodyContentType::Empty),
     Endpoint::new(
@@ -68,6 +72,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Reads a bounded counter with the rights of each region.",
         Handler::Read(BoundedCounter, |read, result| render(read, result, true)),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(200, "The value and the rights", json::<BoundedValue>()),
     Endpoint::new(
@@ -77,6 +82,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          regions must be reachable. Repeating the request has no effect.",
         Handler::Write(BoundedCounter, RECLAIM, reclaim),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .request_body("the body", REQUEST_BODY_BYTES_MAX, json::<Reclamation>())
     .responses(200, "The resulting value", json::<OperationEffect>()),

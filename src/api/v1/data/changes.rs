@@ -21,7 +21,7 @@ use utoipa::ToSchema;
 
 use crate::endpoints::Parameter::{Choice, Number, Text};
 use crate::endpoints::Verb::{Delete, Get, Put};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::{Reveals, Viewer};
@@ -49,6 +49,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          accepts `text/event-stream`.",
         Handler::Feeds("feed.read", |api, http| Box::pin(stream(api, http))),
         Reveals::Values,
+        EngineChoice::Namespace,
     )
     .query(&[
         Text(
@@ -95,6 +96,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Lists the named consumers of a namespace's change feed.",
         Handler::Feeds("consumer.list", |api, http| Box::pin(list_consumers(api, http))),
         Reveals::Settings,
+        EngineChoice::Namespace,
     )
     .responses(200, "The consumers", json::<Consumers>()),
     Endpoint::new(
@@ -103,6 +105,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Stores a cursor under a name. All regions retain the changes that follow the cursor.",
         Handler::Feeds("consumer.put", |api, http| Box::pin(put_consumer(api, http))),
         Reveals::Nothing,
+        EngineChoice::Namespace,
     )
     .request_body("a cursor", 128 * 1024, json::<StoredCursor>())
     .responses(204, "The cursor was stored", BodyContentType::Empty),
@@ -114,6 +117,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
             Box::pin(delete_consumer(api, http))
         }),
         Reveals::Nothing,
+        EngineChoice::Namespace,
     )
     .responses(204, "The consumer was deleted", BodyContentType::Empty),
 ];

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
 use crate::endpoints::Verb::{Delete, Get, Post};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
 use crate::v1::data::batch::{OperationEffect, text_if_large};
@@ -27,6 +27,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Adds to a counter and returns the new value.",
         Handler::Write(Counter, "add", add),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .query(&[Parameter::Number(
         "ttl_seconds",
@@ -41,6 +42,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Reads a counter. Returns 0 if it does not exist.",
         Handler::Read(Counter, render),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(200, "The value in this region", json::<CounterValue>()),
     Endpoint::new(
@@ -50,6 +52,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          additions in other regions are preserved.",
         Handler::Write(Counter, "delete", reset),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(204, "Reset", BodyContentType::Empty),
     keys_endpoint("/v1/data/{namespace}/counters", Counter),

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::endpoints::Verb::{Delete, Get, Put};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
 use crate::v1::data::operation_input::OperationInput;
@@ -25,6 +25,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Enables or disables a flag.",
         Handler::Write(Flag, "put", put),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .query(&[Parameter::Number(
         "ttl_seconds",
@@ -38,6 +39,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Reads a flag.",
         Handler::Read(Flag, render),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(200, "The flag's state in this region", json::<State>()),
     Endpoint::new(
@@ -46,6 +48,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Deletes a flag. Succeeds even if the flag does not exist.",
         Handler::Write(Flag, "delete", delete),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(204, "Deleted, or was absent", BodyContentType::Empty),
     keys_endpoint("/v1/data/{namespace}/flags", Flag),

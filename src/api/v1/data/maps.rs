@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, PAGE, Parameter, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, PAGE, Parameter, json};
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
 use crate::v1::data::batch::OperationEffect;
@@ -39,6 +39,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          remains in the map.",
         Handler::Write(Map, "update", update),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .query(TTL)
     .request_body(
@@ -58,6 +59,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          may be shorter if values are large.",
         Handler::Read(Map, render),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .query(PAGE)
     .responses(200, "A page of fields", json::<Fields>()),
@@ -68,6 +70,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          writes in other regions are preserved.",
         Handler::Write(Map, "delete", delete),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(204, "Dropped, or was empty", BodyContentType::Empty),
     Endpoint::new(
@@ -76,6 +79,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Reads a field of a map.",
         Handler::Read(Map, render_field),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(
         200,
@@ -88,6 +92,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Sets a field of a map to a JSON value, at most 100 levels deep.",
         Handler::Write(Map, "", put_field),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .query(TTL)
     .request_body(
@@ -102,6 +107,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Removes a field from a map. Succeeds even if the field does not exist.",
         Handler::Write(Map, "", delete_field),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(204, "Removed, or was absent", BodyContentType::Empty),
     keys_endpoint("/v1/data/{namespace}/maps", Map),

@@ -35,7 +35,7 @@ use utoipa::ToSchema;
 
 use crate::body::{self, double_option};
 use crate::endpoints::Verb::{Delete, Get, Put};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_UNREACHABLE};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
@@ -64,6 +64,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          change them.",
         Handler::Namespaces("namespace.configure", |api, http| Box::pin(put(api, http))),
         Reveals::Settings,
+        EngineChoice::NamespaceSettings,
     )
     .request_body(
         "the body",
@@ -78,6 +79,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          default settings.",
         Handler::Namespaces("namespace.get", |api, http| Box::pin(get(api, http))),
         Reveals::Settings,
+        EngineChoice::NamespaceSettings,
     )
     .responses(200, "The configuration", json::<NamespaceSettings>()),
     Endpoint::new(
@@ -89,6 +91,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          the tenant `acme` and revokes its access keys. Only a cluster admin can drop a tenant.",
         Handler::Namespaces("namespace.drop", |api, http| Box::pin(delete(api, http))),
         Reveals::Settings,
+        EngineChoice::NamespaceSettings,
     )
     .query(&[Parameter::Choice(
         "force",
@@ -103,6 +106,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          namespaces that the access key may read are included.",
         Handler::Namespaces("namespace.list", |api, http| Box::pin(list(api, http))),
         Reveals::Settings,
+        EngineChoice::Global,
     )
     .responses(200, "The namespaces, sorted by name", json::<NamespaceNames>()),
 ];

@@ -17,7 +17,7 @@ use serde::Deserialize;
 
 use crate::endpoints::Parameter::{Number, Text};
 use crate::endpoints::Verb::{Delete, Get, Put};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, Parameter, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::headers::{self, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_MERGED_BY};
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
@@ -45,6 +45,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          Other versions remain as siblings, or move to the conflict log under the `lww` policy.",
         Handler::Write(Register, "put", put),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .query(&[Number(
         "ttl_seconds",
@@ -71,6 +72,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          `custom:` policy, returns the merged value with that context, unless the handler fails.",
         Handler::Read(Register, render),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .query(&[Parameter::Choice(
         "siblings",
@@ -85,6 +87,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Deletes a register. Succeeds even if the register does not exist.",
         Handler::Write(Register, "delete", delete),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .headers(&[CONTEXT])
     .responses(204, "Deleted, or was absent", BodyContentType::Empty),

@@ -20,7 +20,7 @@ use axum::response::IntoResponse as _;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::endpoints::{Endpoint, Handler, KEYS, Verb, json};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, KEYS, Verb, json};
 use crate::headers::{
     ATOLL_CONSISTENCY, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_LEADER, ATOLL_SESSION, ATOLL_STALENESS_MS,
     ATOLL_VERSION, IDEMPOTENT_REPLAYED, continue_session,
@@ -305,6 +305,7 @@ pub(super) const fn keys_endpoint(path: &'static str, record_type: RecordType) -
         "Lists the keys of this record type, in byte order.",
         handler,
         Reveals::Names,
+        EngineChoice::Namespace,
     )
     .query(KEYS)
     .responses(200, "A page of keys", json::<Keys>())

@@ -22,7 +22,7 @@ use utoipa::ToSchema;
 
 use crate::endpoints::Parameter::{Number, Text};
 use crate::endpoints::Verb::Get;
-use crate::endpoints::{BodyContentType, Endpoint, Handler, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, json};
 use crate::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_STALENESS_MS};
 use crate::http_request::HttpRequest;
 use crate::problem::{Code, HttpResult, Problem};
@@ -47,6 +47,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
      caller may read are returned. A page can be short or empty, so continue until `next` is null.",
     Handler::Feeds("object.search", |api, http| Box::pin(handle(api, http))),
     Reveals::Objects,
+    EngineChoice::Namespace,
 )
 .query(&[
     Text(

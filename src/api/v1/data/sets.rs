@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
-use crate::endpoints::{BodyContentType, Endpoint, Handler, PAGE, Parameter, json};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, PAGE, Parameter, json};
 use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
 use crate::v1::data::batch::OperationEffect;
@@ -36,6 +36,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          remains in the set.",
         Handler::Write(Set, "update", update),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .query(TTL)
     .request_body("the body", limits::REQUEST_BODY_BYTES_MAX, json::<SetUpdate>())
@@ -50,6 +51,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Lists the members of a set in byte order. A set that was never written is empty.",
         Handler::Read(Set, render),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .query(PAGE)
     .responses(200, "A page of members", json::<Members>()),
@@ -60,6 +62,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
          writes in other regions are preserved.",
         Handler::Write(Set, "delete", delete),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(204, "Dropped, or was empty", BodyContentType::Empty),
     Endpoint::new(
@@ -68,6 +71,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Checks whether a member is in a set.",
         Handler::Read(Set, render_member),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(200, "The member is in the set", json::<Member<'_>>()),
     Endpoint::new(
@@ -76,6 +80,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Adds a member to a set. Succeeds even if the member already exists.",
         Handler::Write(Set, "", put_member),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .query(TTL)
     .responses(204, "Added, or was already present", BodyContentType::Empty),
@@ -85,6 +90,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Removes a member from a set. Succeeds even if the member does not exist.",
         Handler::Write(Set, "", delete_member),
         Reveals::Addressed,
+        EngineChoice::Namespace,
     )
     .responses(204, "Removed, or was absent", BodyContentType::Empty),
     keys_endpoint("/v1/data/{namespace}/sets", Set),

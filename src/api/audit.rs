@@ -22,10 +22,10 @@ use axum::http::{StatusCode, header};
 use crate::credentials::CallerIdentity;
 use crate::endpoints::{Handler, RouteMatch};
 use crate::headers::ATOLL_PLACEMENT;
+use crate::peer_http::RelayedBy;
 use crate::placements::native;
 use crate::problem::Problem;
 use crate::query::QueryParams;
-use crate::relay::RelayedBy;
 use crate::state::Security;
 use crate::{access, path, traces};
 

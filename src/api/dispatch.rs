@@ -21,7 +21,7 @@ use atoll_runtime::telemetry::tracer::Tracer;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -34,6 +34,7 @@ use crate::endpoints::{Handler, RouteMatch, Verb};
 use crate::headers::{ATOLL_EXPECT_REGION, ATOLL_PLACEMENT, ATOLL_REGION};
 use crate::http_request::{self, HttpRequest};
 use crate::observer::RequestObserver;
+use crate::peer_http::RelayedBy;
 use crate::placements::{self, EngineRoute, EngineRouter};
 use crate::problem::{Code, HttpResult, Problem};
 use crate::query::QueryParams;
@@ -213,7 +214,7 @@ async fn run(
         params: route.params,
         namespace: namespace.as_ref(),
         headers: &parts.headers,
-        relayed_from: parts.extensions.get::<relay::RelayedBy>().map(|by| by.0.region),
+        relayed_from: parts.extensions.get::<RelayedBy>().map(|by| by.0.region),
         level: routed.level,
         trace: routed.trace,
         caller: &caller,
@@ -222,8 +223,8 @@ async fn run(
         admission: None,
     };
     match remote {
-        Some(remote) => Box::pin(placements::native::forward(api, &remote, (&http, parts), body)).await,
-        None => execute(api, &http, &parts.extensions, body).await,
+        Some(remote) => Box::pin(placements::native::forward(api, &remote, &http, parts, body)).await,
+        None => execute(api, &http, parts, body).await,
     }
 }
 
@@ -278,7 +279,7 @@ fn check_route<'a>(
 fn check_region(api: &NativeApi, parts: &Parts) -> Result<(), Problem> {
     let mut expected = parts.headers.get_all(&ATOLL_EXPECT_REGION).iter();
     if expected.all(|region| *region == api.region_header)
-        || parts.extensions.get::<relay::RelayedBy>().is_some()
+        || parts.extensions.get::<RelayedBy>().is_some()
         || parts.extensions.get::<placements::Routed>().is_some()
     {
         return Ok(());
@@ -295,11 +296,11 @@ fn check_region(api: &NativeApi, parts: &Parts) -> Result<(), Problem> {
 async fn execute(
     api: &NativeApi,
     http: &HttpRequest<'_>,
-    extensions: &Extensions,
+    parts: &Parts,
     body: &mut RequestBody,
 ) -> HttpResult {
-    if let Some(target) = extensions.get::<RelayTarget>() {
-        return relay::forward(api, *target, http, extensions, body).await;
+    if let Some(target) = parts.extensions.get::<RelayTarget>() {
+        return relay::forward(api, *target, http, parts, body).await;
     }
     reveals::authorize(&api.security.authorizer, http)?;
     match http.endpoint.handler {
@@ -311,7 +312,7 @@ async fn execute(
                 .map(|admission| parsing::charge_body(http.endpoint, &bytes, admission));
             let _scratch = scratch.transpose()?;
             // Bucket policies apply to objects even if the caller has no policy.
-            let context = access::policy_context(http.headers, extensions);
+            let context = access::policy_context(http.headers, &parts.extensions);
             let http = HttpRequest {
                 body: &bytes,
                 context: Some(&context),

@@ -12,6 +12,7 @@
 //! - `audit`: audit logging
 //! - `relay`: execution on another node (`Atoll-Target`)
 //! - `placements`: routing to the engine that stores a namespace
+//! - `peer_http`: HTTP between nodes, for `relay` and `placements`
 //! - `console`: the web console's files
 //! - `path`, `query`, `headers` and `body`: request parsing
 //! - `problem` and `errors`: RFC 9457 error responses
@@ -40,6 +41,7 @@ mod observer;
 mod openapi;
 mod parsing;
 pub mod path;
+pub mod peer_http;
 pub mod placements;
 pub mod problem;
 pub mod query;

@@ -2,36 +2,30 @@
 
 use std::sync::Arc;
 
-use atoll_auth::relay::{RelayCipher, StreamCipher};
+use atoll_cluster::rpc::request_handler::reject_proxied;
 use atoll_coordinator::consistency::proxied::member::{BucketAccess, DependencyReadiness};
-use atoll_coordinator::consistency::proxied::record::DependencyUpdate;
 use atoll_core::format::codec;
-use atoll_core::format::relay::{ProxiedRequest, ProxiedResponse, ProxyFrame, RelayOutcome};
-use atoll_core::format::requests::encode_response;
+use atoll_core::format::relay::{ProxiedRequest, RelayOutcome};
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::errors::RequestError;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::env::link::Stream;
-use axum::body::{Body, HttpBody as _};
+use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
-use bytes::Bytes;
-use http_body_util::BodyExt as _;
 
+use crate::peer_http::channel::Permits;
+use crate::peer_http::server::{self, ArrivalPath};
 use crate::placements::Routed;
-use crate::placements::channel::{self, Outgoing, Permits, Side};
-use crate::placements::outbound::request_context;
 use crate::placements::switching::{CATCH_UP_HEADER, DEPENDENCIES_HEADER, catch_up, take_dependencies};
-use crate::relay::{encode_headers, inbound};
-use crate::server::OpenEndedResponse;
 use crate::{EngineApi, NativeApi, s3};
 
 /// Serves the stream of one proxied request. `api` belongs to the global engine.
-pub async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8], mut stream: Stream) {
-    let (mut proxied, engine, permits) = match accept(api, from, sealed) {
-        Ok(accepted) => accepted,
-        Err(outcome) => return drop(stream.sender.send(encode_response(&outcome)).await),
+pub async fn serve(api: &NativeApi, from: PeerNode, mut proxied: ProxiedRequest, stream: Stream) {
+    let (engine, permits) = match admit(api, &proxied) {
+        Ok(admitted) => admitted,
+        Err(outcome) => return reject_proxied(stream, outcome).await,
     };
     let Ok(access) = take_dependencies::<BucketAccess>(&mut proxied.request.headers) else {
         return;
@@ -42,18 +36,14 @@ pub async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8], mut stream: S
         None => DependencyReadiness::Ready,
     };
     if readiness == DependencyReadiness::Behind {
-        let rejection = encode_response(&RelayOutcome::NotServing);
-        return drop(stream.sender.send(rejection).await);
+        return reject_proxied(stream, RelayOutcome::NotServing).await;
     }
-    let accepted = encode_response(&RelayOutcome::Response(Bytes::new()));
-    if stream.sender.send(accepted).await.is_err() {
-        return;
-    }
-    let Some(mut request) = inbound::into_http(from, proxied.request) else {
+    let Some((outgoing, incoming)) = server::accept(stream, &proxied, permits).await else {
         return;
     };
-    let cipher = StreamCipher::new(proxied.stream_key);
-    let (outgoing, incoming) = channel::open(stream, cipher, Side::Member, Arc::new(permits));
+    let Some(mut request) = server::into_http(from, proxied.request) else {
+        return;
+    };
     if proxied.is_streamed {
         *request.body_mut() = incoming.into_body(proxied.length);
     }
@@ -63,26 +53,22 @@ pub async fn serve(api: &NativeApi, from: PeerNode, sealed: &[u8], mut stream: S
     if let Some(access) = &access {
         request.extensions_mut().insert(access.clone());
     }
-    let checked = inbound::check_trust(api, from, &request, true);
+    let checked = server::check_trust(api, from, &request, ArrivalPath::Link);
     let responding = async {
         let response = match checked {
             Ok(()) => execute(engine, request).await,
             Err(problem) => problem.into_response(),
         };
-        let update = match &access {
-            Some(access) if depends_on_objects(response.status()) => {
-                Some(Box::pin(access.finish(&executor, readiness)).await?)
-            }
-            _ => None,
-        };
-        respond(&outgoing, response, update).await
+        let mut internal_headers = Vec::new();
+        if let Some(access) = &access
+            && depends_on_objects(response.status())
+        {
+            let update = Box::pin(access.finish(&executor, readiness)).await?;
+            internal_headers.push((DEPENDENCIES_HEADER.to_owned(), codec::encode(&update).into()));
+        }
+        server::respond(&outgoing, response, internal_headers).await
     };
-    tokio::select! {
-        biased;
-        _ = responding => {}
-        // The client has disconnected, or the link has failed.
-        () = outgoing.closed() => {}
-    }
+    outgoing.run_until_closed(Box::pin(responding)).await;
 }
 
 async fn execute(engine: Arc<EngineApi>, mut request: Request<Body>) -> Response<Body> {
@@ -99,18 +85,9 @@ fn depends_on_objects(status: StatusCode) -> bool {
     matches!(status.as_u16(), 200..=299 | 304 | 404 | 405 | 409 | 412 | 416)
 }
 
-/// Decrypts and admits a request. After an error, the proxy may use another node.
-fn accept(
-    api: &NativeApi,
-    from: PeerNode,
-    sealed: &[u8],
-) -> Result<(ProxiedRequest, Arc<EngineApi>, Permits), RelayOutcome> {
-    let context = request_context(from, api.data.relay.local());
-    let mut ciphers = RelayCipher::all(api.security.access.rules.auth_key.as_deref()).into_iter();
-    let opened =
-        ciphers.find_map(|cipher| codec::decode("a proxied request", &cipher.open(&context, sealed)?).ok());
-    let proxied: ProxiedRequest = opened.ok_or(RelayOutcome::KeyMismatch)?;
-    let is_serving = matches!(api.engines.remote(proxied.engine, None), Ok(None));
+/// Admits a request. After an error, the proxy may use another node.
+fn admit(api: &NativeApi, proxied: &ProxiedRequest) -> Result<(Arc<EngineApi>, Permits), RelayOutcome> {
+    let is_serving = api.engines.is_served_locally(proxied.engine);
     let engine = api
         .engines
         .running(proxied.engine)
@@ -132,30 +109,5 @@ fn accept(
         _queues: vec![permit.ok_or(RelayOutcome::Overloaded)?],
         admission,
     };
-    Ok((proxied, engine, permits))
-}
-
-/// Sends a response. If its body fails, the missing end marker makes the proxy fail too.
-async fn respond(
-    outgoing: &Outgoing,
-    response: Response<Body>,
-    update: Option<DependencyUpdate>,
-) -> Option<()> {
-    let (parts, mut body) = response.into_parts();
-    let mut headers = encode_headers(&parts.headers);
-    if let Some(update) = update {
-        headers.push((DEPENDENCIES_HEADER.to_owned(), codec::encode(&update).into()));
-    }
-    let head = ProxiedResponse {
-        status: parts.status.as_u16(),
-        headers,
-        length: body.size_hint().exact(),
-        is_open_ended: parts.extensions.get::<OpenEndedResponse>().is_some(),
-    };
-    outgoing.send(ProxyFrame::Response(head)).await?;
-    while let Some(frame) = body.frame().await {
-        let data = frame.ok()?.into_data().unwrap_or_default();
-        outgoing.send_data(data).await?;
-    }
-    outgoing.send(ProxyFrame::End).await
+    Ok((engine, permits))
 }

@@ -3,7 +3,6 @@
 //! The global engine authenticates a request and selects its engine. The request then runs on this
 //! node, is proxied to a member region, or is redirected. A request is routed at most once.
 
-mod channel;
 mod inbound;
 pub(super) mod native;
 mod outbound;
@@ -94,7 +93,7 @@ pub(super) struct Remote {
 /// The node's map of running engines, and its routes to the engines in other regions.
 pub struct EngineRouter {
     residency: Residency,
-    counters: Arc<NodeCounters>,
+    pub(super) counters: Arc<NodeCounters>,
     latencies: selection::Latencies,
     last_members: switching::LastMembers,
     recorder: Recorder,
@@ -165,7 +164,7 @@ impl EngineRouter {
         self.running.read().get(&engine)?.upgrade()
     }
 
-    /// Returns the authorizer that has a bucket's policy, or `None` if this node lacks the policy.
+    /// Returns the authorizer that has a bucket's policy, or `None` if the policy is not local.
     pub(super) fn authorizer_of(&self, bucket: &Namespace) -> Option<Arc<Authorizer>> {
         let location = match self.residency.binding(bucket)? {
             Binding::Global => None,

@@ -193,7 +193,8 @@ fn check_relay(
 pub async fn forward(
     api: &NativeApi,
     remote: &Remote,
-    (http, parts): (&HttpRequest<'_>, &Parts),
+    http: &HttpRequest<'_>,
+    parts: &Parts,
     body: &mut RequestBody,
 ) -> HttpResult {
     if remote.transit == Transit::Redirect {
@@ -222,5 +223,5 @@ pub async fn forward(
         let request = Request::from_parts(parts.clone(), body.take());
         return Ok(engine.execute(request, Routed::Remotely).await);
     }
-    proxy(&api.engines, remote, (http.caller, pin), parts, body).await
+    proxy(&api.engines, remote, http.caller, pin, parts, body).await
 }

@@ -1,18 +1,13 @@
 //! Streams a request to a member region, and streams the response back.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_auth::relay::{RelayCipher, StreamCipher};
 use atoll_coordinator::consistency::proxied::member::{BucketAccess, FAILOVER_ADVICE};
 use atoll_coordinator::consistency::proxied::record::{Dependencies, DependencyUpdate, record_id};
 use atoll_core::format::codec;
-use atoll_core::format::messages::Message;
-use atoll_core::format::relay::{ProxiedRequest, ProxiedResponse, ProxyFrame, RelayOutcome, RelayedRequest};
-use atoll_core::format::requests::decode_response;
+use atoll_core::format::relay::{ProxiedRequest, ProxiedResponse};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::RegionId;
@@ -20,25 +15,24 @@ use atoll_core::model::limits;
 use atoll_core::model::records::record::RecordId;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::env::link::{Connection, Stream};
+use atoll_runtime::env::link::Connection;
 use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{Response, StatusCode, header};
+use axum::http::{Response, header};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use tokio::time::timeout;
 
 use crate::NativeApi;
 use crate::access::Caller;
 use crate::body::RequestBody;
-use crate::placements::channel::{self, Incoming, Outgoing, Permits, Side};
+use crate::peer_http::channel::{Incoming, Permits};
+use crate::peer_http::client::{self, PeerHttpError, upload};
 use crate::placements::selection::PinKey;
 use crate::placements::switching::{CATCH_UP_HEADER, DEPENDENCIES_HEADER, take_dependencies};
 use crate::placements::{EngineRouter, Remote, Routed};
 use crate::problem::{HttpResult, Problem};
-use crate::relay::{decode_headers, encode_headers};
 use crate::s3::S3Port;
-use crate::server::{CountedResponse, Encrypted, OpenEndedResponse};
+use crate::server::{CountedResponse, OpenEndedResponse};
 
 /// Time for a member to accept a request, which takes one round trip. After that, the member's own
 /// timeouts and the connection's idle timeout apply.
@@ -55,16 +49,26 @@ enum Failure {
     Final(Problem),
 }
 
-/// Returns the encryption context of a request, which prevents a replay to or from another node.
-pub(super) fn request_context(from: PeerNode, to: PeerNode) -> Vec<u8> {
-    format!("proxied request from {from} to {to}").into_bytes()
+impl From<PeerHttpError> for Failure {
+    fn from(error: PeerHttpError) -> Self {
+        match error {
+            PeerHttpError::NotServing => Self::NotExecuted(
+                "its nodes are unhealthy, starting, stopping, resyncing or missing recent writes",
+            ),
+            PeerHttpError::Overloaded => Self::Final(Queue::ProxiedRequests.exhausted().into()),
+            PeerHttpError::KeyMismatch => Self::NotExecuted("the nodes do not have the same auth.key"),
+            PeerHttpError::NoResponse(error) if error.may_have_run || error.is_timeout => Self::Interrupted,
+            PeerHttpError::NoResponse(_) => Self::NotExecuted("the link is down"),
+        }
+    }
 }
 
 /// Executes an authenticated request in the best available region of `remote`.
 pub async fn proxy(
     engines: &EngineRouter,
     remote: &Remote,
-    (caller, pin): (&Caller, Option<PinKey>),
+    caller: &Caller,
+    pin: Option<PinKey>,
     parts: &Parts,
     body: &mut RequestBody,
 ) -> HttpResult {
@@ -104,37 +108,23 @@ impl<'a> Exchange<'a> {
             acquire(Queue::ProxiedRequests)?,
             acquire(Queue::ForwardedRequests)?,
         ];
-        let mut headers = parts.headers.clone();
-        let is_s3_port = parts.extensions.get::<S3Port>().is_some();
-        if api.security.access.rules.auth_key.is_none() && !is_s3_port {
-            headers.remove(header::AUTHORIZATION);
-            headers.remove(header::COOKIE);
-        }
         // Sending a small body with the head saves a round trip.
         let length = body.declared_bytes();
         let is_small = length.is_some_and(|length| length <= limits::SMALL_BODY_BYTES_MAX as u64);
-        let is_streamed = body.is_unread() && (!is_small || headers.contains_key(header::EXPECT));
+        let is_streamed = body.is_unread() && (!is_small || parts.headers.contains_key(header::EXPECT));
         let body = if is_streamed {
             Bytes::new()
         } else {
             body.read(&admission, "the body", limits::SMALL_BODY_BYTES_MAX)
                 .await?
         };
-        let request = RelayedRequest {
-            method: parts.method.to_string(),
-            uri: parts.uri.to_string(),
-            headers: encode_headers(&headers),
-            body,
-            address: parts.extensions.get::<IpAddr>().copied(),
-            is_encrypted: parts.extensions.get::<Encrypted>().is_some(),
-        };
         Ok(Self {
             api,
             proxied: ProxiedRequest {
                 engine: remote.engine,
-                request,
+                request: client::encode_request(&api.security, parts, body),
                 principal: caller.principal,
-                is_s3_port,
+                is_s3_port: parts.extensions.get::<S3Port>().is_some(),
                 is_streamed,
                 length,
                 stream_key: None,
@@ -152,7 +142,7 @@ impl<'a> Exchange<'a> {
     async fn select_members(&mut self, remote: &Remote) -> Result<Vec<RegionId>, RequestError> {
         let api = self.api;
         let mut members = api.engines.rank(remote);
-        let has_barriers = api.data.relay.router.peers.levels.active() >= FeatureLevel::V3;
+        let has_barriers = api.data.relay.active_level() >= FeatureLevel::V3;
         let access = remote.access.as_deref().filter(|_| has_barriers);
         let Some((placement, access)) = remote.engine.zip(access) else {
             return Ok(members);
@@ -246,7 +236,7 @@ impl<'a> Exchange<'a> {
             let has_left = earlier
                 .zip(definition)
                 .is_some_and(|(region, found)| !found.is_linked(&region));
-            if has_left && api.data.relay.router.peers.levels.active() >= FeatureLevel::V3 {
+            if has_left && api.data.relay.active_level() >= FeatureLevel::V3 {
                 earlier = remote.regions.first().copied();
             }
             connections.retain(|connection| connection.peer().region == earlier.unwrap_or(best));
@@ -295,11 +285,9 @@ impl<'a> Exchange<'a> {
     ) -> Result<Response<Body>, Failure> {
         let member = connection.peer().region;
         self.set_switch_header(member);
-        let stream = timeout(ACCEPT_TIMEOUT, self.send_head(connection)).await;
-        let stream = stream.map_err(|_| Failure::Interrupted)??;
-        let cipher = StreamCipher::new(self.proxied.stream_key);
         let permits = Arc::clone(&self.permits);
-        let (outgoing, mut incoming) = channel::open(stream, cipher, Side::Proxy, permits);
+        let (outgoing, mut incoming) =
+            client::send(self.api, connection, &mut self.proxied, permits, ACCEPT_TIMEOUT).await?;
         let head = tokio::select! {
             biased;
             head = incoming.response() => head,
@@ -311,44 +299,16 @@ impl<'a> Exchange<'a> {
         self.response(head, incoming).ok_or(Failure::Interrupted)
     }
 
-    /// Returns the stream on which the member has accepted the request.
-    async fn send_head(&mut self, connection: &dyn Connection) -> Result<Stream, Failure> {
-        let api = self.api;
-        let context = request_context(api.data.relay.local(), connection.peer().into());
-        // During a rotation of `auth.key`, the member may have only some of this node's versions.
-        for cipher in RelayCipher::all(api.security.access.rules.auth_key.as_deref()) {
-            self.proxied.stream_key = cipher.new_stream_key();
-            let message = Message::Proxy(cipher.seal(&context, codec::encode(&self.proxied)).into());
-            let opened = connection.open_stream().await;
-            let mut stream = opened.map_err(|_| Failure::NotExecuted("the link is down"))?;
-            stream
-                .sender
-                .send(message.encode())
-                .await
-                .map_err(|_| Failure::Interrupted)?;
-            let frame = stream.receiver.receive().await.ok().flatten();
-            match frame
-                .and_then(|frame| decode_response(&frame).ok())
-                .ok_or(Failure::Interrupted)?
-            {
-                RelayOutcome::Response(_) => return Ok(stream),
-                RelayOutcome::NotServing => {
-                    return Err(Failure::NotExecuted(
-                        "its nodes are unhealthy, starting, stopping, resyncing or missing recent writes",
-                    ));
-                }
-                RelayOutcome::Overloaded => {
-                    return Err(Failure::Final(Queue::ProxiedRequests.exhausted().into()));
-                }
-                RelayOutcome::KeyMismatch => {}
-            }
-        }
-        Err(Failure::NotExecuted("the nodes do not have the same auth.key"))
-    }
-
     /// Builds the client's response. The member cannot set cookies or affect the connection.
     fn response(&self, head: ProxiedResponse, incoming: Incoming) -> Option<Response<Body>> {
-        let mut response = Response::new(incoming.into_body(head.length));
+        let keep = |name: &str| {
+            !matches!(
+                name,
+                "connection" | "keep-alive" | "set-cookie" | "transfer-encoding" | "upgrade"
+            )
+        };
+        let body = incoming.into_body(head.length);
+        let mut response = client::build_response(head.status, head.headers, keep, body)?;
         if head.is_open_ended {
             // A change feed would otherwise delay the shutdown of this node.
             let admissions = Arc::clone(&self.api.data.admitter.admissions);
@@ -356,32 +316,10 @@ impl<'a> Exchange<'a> {
             response = response.map(|body| Body::from_stream(body.into_data_stream().take_until(stopped)));
             response.extensions_mut().insert(OpenEndedResponse);
         }
-        *response.status_mut() = StatusCode::from_u16(head.status)
-            .ok()
-            .filter(|status| !status.is_informational())?;
-        *response.headers_mut() = decode_headers(head.headers, |name| {
-            !matches!(
-                name,
-                "connection" | "keep-alive" | "set-cookie" | "transfer-encoding" | "upgrade"
-            )
-        })?;
         response.extensions_mut().insert(CountedResponse);
         response.extensions_mut().insert(Routed::Remotely);
         Some(response)
     }
-}
-
-/// Sends the client's body once the member requests it. The first read triggers `100 Continue`.
-async fn upload(outgoing: &Outgoing, body: &mut RequestBody) -> Result<(), Problem> {
-    let mut sent = outgoing.wait_for_credit().await;
-    while sent.is_some() {
-        let Some(data) = body.next_frame("the body").await? else {
-            outgoing.send(ProxyFrame::End).await;
-            break;
-        };
-        sent = outgoing.send_data(data).await;
-    }
-    Ok(())
 }
 
 fn unknown_outcome(subject: &str, region: RegionId) -> Problem {

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use crate::EngineApi;
+use crate::peer_http::take_header;
 
 /// Internal header that makes a member run [`catch_up`] before a proxied request.
 pub(super) const CATCH_UP_HEADER: &str = "atoll-catch-up";
@@ -25,10 +26,9 @@ pub(super) const DEPENDENCIES_HEADER: &str = ":dependencies";
 pub(super) fn take_dependencies<T: DeserializeOwned>(
     headers: &mut RelayedHeaders,
 ) -> Result<Option<T>, DecodeError> {
-    let Some(index) = headers.iter().position(|(name, _)| name == DEPENDENCIES_HEADER) else {
+    let Some(value) = take_header(headers, DEPENDENCIES_HEADER) else {
         return Ok(None);
     };
-    let (_, value) = headers.remove(index);
     codec::decode("the dependencies of a proxied request", &value).map(Some)
 }
 

@@ -10,10 +10,10 @@ mod outbound;
 use std::sync::{Arc, OnceLock};
 
 use atoll_coordinator::routing::relay::{RelayRouter, RelayTarget};
-use atoll_core::format::relay::RelayedHeaders;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
-use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use bytes::Bytes;
+use atoll_core::model::limits;
+use axum::http::{HeaderMap, HeaderName};
 
 use crate::problem::Problem;
 use crate::{NativeApi, headers};
@@ -23,9 +23,8 @@ pub(super) use outbound::forward;
 
 static ATOLL_TARGET: HeaderName = HeaderName::from_static("atoll-target");
 
-/// Request extension that identifies the node that relayed the request.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct RelayedBy(pub(super) PeerNode);
+/// Maximum size of a relayed response body. Leaves room for the headers in a forwarded response.
+const BODY_BYTES_MAX: usize = limits::FORWARDED_RESPONSE_BYTES_MAX - 2 * limits::HEAD_BYTES_MAX;
 
 /// A node's routes to the targets of relayed requests.
 pub struct Relay {
@@ -47,6 +46,10 @@ impl Relay {
             region: identity.region,
             node: identity.node,
         }
+    }
+
+    pub(super) fn active_level(&self) -> FeatureLevel {
+        self.router.peers.levels.active()
     }
 
     pub(super) fn is_dev(&self) -> bool {
@@ -104,35 +107,4 @@ fn check_path(path: &str) -> Result<(), Problem> {
         "the header Atoll-Target does not apply to change feeds, objects, sign-in or probes: send \
          the request directly to an endpoint listed in /v1/topology",
     ))
-}
-
-/// Returns the encryption context of a request, which prevents a replay to or from another node.
-pub fn request_context(from: PeerNode, to: PeerNode) -> Vec<u8> {
-    format!("request from {from} to {to}").into_bytes()
-}
-
-/// Returns the encryption context that binds a response to its request.
-fn response_context(sealed_request: &[u8]) -> [u8; 32] {
-    blake3::hash(sealed_request).into()
-}
-
-pub(super) fn encode_headers(headers: &HeaderMap) -> RelayedHeaders {
-    let pairs = headers.iter();
-    pairs
-        .map(|(name, value)| (name.to_string(), Bytes::copy_from_slice(value.as_bytes())))
-        .collect()
-}
-
-/// Decodes the headers whose names satisfy `keep`. Returns `None` if a header is invalid.
-pub(super) fn decode_headers(pairs: RelayedHeaders, keep: fn(&str) -> bool) -> Option<HeaderMap> {
-    let mut headers = HeaderMap::new();
-    for (name, value) in pairs {
-        let name = HeaderName::try_from(name).ok()?;
-        if keep(name.as_str()) {
-            headers
-                .try_append(name, HeaderValue::from_maybe_shared(value).ok()?)
-                .ok()?;
-        }
-    }
-    Some(headers)
 }

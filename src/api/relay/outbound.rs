@@ -1,27 +1,35 @@
 //! Sends an authorized request to its target and returns the target's response.
 
-use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_auth::relay::RelayCipher;
-use atoll_coordinator::routing::relay::{self, RelayTarget};
-use atoll_core::format::codec;
-use atoll_core::format::relay::{RelayOutcome, RelayedRequest, RelayedResponse};
+use atoll_cluster::rpc::error::CallError;
+use atoll_coordinator::request::response::no_response_error;
+use atoll_coordinator::routing::relay::RelayTarget;
+use atoll_core::format::relay::{ProxiedRequest, RelayedRequest, RelayedResponse};
+use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::limits;
+use atoll_core::model::security::access::Principal;
 use atoll_runtime::admission::Admissions;
 use atoll_runtime::admission::pools::Queue;
-use axum::body::Body;
-use axum::http::{Extensions, Response, StatusCode, header};
+use atoll_runtime::env::link::Connection;
+use axum::body::{Body, to_bytes};
+use axum::http::Response;
+use axum::http::request::Parts;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use tokio::time::{Instant, timeout_at};
 
 use crate::body::RequestBody;
-use crate::endpoints::Handler;
+use crate::endpoints::{Handler, Verb};
 use crate::http_request::HttpRequest;
+use crate::peer_http::channel::{Incoming, Permits};
+use crate::peer_http::client::{self, PeerHttpError};
+use crate::peer_http::server::{ArrivalPath, encode_complete};
+use crate::peer_http::{TARGET_MARKER, buffered};
 use crate::problem::{HttpResult, Problem};
-use crate::relay::{decode_headers, encode_headers, inbound, request_context, response_context};
-use crate::server::Encrypted;
+use crate::relay::{BODY_BYTES_MAX, inbound};
 use crate::v1::data::data_headers::DataHeaders;
 use crate::{NativeApi, responses};
 
@@ -35,20 +43,16 @@ pub fn forward<'a>(
     api: &'a NativeApi,
     target: RelayTarget,
     http: &'a HttpRequest<'a>,
-    extensions: &'a Extensions,
+    parts: &'a Parts,
     body: &'a mut RequestBody,
 ) -> BoxFuture<'a, HttpResult> {
     Box::pin(async move {
         // Cluster administrators are exempt from load shedding, as for local requests.
-        let admission = match is_administrative(http) && http.caller.grant.tenant.is_none() {
-            true => Admissions::default().admit(0, None),
-            false => api.data.admitter.admit(0, http.caller.usage.as_ref()),
-        }?;
-        let mut headers = http.headers.clone();
-        if api.security.access.rules.auth_key.is_none() {
-            headers.remove(header::AUTHORIZATION);
-            headers.remove(header::COOKIE);
-        }
+        let admission = if is_administrative(http) && http.caller.grant.tenant.is_none() {
+            Admissions::default().admit(0, None)?
+        } else {
+            api.data.admitter.admit(0, http.caller.usage.as_ref())?
+        };
         let body = match http.endpoint.payload {
             Some(payload) => body.read(&admission, payload.label, payload.bytes_max).await?,
             None => Bytes::new(),
@@ -57,17 +61,17 @@ pub fn forward<'a>(
             // This sends HEAD as GET, so that the local pipeline can compute `Content-Length`.
             method: http.endpoint.verb.name().to_owned(),
             uri: http.target.to_owned(),
-            headers: encode_headers(&headers),
-            body,
-            address: extensions.get::<IpAddr>().copied(),
-            is_encrypted: extensions.get::<Encrypted>().is_some(),
+            ..client::encode_request(&api.security, parts, body)
         };
         let routes = &api.data.relay;
         let queue = Queue::ForwardedRequests;
         let _permit = admission.try_acquire(queue).ok_or_else(|| queue.exhausted())?;
         let response = match routes.dev_node(target) {
-            Some(node) => Some(inbound::execute(node, routes.local(), request, false).await),
-            None => exchange(api, target, http, &request).await?,
+            Some(node) => {
+                let response = inbound::execute(node, routes.local(), request, ArrivalPath::InProcess).await;
+                Some(encode_complete(response))
+            }
+            None => exchange(api, target, http, request).await?,
         };
         let response = response
             .and_then(into_http)
@@ -96,7 +100,7 @@ async fn exchange(
     api: &NativeApi,
     target: RelayTarget,
     http: &HttpRequest<'_>,
-    request: &RelayedRequest,
+    request: RelayedRequest,
 ) -> Result<Option<RelayedResponse>, Problem> {
     let routes = &api.data.relay;
     let is_write = http.verb.writes();
@@ -108,39 +112,86 @@ async fn exchange(
     let timeout = DataHeaders::parse(&api.data.sessions, http)?.timeout;
     let timeout = timeout.unwrap_or(default_timeout) + ROUND_TRIP_MARGIN;
     let connection = routes.router.connection(target)?;
-    let context = request_context(routes.local(), connection.peer().into());
-    // During a rotation of `auth.key`, the target may have only some of this node's versions.
-    for cipher in RelayCipher::all(api.security.access.rules.auth_key.as_deref()) {
-        let sealed = Bytes::from(cipher.seal(&context, codec::encode(request)));
-        match relay::send(connection.as_ref(), sealed.clone(), is_write, timeout).await? {
-            RelayOutcome::Response(response) => {
-                let opened = cipher.open(&response_context(&sealed), &response);
-                return Ok(opened.and_then(|bytes| codec::decode("a relayed response", &bytes).ok()));
-            }
-            RelayOutcome::NotServing => {
-                return Err(target.unreachable("it is starting or shutting down").into());
-            }
-            RelayOutcome::Overloaded => return Err(target.unreachable("it is overloaded").into()),
-            RelayOutcome::KeyMismatch => {}
+    let result = if routes.active_level() >= FeatureLevel::V3 {
+        stream(api, connection.as_ref(), request, http.caller.principal, timeout)
+            .await
+            .map(Some)
+    } else {
+        buffered::exchange(api, connection.as_ref(), &request, timeout).await
+    };
+    result.map_err(|error| describe(error, target, http.verb).into())
+}
+
+/// Sends a request on its own stream, and waits up to `timeout` for the complete response.
+async fn stream(
+    api: &NativeApi,
+    connection: &dyn Connection,
+    mut request: RelayedRequest,
+    principal: Principal,
+    timeout: Duration,
+) -> Result<RelayedResponse, PeerHttpError> {
+    let node = connection.peer().node;
+    let deadline = Instant::now() + timeout;
+    request.headers.push((TARGET_MARKER.to_owned(), Bytes::new()));
+    let mut proxied = ProxiedRequest {
+        // The target selects the engine.
+        engine: None,
+        request,
+        principal,
+        is_s3_port: false,
+        is_streamed: false,
+        length: None,
+        stream_key: None,
+    };
+    let permits = Permits::exempt().map_err(|_| PeerHttpError::Overloaded)?;
+    let (_, incoming) = client::send(api, connection, &mut proxied, Arc::new(permits), timeout).await?;
+    match timeout_at(deadline, collect(incoming)).await {
+        Ok(response) => response.ok_or_else(|| PeerHttpError::interrupted(node)),
+        Err(_) => Err(CallError::timed_out(node, timeout, true).into()),
+    }
+}
+
+/// Receives a whole response, so that a failed link results in an error instead of a truncated body.
+async fn collect(mut incoming: Incoming) -> Option<RelayedResponse> {
+    let head = incoming.response().await?;
+    let body = to_bytes(incoming.into_body(head.length), BODY_BYTES_MAX)
+        .await
+        .ok()?;
+    Some(RelayedResponse {
+        status: head.status,
+        headers: head.headers,
+        body,
+    })
+}
+
+fn describe(error: PeerHttpError, target: RelayTarget, verb: Verb) -> RequestError {
+    match error {
+        PeerHttpError::NotServing => target.unreachable("it is starting or shutting down"),
+        PeerHttpError::Overloaded => target.unreachable("it is overloaded"),
+        PeerHttpError::KeyMismatch => target.unreachable("the two nodes do not have the same auth.key"),
+        PeerHttpError::NoResponse(error) => {
+            let outcome_unknown = verb.writes() && error.may_have_run;
+            let advice = if outcome_unknown {
+                "the request may have taken effect there, so check before you repeat it"
+            } else {
+                "nothing was changed; try again"
+            };
+            let reason = format!("{} did not respond ({error}): {advice}", target.region);
+            no_response_error(reason, error.is_timeout, outcome_unknown)
         }
     }
-    Err(target
-        .unreachable("the two nodes do not have the same auth.key")
-        .into())
 }
 
 /// Builds the client's response. The target cannot set cookies, redirect or affect the connection.
 fn into_http(relayed: RelayedResponse) -> Option<Response<Body>> {
-    let mut response = Response::new(Body::from(relayed.body));
-    let status = StatusCode::from_u16(relayed.status).ok();
-    *response.status_mut() = status.filter(|status| !status.is_informational())?;
-    *response.headers_mut() = decode_headers(relayed.headers, |name| {
+    let keep = |name: &str| {
         name.starts_with("atoll-")
             || matches!(
                 name,
                 "content-type" | "etag" | "idempotent-replayed" | "retry-after" | "www-authenticate"
             )
-    })?;
+    };
+    let response = client::build_response(relayed.status, relayed.headers, keep, Body::from(relayed.body))?;
     // Caches would otherwise mix the responses of different targets for the same URL.
     Some(responses::uncached(response))
 }

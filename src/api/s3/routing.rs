@@ -79,7 +79,7 @@ pub(super) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response<Body>>
     });
     let head = gateway::original(&call.head);
     let mut body = RequestBody::new(call.body.detach(), call.api.settings.body_timeout);
-    let result = placements::proxy(&call.api.engines, &remote, (&caller, None), &head, &mut body).await;
+    let result = placements::proxy(&call.api.engines, &remote, &caller, None, &head, &mut body).await;
     call.body.attach(body);
     result.map(Some).map_err(errors::from_body_error)
 }

@@ -225,7 +225,7 @@ impl CallError {
         }
     }
 
-    pub(super) fn timed_out(node: NodeId, timeout: Duration, may_have_run: bool) -> Self {
+    pub fn timed_out(node: NodeId, timeout: Duration, may_have_run: bool) -> Self {
         Self {
             reason: format!("no response from node {node} within {} ms", timeout.as_millis()),
             may_have_run,

@@ -20,7 +20,7 @@ pub trait PeerRequestHandler: Send + Sync + 'static {
     /// the future does not undo its writes.
     async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError>;
 
-    /// Serves the stream of an HTTP request from a region outside the request's placement.
+    /// Serves the stream of an HTTP request that another node relays or proxies.
     async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], stream: Stream);
 }
 
@@ -36,15 +36,10 @@ impl RequestHandlerSlot {
     }
 
     /// Passes a proxied request to the handler, or rejects the request if there is no handler.
-    pub async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], mut stream: Stream) {
+    pub async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], stream: Stream) {
         match self.0.get().and_then(Weak::upgrade) {
             Some(handler) => handler.serve_proxied(from, sealed, stream).await,
-            None => drop(
-                stream
-                    .sender
-                    .send(encode_response(&RelayOutcome::NotServing))
-                    .await,
-            ),
+            None => reject_proxied(stream, RelayOutcome::NotServing).await,
         }
     }
 
@@ -59,4 +54,10 @@ impl RequestHandlerSlot {
         let result = handler.handle_peer_request(from, request).await;
         result.map_err(|error| HandlerError(error_chain(&error)))
     }
+}
+
+/// Notifies the sender of an HTTP request that this node does not execute the request.
+pub async fn reject_proxied(mut stream: Stream, outcome: RelayOutcome) {
+    // The sender may have stopped waiting.
+    let _ = stream.sender.send(encode_response(&outcome)).await;
 }

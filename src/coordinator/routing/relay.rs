@@ -1,25 +1,19 @@
-//! Selects the node for an `Atoll-Target` request and carries the request over a peer connection.
+//! Selects the node and the peer connection for an `Atoll-Target` request.
 
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use atoll_cluster::rpc::{PeerConnections, query};
+use atoll_cluster::rpc::PeerConnections;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::node_table::NodeTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::relay::RelayOutcome;
-use atoll_core::format::requests::PeerRequest;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{NameError, NodeId, RegionId};
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::link::Connection;
-use bytes::Bytes;
-
-use crate::request::response::{decode_call_response, no_response_error};
 
 /// The destination of a relayed request, written as `REGION` or `REGION/NODE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,26 +106,4 @@ impl RelayRouter {
             });
         found.ok_or_else(down)
     }
-}
-
-/// Sends an encoded request once and waits up to `timeout` for its outcome.
-pub async fn send(
-    connection: &dyn Connection,
-    request: Bytes,
-    is_write: bool,
-    timeout: Duration,
-) -> Result<RelayOutcome, RequestError> {
-    let result = query::send_request(connection, PeerRequest::Relay(request).encode(), timeout).await;
-    result
-        .and_then(|response| decode_call_response(&response))
-        .map_err(|error| {
-            let outcome_unknown = is_write && error.may_have_run;
-            let advice = if outcome_unknown {
-                "the request may have taken effect there, so check before you repeat it"
-            } else {
-                "nothing was changed; try again"
-            };
-            let reason = format!("{} did not respond ({error}): {advice}", connection.peer().region);
-            no_response_error(reason, error.is_timeout, outcome_unknown)
-        })
 }

@@ -47,7 +47,8 @@ pub enum RelayOutcome {
     Overloaded,
 }
 
-/// A request for a placement that the sender's region does not serve.
+/// A request for a placement that the sender's region does not serve. From feature level 3, also an
+/// `Atoll-Target` request, which has the internal header `:target` (decision 0126).
 ///
 /// The receiver responds with a [`RelayOutcome`], in which an empty response means that the request
 /// was accepted. Both ends then exchange encrypted [`ProxyFrame`]s.

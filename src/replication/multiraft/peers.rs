@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_cluster::rpc::error::{ConnectionError, HandlerError};
+use atoll_cluster::rpc::request_handler::reject_proxied;
 use atoll_cluster::rpc::serve_rows::RowServer;
 use atoll_cluster::rpc::streams::{check_partitions_exist, next, unexpected};
 use atoll_cluster::rpc::{PeerService, query};
@@ -18,6 +19,7 @@ use atoll_core::format::codec::DecodeError;
 use atoll_core::format::group::GroupResponse;
 use atoll_core::format::heartbeat::NodeHeartbeat;
 use atoll_core::format::messages::{Introduction, Message};
+use atoll_core::format::relay::RelayOutcome;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::consensus::Layout;
 use atoll_core::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
@@ -227,6 +229,10 @@ impl PeerService for RegionPeers {
                 }
                 // The caller may have stopped waiting.
                 None => drop(stream.sender.send(Message::Starting.encode()).await),
+            },
+            Message::Proxy(sealed) => match self.groups() {
+                Some(groups) => groups.service.serve_http(remote.node, &sealed, stream).await,
+                None => reject_proxied(stream, RelayOutcome::NotServing).await,
             },
             request @ (Message::GetRows { .. } | Message::GetDigest { .. }) => {
                 if let Some(groups) = self.groups() {

@@ -10,6 +10,7 @@ use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_runtime::env::error_chain;
+use atoll_runtime::env::link::Stream;
 use atoll_runtime::telemetry::violations::{Violation, Violations};
 use bytes::Bytes;
 
@@ -114,5 +115,13 @@ impl GroupService {
         self.peer_handler
             .execute(PeerNode { region, node: from }, request)
             .await
+    }
+
+    /// Serves the stream of an HTTP request that another node of this region relays.
+    pub(super) async fn serve_http(&self, node: NodeId, sealed: &[u8], stream: Stream) {
+        let region = self.consensus.region;
+        self.peer_handler
+            .serve_proxied(PeerNode { region, node }, sealed, stream)
+            .await;
     }
 }

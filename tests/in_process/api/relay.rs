@@ -5,17 +5,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use atoll_api::relay::{inbound, request_context};
+use atoll_api::peer_http::buffered::request_context;
+use atoll_api::peer_http::server::ArrivalPath;
+use atoll_api::peer_http::{self, TARGET_MARKER};
+use atoll_api::relay::inbound;
 use atoll_api::server::Encrypted;
 use atoll_auth::AuthKey;
 use atoll_auth::relay::RelayCipher;
 use atoll_cluster::metadata::access::AccessRules;
 use atoll_core::format::codec;
-use atoll_core::format::relay::{RelayOutcome, RelayedRequest};
+use atoll_core::format::relay::{ProxiedRequest, RelayOutcome, RelayedRequest};
 use atoll_core::format::requests::{PeerRequest, decode_response};
+use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::limits;
-use atoll_core::model::security::access::Role;
+use atoll_core::model::security::access::{Principal, Role};
+use atoll_runtime::env::link_conformance::memory_stream;
 use axum::body::Body;
 use axum::http::Request;
 use bytes::Bytes;
@@ -53,7 +58,20 @@ fn relayed(target: &str, address: &str) -> RelayedRequest {
 /// addresses of other nodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_run_on_the_selected_node() {
-    let cluster = TestCluster::two_regions().start().await;
+    check_relaying(FeatureLevel::LATEST).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_are_relayed_at_the_feature_level_of_version_1_0() {
+    check_relaying(FeatureLevel::COMMIT_CHECKSUMS).await;
+}
+
+async fn check_relaying(level: FeatureLevel) {
+    let builder = TestCluster::two_regions().ports(move |_, mut ports| {
+        ports.supported_level = level;
+        ports
+    });
+    let cluster = builder.start().await;
     for (from, target, node) in [
         ("us-1", "eu/eu-3", "eu-3"),
         ("eu-1", "eu/eu-2", "eu-2"),
@@ -249,6 +267,42 @@ async fn a_stolen_certificate_cannot_read_forge_or_redirect_requests() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stolen_certificate_cannot_forge_or_redirect_streamed_requests() {
+    let node = AuthServer::start(Some(Role::Admin)).await;
+    let eu = peer("eu-west");
+    let us = peer("us-east");
+    let ap = peer("ap-south");
+    let cipher = RelayCipher::all(Some(node.auth_key()))[0];
+    let mut request = relayed(PUT, "127.0.0.1");
+    request.headers.push((TARGET_MARKER.to_owned(), Bytes::new()));
+    let plain = codec::encode(&ProxiedRequest {
+        engine: None,
+        request,
+        principal: Principal::Anonymous,
+        is_s3_port: false,
+        is_streamed: false,
+        length: None,
+        stream_key: cipher.new_stream_key(),
+    });
+    let seal = |from, to| cipher.seal(&peer_http::request_context(from, to), plain.clone());
+    let handler = &node.server.node.handles().peer_handler;
+    for (bytes, is_valid) in [
+        (plain.clone(), false),
+        (seal(us, eu), false),
+        (seal(ap, us), false),
+        (seal(eu, ap), false),
+        (seal(eu, us), true),
+    ] {
+        let (mut near, far) = memory_stream();
+        handler.serve_proxied(eu, &bytes, far).await;
+        let frame = near.receiver.receive().await.unwrap().unwrap();
+        let outcome: RelayOutcome = decode_response(&frame).unwrap();
+        assert_eq!(outcome != RelayOutcome::KeyMismatch, is_valid);
+        assert_eq!(node.send("", GET).await.status.is_success(), is_valid);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_loopback_node_without_authentication_stays_private() {
     let access = AccessRules {
         allowed_hosts: Some(Vec::new()),
@@ -263,23 +317,24 @@ async fn a_loopback_node_without_authentication_stays_private() {
         ("GET /v1/data/shop/changes", "127.0.0.1", 400),
     ] {
         let api = Arc::clone(&server.node.surface().global().native);
-        let response = inbound::execute(api, peer("eu-west"), relayed(target, address), true).await;
-        assert_eq!(response.status, status, "{target} from {address}");
+        let response =
+            inbound::execute(api, peer("eu-west"), relayed(target, address), ArrivalPath::Link).await;
+        assert_eq!(response.status(), status, "{target} from {address}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_cannot_administer_another_region_without_auth_key() {
     let server = TestServer::start().await;
-    for (from, target, is_over_link, is_forbidden) in [
-        ("eu-west", "POST /v1/cluster/scrub", true, true),
-        ("eu-west", "POST /v1/cluster/scrub", false, false),
-        ("us-east", "POST /v1/cluster/scrub", true, false),
-        ("eu-west", "GET /v1/cluster/status", true, false),
-        ("eu-west", PUT, true, false),
+    for (from, target, arrival, is_forbidden) in [
+        ("eu-west", "POST /v1/cluster/scrub", ArrivalPath::Link, true),
+        ("eu-west", "POST /v1/cluster/scrub", ArrivalPath::InProcess, false),
+        ("us-east", "POST /v1/cluster/scrub", ArrivalPath::Link, false),
+        ("eu-west", "GET /v1/cluster/status", ArrivalPath::Link, false),
+        ("eu-west", PUT, ArrivalPath::Link, false),
     ] {
         let api = Arc::clone(&server.node.surface().global().native);
-        let response = inbound::execute(api, peer(from), relayed(target, "192.0.2.7"), is_over_link).await;
-        assert_eq!(response.status == 403, is_forbidden, "{target} from {from}");
+        let response = inbound::execute(api, peer(from), relayed(target, "192.0.2.7"), arrival).await;
+        assert_eq!(response.status() == 403, is_forbidden, "{target} from {from}");
     }
 }

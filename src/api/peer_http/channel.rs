@@ -1,4 +1,4 @@
-//! Carries the bodies of a proxied request over a peer stream, with encryption and flow control.
+//! Carries the bodies of an HTTP exchange over a peer stream, with encryption and flow control.
 //!
 //! All streams of a connection share one QUIC receive window, so a few slow clients could stall
 //! replication. Each end therefore always reads its stream, and limits the sender with credits.
@@ -12,9 +12,10 @@ use std::task::{Context, Poll, ready};
 use atoll_auth::relay::StreamCipher;
 use atoll_core::format::codec;
 use atoll_core::format::relay::{ProxiedResponse, ProxyFrame};
+use atoll_core::model::errors::RequestError;
 use atoll_core::model::limits::{PROXY_LARGE_WINDOW_BYTES, PROXY_WINDOW_BYTES, PROXY_WINDOW_STEP_BYTES};
-use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::{Permit, Queue};
+use atoll_runtime::admission::{Admission, Admissions};
 use atoll_runtime::env::link::{FrameReceiver, FrameSender, Priority, Stream};
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
@@ -31,15 +32,25 @@ const SEND_QUEUE_FRAMES: usize = 3;
 
 /// One end of a proxied request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Side {
-    Proxy,
-    Member,
+pub(crate) enum Side {
+    Client,
+    Server,
 }
 
 /// The admission control permits of a proxied request.
-pub(super) struct Permits {
-    pub(super) admission: Admission,
-    pub(super) _queues: Vec<Permit>,
+pub(crate) struct Permits {
+    pub(crate) admission: Admission,
+    pub(crate) _queues: Vec<Permit>,
+}
+
+impl Permits {
+    /// Returns permits outside the node's limits, for bodies that are buffered and charged elsewhere.
+    pub(crate) fn exempt() -> Result<Self, RequestError> {
+        Ok(Self {
+            admission: Admissions::default().admit(0, None)?,
+            _queues: Vec::new(),
+        })
+    }
 }
 
 struct Shared {
@@ -54,14 +65,14 @@ struct Shared {
 
 /// Starts the task that drives `stream`. The stream closes when both halves have been dropped.
 ///
-/// The proxy starts without credit, so the client's body is read only when a handler needs it.
-pub(super) fn open(
+/// The client side starts without credit, so the request body is read only when a handler needs it.
+pub(crate) fn open(
     stream: Stream,
     cipher: StreamCipher,
     side: Side,
     permits: Arc<Permits>,
 ) -> (Outgoing, Incoming) {
-    let send_credit = if side == Side::Member {
+    let send_credit = if side == Side::Server {
         PROXY_WINDOW_BYTES
     } else {
         0
@@ -100,8 +111,8 @@ pub(super) fn open(
 }
 
 /// Returns the encryption context that prevents reordering and reflection of frames.
-fn context(is_from_member: bool, sequence: u64) -> [u8; 8] {
-    (sequence * 2 + u64::from(is_from_member)).to_le_bytes()
+fn context(is_from_server: bool, sequence: u64) -> [u8; 8] {
+    (sequence * 2 + u64::from(is_from_server)).to_le_bytes()
 }
 
 impl Shared {
@@ -109,7 +120,7 @@ impl Shared {
         let mut sequence = 0;
         let mut sent_bytes = 0;
         while let Some(frame) = unsent.recv().await {
-            let context = context(self.side == Side::Member, sequence);
+            let context = context(self.side == Side::Server, sequence);
             let sealed = self.cipher.get().seal(&context, codec::encode(&frame));
             if let ProxyFrame::Data(data) = &frame
                 && sent_bytes <= PROXY_WINDOW_BYTES
@@ -131,7 +142,7 @@ impl Shared {
         mut receiver: Box<dyn FrameReceiver>,
         received: mpsc::UnboundedSender<ProxyFrame>,
     ) -> Option<()> {
-        let mut needs_head = self.side == Side::Proxy;
+        let mut needs_head = self.side == Side::Client;
         let mut has_ended = false;
         let mut sequence = 0;
         loop {
@@ -139,7 +150,7 @@ impl Shared {
             let opened = self
                 .cipher
                 .get()
-                .open(&context(self.side == Side::Proxy, sequence), &sealed)?;
+                .open(&context(self.side == Side::Client, sequence), &sealed)?;
             let frame: ProxyFrame = codec::decode("a proxy frame", &opened).ok()?;
             sequence += 1;
             match &frame {
@@ -164,21 +175,21 @@ impl Shared {
 
 /// The sending half. Its methods return `None` if the stream has closed.
 #[derive(Clone)]
-pub(super) struct Outgoing {
+pub(crate) struct Outgoing {
     shared: Arc<Shared>,
     queue: mpsc::Sender<ProxyFrame>,
 }
 
 impl Outgoing {
-    pub(super) async fn send(&self, frame: ProxyFrame) -> Option<()> {
+    pub(crate) async fn send(&self, frame: ProxyFrame) -> Option<()> {
         self.queue.send(frame).await.ok()
     }
 
-    pub(super) async fn wait_for_credit(&self) -> Option<()> {
+    pub(crate) async fn wait_for_credit(&self) -> Option<()> {
         self.shared.send_credit.acquire().await.ok().map(drop)
     }
 
-    pub(super) async fn send_data(&self, mut data: Bytes) -> Option<()> {
+    pub(crate) async fn send_data(&self, mut data: Bytes) -> Option<()> {
         while !data.is_empty() {
             let part = data.split_to(data.len().min(FRAME_BYTES_MAX));
             let cost = (part.len() + FRAME_OVERHEAD_BYTES) as u32;
@@ -188,14 +199,23 @@ impl Outgoing {
         Some(())
     }
 
+    /// Runs `responding`, and cancels it if the client disconnects or the link fails.
+    pub(crate) async fn run_until_closed(&self, responding: impl Future<Output = Option<()>>) {
+        tokio::select! {
+            biased;
+            _ = responding => {}
+            () = self.closed() => {}
+        }
+    }
+
     /// Waits until the peer has closed the stream.
-    pub(super) async fn closed(&self) {
+    async fn closed(&self) {
         self.shared.closed.cancelled().await;
     }
 }
 
 /// The receiving half.
-pub(super) struct Incoming {
+pub(crate) struct Incoming {
     outgoing: Outgoing,
     /// Bounded by the granted credit.
     frames: mpsc::UnboundedReceiver<ProxyFrame>,
@@ -208,7 +228,7 @@ pub(super) struct Incoming {
 
 impl Incoming {
     /// Returns the head of the response, or `None` if the stream has closed.
-    pub(super) async fn response(&mut self) -> Option<ProxiedResponse> {
+    pub(crate) async fn response(&mut self) -> Option<ProxiedResponse> {
         let ProxyFrame::Response(head) = self.frames.recv().await? else {
             return None;
         };
@@ -251,7 +271,7 @@ impl Incoming {
     }
 
     /// Returns a body that fails unless the peer ends it explicitly.
-    pub(super) fn into_body(mut self, length: Option<u64>) -> Body {
+    pub(crate) fn into_body(mut self, length: Option<u64>) -> Body {
         if let Some(bytes) = length.and_then(|length| usize::try_from(length).ok()) {
             self.growth_max = self.growth_max.min(bytes.saturating_sub(PROXY_WINDOW_BYTES));
         }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use atoll_runtime::admission::Admissions;
 use atoll_runtime::env::link_conformance::memory_stream;
 use axum::body::to_bytes;
 use tokio::time::timeout;
@@ -12,11 +11,7 @@ use super::*;
 const KEY: Option<[u8; 32]> = Some([7; 32]);
 
 fn end(stream: Stream, side: Side) -> (Outgoing, Incoming) {
-    let admission = Admissions::default().admit(0, None).unwrap();
-    let permits = Permits {
-        admission,
-        _queues: Vec::new(),
-    };
+    let permits = Permits::exempt().unwrap();
     open(stream, StreamCipher::new(KEY), side, Arc::new(permits))
 }
 
@@ -24,11 +19,11 @@ fn end(stream: Stream, side: Side) -> (Outgoing, Incoming) {
 #[tokio::test(start_paused = true)]
 async fn slow_reader_limits_the_sender_to_one_window() {
     let (near, far) = memory_stream();
-    let (_, incoming) = end(near, Side::Proxy);
-    let (member, _) = end(far, Side::Member);
+    let (_, incoming) = end(near, Side::Client);
+    let (server, _) = end(far, Side::Server);
     let piece = Bytes::from(vec![1; 1024]);
     let mut sent = 0;
-    while timeout(Duration::from_secs(1), member.send_data(piece.clone()))
+    while timeout(Duration::from_secs(1), server.send_data(piece.clone()))
         .await
         .is_ok()
     {
@@ -36,20 +31,20 @@ async fn slow_reader_limits_the_sender_to_one_window() {
         assert!(sent <= PROXY_WINDOW_BYTES);
     }
     let sending = async {
-        member
+        server
             .send_data(vec![1; 3 * PROXY_LARGE_WINDOW_BYTES].into())
             .await;
-        member.send(ProxyFrame::End).await;
+        server.send(ProxyFrame::End).await;
     };
     let ((), body) = tokio::join!(sending, to_bytes(incoming.into_body(None), usize::MAX));
     assert_eq!(body.unwrap().len(), sent + 3 * PROXY_LARGE_WINDOW_BYTES);
-    member.closed().await;
+    server.closed().await;
 }
 
 #[tokio::test]
 async fn truncated_or_manipulated_bodies_fail() {
-    let seal = |is_from_member, sequence, frame: ProxyFrame| {
-        let context = context(is_from_member, sequence);
+    let seal = |is_from_server, sequence, frame: ProxyFrame| {
+        let context = context(is_from_server, sequence);
         StreamCipher::new(KEY).get().seal(&context, codec::encode(&frame))
     };
     let data = |bytes| seal(true, 0, ProxyFrame::Data(vec![1; bytes].into()));
@@ -70,7 +65,7 @@ async fn truncated_or_manipulated_bodies_fail() {
             far.sender.send(frame.into()).await.unwrap();
         }
         drop(far);
-        let body = end(near, Side::Proxy).1.into_body(length);
+        let body = end(near, Side::Client).1.into_body(length);
         assert_eq!(
             to_bytes(body, usize::MAX).await.is_ok(),
             case == "complete",
@@ -82,7 +77,7 @@ async fn truncated_or_manipulated_bodies_fail() {
 #[tokio::test]
 async fn window_grows_in_steps_up_to_its_limit() {
     let (near, _far) = memory_stream();
-    let mut incoming = end(near, Side::Proxy).1;
+    let mut incoming = end(near, Side::Client).1;
     let growth: usize = (0..10).map(|_| incoming.grow()).sum();
     assert_eq!(growth, PROXY_LARGE_WINDOW_BYTES);
 }

@@ -12,7 +12,7 @@ use axum::body::{Body, HttpBody as _};
 use axum::http::{HeaderMap, header};
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
 
 use crate::parsing;
@@ -233,14 +233,6 @@ pub fn parse_object<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem
         return Err(problem.with("line", 1.into()).with("column", 1.into()));
     }
     parse_json(body)
-}
-
-/// Deserializes `null` as `Some(None)` to distinguish it from a missing field. The field must be
-/// marked `#[serde(default)]`.
-pub fn double_option<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<Option<T>>, D::Error> {
-    Option::deserialize(deserializer).map(Some)
 }
 
 #[cfg(test)]

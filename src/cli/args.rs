@@ -8,6 +8,7 @@ use std::io::{self, IsTerminal as _, Read};
 use std::os::unix::ffi::OsStrExt as _;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use atoll_client::node::types::RecordName;
 use atoll_core::model::ids::{Key, NameError, Namespace, SubKey};
 use atoll_core::model::limits;
 use atoll_runtime::env::clock::format_time;
@@ -15,7 +16,6 @@ use bytes::Bytes;
 use clap::Args;
 
 use crate::client::ClientError;
-use crate::client::types::RecordName;
 use crate::encoding;
 use crate::error::{CliError, note};
 

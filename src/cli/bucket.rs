@@ -1,9 +1,10 @@
 //! `atoll bucket`: manages buckets, their consistency, versioning, search index and access logs.
 
+use atoll_client::admin::namespaces::NamespaceSettingsChange;
 use atoll_core::model::cluster::placement::{PlacementError, PlacementName};
 use atoll_core::model::ids::RegionId;
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::{Map, json};
+use serde_json::json;
 
 use crate::bucket_logging::{self, LoggingArgs};
 use crate::client::options::Consistency;
@@ -11,6 +12,7 @@ use crate::client::s3::{BucketXml, parse_bucket};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
 use crate::lock::BucketLockArgs;
+use crate::namespace::note_unreachable;
 use crate::object::S3Args;
 use crate::placement::{is_selected, reject_option};
 
@@ -157,7 +159,7 @@ async fn location(
         ));
     }
     // The node would accept a region's name, and create a bucket that all regions store.
-    if !name.is_global() && !context.connection.client()?.has_placement(name).await? {
+    if !name.is_global() && !context.connection.client()?.has_placement(name.as_str()).await? {
         return Err(CliError::Input(PlacementError::Unknown(name).to_string()));
     }
     Ok(Some(name.to_string()))
@@ -176,13 +178,13 @@ async fn list(
     };
     for bucket in &mut buckets {
         let row = usage.iter().find(|row| row.namespace == bucket.name);
-        bucket.placement = row.and_then(|row| row.placement);
+        bucket.placement = row.and_then(|row| row.placement.clone());
     }
-    buckets.retain(|bucket| is_selected(bucket.placement, filter));
+    buckets.retain(|bucket| is_selected(bucket.placement.as_deref(), filter));
     if context.connection.json {
         return context.output.json(&buckets);
     }
-    buckets.iter().try_for_each(|bucket| match bucket.placement {
+    buckets.iter().try_for_each(|bucket| match &bucket.placement {
         Some(placement) => context.output.line(&format!("{}\t{placement}", bucket.name)),
         None => context.output.line(&bucket.name),
     })
@@ -195,24 +197,25 @@ async fn consistency(
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
-    let mut settings = client.namespace_get(name).await?;
+    let (_, mut settings) = client.namespace_get(name).await?;
     // Every version of the server reports this setting for buckets, and only for buckets.
-    if !settings.contains_key("search_index") {
+    if settings.search_index.is_none() {
         return Err(no_such_bucket(name));
     }
-    let mut change = Map::new();
-    change.extend(level.map(|level| ("default_consistency".to_owned(), json!(level.as_str()))));
-    change.extend(read_after_create.map(|value| ("read_after_create".to_owned(), json!(value))));
-    if !change.is_empty() {
-        settings = client.namespace_put(name, &change).await?;
+    if level.is_some() || read_after_create.is_some() {
+        let change = NamespaceSettingsChange {
+            default_consistency: level.map(|level| Some(level.as_str().to_owned())),
+            read_after_create: read_after_create.map(Some),
+            ..NamespaceSettingsChange::default()
+        };
+        let (_, changed) = client.namespace_put(name, &change).await?;
+        note_unreachable(changed.unreachable.as_deref());
+        settings = changed.settings.unwrap_or(settings);
     }
-    let level = settings.remove("default_consistency").unwrap_or_default();
-    let is_enabled = settings.remove("read_after_create") == Some(json!(true));
+    let level = settings.default_consistency;
+    let is_enabled = settings.read_after_create == Some(true);
     let state = if is_enabled { "enabled" } else { "disabled" };
-    let text = format!(
-        "{}, read-after-create {state}",
-        level.as_str().unwrap_or_default()
-    );
+    let text = format!("{level}, read-after-create {state}");
     context.show(
         &json!({ "consistency": level, "read_after_create": is_enabled }),
         &text,
@@ -231,14 +234,19 @@ async fn search_index(
 ) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     if let Some(change) = change {
-        let setting = ("search_index".to_owned(), json!(change == IndexChange::Enable));
-        client.namespace_put(name, &Map::from_iter([setting])).await?;
+        let change = NamespaceSettingsChange {
+            search_index: Some(Some(change == IndexChange::Enable)),
+            ..NamespaceSettingsChange::default()
+        };
+        let (_, changed) = client.namespace_put(name, &change).await?;
+        note_unreachable(changed.unreachable.as_deref());
         return Ok(CommandOutcome::Success);
     }
-    let Some(setting) = client.namespace_get(name).await?.remove("search_index") else {
+    let (_, settings) = client.namespace_get(name).await?;
+    let Some(setting) = settings.search_index else {
         return Err(no_such_bucket(name));
     };
-    let label = if setting == true { "enabled" } else { "disabled" };
+    let label = if setting { "enabled" } else { "disabled" };
     context.show(&json!({ "search_index": setting }), label)?;
     Ok(CommandOutcome::Success)
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use atoll_api::v1::cluster::configuration::Configuration;
+use atoll_client::admin::configuration::Configuration;
 use clap::Subcommand;
 
 use crate::client_command::Context;

@@ -1,10 +1,10 @@
 //! `atoll conflicts`: lists and restores the losing versions in the conflict log.
 
+use atoll_client::admin::conflicts::{Conflict, ConflictRecordType};
 use atoll_core::model::ids::Namespace;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use serde_json::Value;
 
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
@@ -52,9 +52,10 @@ pub async fn run(args: ConflictsArgs, context: &mut Context) -> Result<CommandOu
     }
     let mut pages = Paginator::new(None, args.limit);
     while let Some(query) = pages.query() {
-        let page = client.conflicts_page(args.namespace.as_ref(), &query).await?;
-        for entry in &page.conflicts {
-            context.show(entry, &describe(entry))?;
+        let namespace = args.namespace.as_ref().map(Namespace::as_str);
+        let (raw, page) = client.conflicts_page(namespace, &query).await?;
+        for (index, entry) in page.conflicts.iter().enumerate() {
+            context.show(&raw["conflicts"][index], &describe(entry))?;
         }
         context.output.flush()?;
         pages.advance(page.conflicts.len(), page.next)?;
@@ -63,41 +64,47 @@ pub async fn run(args: ConflictsArgs, context: &mut Context) -> Result<CommandOu
 }
 
 /// Formats a conflict log entry as one line, with placeholders for missing fields.
-fn describe(entry: &Value) -> String {
-    let field = |name: &str| match &entry[name] {
-        Value::String(text) => text::escape(text).into_owned(),
-        Value::Null => "?".to_owned(),
-        other => other.to_string(),
+fn describe(entry: &Conflict) -> String {
+    let field = |content: &str| match content {
+        "" => "?".to_owned(),
+        _ => text::escape(content).into_owned(),
     };
-    let value = match entry["value_base64"]
-        .as_str()
+    let value = match entry
+        .value_base64
+        .as_ref()
         .map(|encoded| STANDARD.decode(encoded))
     {
         // Map fields hold JSON, which has its own quotes.
-        Some(Ok(bytes)) if entry["type"] == "map" => text::preview_json(&bytes, VALUE_CHARS_SHOWN),
+        Some(Ok(bytes)) if entry.r#type == ConflictRecordType::Map => {
+            text::preview_json(&bytes, VALUE_CHARS_SHOWN)
+        }
         Some(Ok(bytes)) => text::preview(&bytes, VALUE_CHARS_SHOWN),
         _ => "(no value)".to_owned(),
     };
-    let field_suffix = match &entry["field"] {
-        Value::String(name) => format!(" field \"{}\"", text::escape(name)),
-        _ => String::new(),
+    let field_suffix = match &entry.field {
+        Some(name) => format!(" field \"{}\"", text::escape(name)),
+        None => String::new(),
     };
     format!(
         "{}  {}  {} {} \"{}\"{field_suffix}  {} lost to {}  {}  {value}",
-        field("lost_at"),
-        field("id"),
-        field("namespace"),
-        field("type"),
-        field("key"),
-        field("loser"),
-        field("winner"),
-        field("reason"),
+        field(&entry.lost_at),
+        field(&entry.id),
+        field(&entry.namespace),
+        field(entry.r#type.as_str()),
+        field(&entry.key),
+        field(&entry.loser),
+        field(&entry.winner),
+        field(entry.reason.as_str()),
     )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn describe_json(entry: serde_json::Value) -> String {
+        describe(&serde_json::from_value(entry).unwrap())
+    }
 
     #[test]
     fn entry_is_escaped_to_one_line() {
@@ -106,7 +113,7 @@ mod tests {
             "id": "0a", "lost_at": "2025-01-01T00:00:00Z", "reason": "lww", "value_base64": STANDARD.encode("9.1\n"),
         });
         assert_eq!(
-            describe(&entry),
+            describe_json(entry),
             "2025-01-01T00:00:00Z  0a  packages register \"a\\nb\"  1@us-east lost to 2@eu-west  lww  \"9.1\\n\""
         );
     }
@@ -118,13 +125,13 @@ mod tests {
             "lost_at": "now", "reason": "concurrent_field", "value_base64": STANDARD.encode("\"Ada\""),
         });
         assert_eq!(
-            describe(&entry),
+            describe_json(entry),
             "now  ?  shop map \"user\" field \"name\"  1@us lost to 2@eu  concurrent_field  \"Ada\""
         );
     }
 
     #[test]
     fn missing_fields_do_not_hide_the_entry() {
-        assert!(describe(&serde_json::json!({ "key": "a" })).contains("\"a\"  ? lost to ?"));
+        assert!(describe_json(serde_json::json!({ "key": "a" })).contains("\"a\"  ? lost to ?"));
     }
 }

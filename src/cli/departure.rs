@@ -2,7 +2,8 @@
 
 use std::io::{self, IsTerminal as _};
 
-use atoll_api::v1::cluster::departures::RegionDetail;
+use atoll_client::admin::departures::{EvictionOptions, RegionDetail};
+use atoll_client::admin::regions::RegionMembership;
 use atoll_core::model::ids::RegionId;
 use clap::Args;
 
@@ -64,12 +65,14 @@ pub async fn decommission(args: DecommissionArgs, context: &mut Context) -> Resu
         region, successor, ..
     } = args.departure;
     if args.cancel {
-        let (raw, _) = client.cancel_decommission(region, args.force).await?;
+        let (raw, _) = client.cancel_decommission(region.as_str(), args.force).await?;
         context.show(&raw, &format!("region {region} is active again"))?;
         return Ok(CommandOutcome::Success);
     }
     let regions = client.regions().await?.1.regions;
-    let mut active = regions.iter().filter(|found| found.state == "active");
+    let mut active = regions
+        .iter()
+        .filter(|found| found.state == RegionMembership::Active);
     if active
         .clone()
         .any(|found| found.region == region.as_str() && found.epoch.is_some())
@@ -82,7 +85,7 @@ pub async fn decommission(args: DecommissionArgs, context: &mut Context) -> Resu
         )));
     }
     client
-        .change_region(region, "decommission", successor, &[])
+        .decommission_region(region.as_str(), successor.as_ref().map(RegionId::as_str))
         .await?;
     follow(&client, &args.departure, context).await
 }
@@ -92,21 +95,23 @@ pub async fn evict(args: EvictArgs, context: &mut Context) -> Result<CommandOutc
     let DepartureArgs {
         region, successor, ..
     } = args.departure;
-    let flags: &[&str] = if args.force {
-        &["force"]
-    } else if args.abandon_objects {
-        &["abandon_objects"]
-    } else {
-        &[]
+    let options = EvictionOptions {
+        successor: successor.as_ref().map(RegionId::as_str),
+        force: args.force,
+        abandon_objects: args.abandon_objects && !args.force,
+        dry_run: false,
     };
-    let dry_run = [flags, &["dry_run"]].concat();
-    let (_, detail) = client.change_region(region, "evict", successor, &dry_run).await?;
-    if detail.state != "evicting" {
+    let dry_run = EvictionOptions {
+        dry_run: true,
+        ..options
+    };
+    let (_, detail) = client.evict_region(region.as_str(), dry_run).await?;
+    if detail.state != RegionMembership::Evicting {
         note(&text::escape_lines(&plan(&detail)));
         if !args.yes {
             confirm(region)?;
         }
-        client.change_region(region, "evict", successor, flags).await?;
+        client.evict_region(region.as_str(), options).await?;
     }
     follow(&client, &args.departure, context).await
 }
@@ -168,16 +173,16 @@ async fn follow(
     let region = args.region;
     let mut poller = Poller::new(PollPace::Slow);
     loop {
-        let (raw, detail) = client.region(region).await?;
-        let state = detail.state.as_str();
+        let (raw, detail) = client.region(region.as_str()).await?;
+        let state = &detail.state;
         let homes = text::plural(detail.home_count, "home");
-        if state == "removed" && detail.home_count == 0 {
+        if *state == RegionMembership::Removed && detail.home_count == 0 {
             let done =
                 format!("region {region} was removed: shut down its nodes and delete it from regions.toml");
             context.show(&raw, &done)?;
             return Ok(CommandOutcome::Success);
         }
-        if matches!(state, "active" | "joining") {
+        if matches!(state, RegionMembership::Active | RegionMembership::Joining) {
             context.show(
                 &raw,
                 &format!("region {region} is {state}: its departure was canceled"),
@@ -204,7 +209,7 @@ mod tests {
     fn plan_shows_what_may_be_lost() {
         let detail = RegionDetail {
             region: "eu".to_owned(),
-            state: "active".to_owned(),
+            state: RegionMembership::Active,
             successor: "us".to_owned(),
             home_count: 25,
             homes: (0..25).map(|number| format!("n{number}")).collect(),

@@ -5,16 +5,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use atoll_api::v1::cluster::dns::DnsStatus;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::ids::RegionId;
 use atoll_node::init_telemetry;
 use atoll_runtime::env::error_chain;
 use clap::{Args, Subcommand};
-use hyper::Method;
 use serde_json::json;
 
-use crate::client::{Request, RequestPath};
 use crate::client_command::{self, Context};
 use crate::connection::ConnectionArgs;
 use crate::dns_server::{DnsServer, Zone};
@@ -22,8 +19,6 @@ use crate::error::{CliError, CommandOutcome};
 use crate::node::signals::{ProcessSignals, ServerSignal};
 use crate::node::telemetry::LogFormat;
 use crate::{node, text};
-
-const PATH: &str = "/v1/cluster/dns";
 
 /// Subcommands of `dns`.
 #[derive(Debug, Subcommand)]
@@ -74,12 +69,12 @@ impl DnsCommand {
                 node::run(|| init_telemetry(is_json), |signals| args.serve(signals))
             }
             Self::Status => client_command::run(connection, status),
-            Self::Drain { region } => client_command::run(connection, async |context| {
-                set_drained(context, region, true).await
-            }),
-            Self::Resume { region } => client_command::run(connection, async |context| {
-                set_drained(context, region, false).await
-            }),
+            Self::Drain { region } => {
+                client_command::run(connection, async |context| drain(context, region).await)
+            }
+            Self::Resume { region } => {
+                client_command::run(connection, async |context| resume(context, region).await)
+            }
         }
     }
 }
@@ -115,8 +110,7 @@ impl DnsServeArgs {
 
 async fn status(context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
-    let request = Request::get(RequestPath::new(PATH));
-    let status: DnsStatus = client.send_json(request, "read the DNS status").await?;
+    let status = client.dns_status().await?;
     let rows = status.servers.iter().flat_map(|server| {
         server.regions.iter().map(|region| {
             let health = if region.healthy_addresses.is_empty() {
@@ -167,22 +161,16 @@ async fn status(context: &mut Context) -> Result<CommandOutcome, CliError> {
     Ok(CommandOutcome::Success)
 }
 
-async fn set_drained(
-    context: &mut Context,
-    region: RegionId,
-    drained: bool,
-) -> Result<CommandOutcome, CliError> {
-    let (action, done) = if drained {
-        ("drain", "drained")
-    } else {
-        ("resume", "resumed")
-    };
-    let path = RequestPath::new(PATH).segment(region.as_str())?.segment(action)?;
-    let client = context.connection.client()?;
-    client
-        .send(Request::new(Method::POST, path), &|| format!("{action} {region}"))
-        .await?;
-    let text = format!("{done} {region}; clients move when they resolve the global name again");
-    context.show(&json!({"region": region, "drained": drained}), &text)?;
+async fn drain(context: &mut Context, region: RegionId) -> Result<CommandOutcome, CliError> {
+    context.connection.client()?.drain_dns(region.as_str()).await?;
+    let text = format!("drained {region}; clients move when they resolve the global name again");
+    context.show(&json!({"region": region, "drained": true}), &text)?;
+    Ok(CommandOutcome::Success)
+}
+
+async fn resume(context: &mut Context, region: RegionId) -> Result<CommandOutcome, CliError> {
+    context.connection.client()?.resume_dns(region.as_str()).await?;
+    let text = format!("resumed {region}; clients move when they resolve the global name again");
+    context.show(&json!({"region": region, "drained": false}), &text)?;
     Ok(CommandOutcome::Success)
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use atoll_cluster::health::durability::{DataDurability, DurabilityReport};
-use atoll_core::model::durability::DurabilityState;
-use atoll_core::model::health::Subject;
-use clap::{Args, ValueEnum};
+use atoll_client::admin::durability::{
+    DataKind, DataRedundancy, PlannedAction, RedundancyReport, RedundancyState,
+};
+use clap::Args;
 use indicatif::ProgressBar;
 use tokio::time::Instant;
 
@@ -23,16 +23,6 @@ const RETRY_PERIOD: Duration = Duration::from_secs(30);
 /// uploads in those regions keep the backlog from ever reaching zero.
 const FETCH_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The operation to check.
-#[derive(Debug, Clone, Copy, ValueEnum, strum::Display)]
-#[strum(serialize_all = "lowercase")]
-enum Action {
-    /// The targets return with their data, as in a restart or an upgrade
-    Stop,
-    /// The targets lose their data permanently
-    Destroy,
-}
-
 /// Arguments of `node check`.
 #[derive(Debug, Args)]
 #[command(
@@ -46,7 +36,7 @@ Examples:
 pub struct CheckArgs {
     /// The planned operation
     #[arg(value_enum)]
-    action: Action,
+    action: PlannedAction,
     /// Nodes, or object disks as NODE:PATH
     #[arg(required = true, value_name = "TARGET")]
     targets: Vec<String>,
@@ -77,12 +67,12 @@ pub(super) async fn with_spinner<T>(survey: impl Future<Output = T>) -> T {
 /// Runs `node check`.
 pub(super) async fn check(args: CheckArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = survey_client(context)?;
-    let action = args.action.to_string();
+    let action = args.action.as_str();
     let operation = format!("{action} {}", args.targets.join(", "));
     let mut poller = Poller::new(PollPace::Adaptive);
     let mut responded_at = Instant::now();
     loop {
-        let (raw, verdict) = match with_spinner(client.check_safety(&action, &args.targets)).await {
+        let (raw, verdict) = match with_spinner(client.check_safety(args.action, &args.targets)).await {
             Err(error) if args.wait && is_transient(&error) && responded_at.elapsed() < RETRY_PERIOD => {
                 let message = format!("waiting for the endpoint: {}", error.reason());
                 poller
@@ -127,7 +117,7 @@ pub(super) fn is_unsupported(error: &ClientError) -> bool {
 }
 
 /// Waits until the region has rebuilt all copies that it can, and prints the resulting redundancy.
-pub(super) async fn wait_until_rebuilt(client: &Client) -> Result<DurabilityReport, CliError> {
+pub(super) async fn wait_until_rebuilt(client: &Client) -> Result<RedundancyReport, CliError> {
     let mut poller = Poller::new(PollPace::Adaptive);
     let mut fewest_remote = u64::MAX;
     let mut fetched_at = Instant::now();
@@ -147,7 +137,7 @@ pub(super) async fn wait_until_rebuilt(client: &Client) -> Result<DurabilityRepo
         }
         let is_fetching = remote > 0 && fetched_at.elapsed() < FETCH_STALL_TIMEOUT;
         let is_pending =
-            |data: &DataDurability| data.rebuilding > data.remote || data.state == DurabilityState::Unknown;
+            |data: &DataRedundancy| data.rebuilding > data.remote || data.state == RedundancyState::Unknown;
         if !is_fetching && !report.data.iter().any(is_pending) {
             note(&describe(&surveyed.region, &report));
             return Ok(report);
@@ -159,19 +149,19 @@ pub(super) async fn wait_until_rebuilt(client: &Client) -> Result<DurabilityRepo
     }
 }
 
-fn label(data: &DataDurability) -> String {
-    match data.placement {
+fn label(data: &DataRedundancy) -> String {
+    match &data.placement {
         Some(placement) => format!("{} of placement {placement}", data.kind),
         None => data.kind.to_string(),
     }
 }
 
 /// Describes the repairs in progress, if there are any.
-pub(super) fn remaining_work(report: &DurabilityReport) -> Option<String> {
+pub(super) fn remaining_work(report: &RedundancyReport) -> Option<String> {
     let pending = report.data.iter().filter(|data| data.rebuilding > 0);
     let parts: Vec<String> = pending
         .map(|data| {
-            let unit = if data.kind == Subject::Rows {
+            let unit = if data.kind == DataKind::Rows {
                 "partition"
             } else {
                 "chunk"
@@ -188,23 +178,23 @@ pub(super) fn remaining_work(report: &DurabilityReport) -> Option<String> {
 }
 
 /// Renders a region's failure tolerance, followed by its repairs and problems.
-pub(super) fn describe(region: &str, report: &DurabilityReport) -> String {
-    let headline = match (report.state, report.failure_tolerance) {
-        (DurabilityState::Lost, _) => "DATA IS LOST".to_owned(),
-        (DurabilityState::Unavailable, _) => "DATA IS UNAVAILABLE".to_owned(),
+pub(super) fn describe(region: &str, report: &RedundancyReport) -> String {
+    let headline = match (&report.state, report.failure_tolerance) {
+        (RedundancyState::Lost, _) => "DATA IS LOST".to_owned(),
+        (RedundancyState::Unavailable, _) => "DATA IS UNAVAILABLE".to_owned(),
         (_, None) => "the redundancy is not known yet".to_owned(),
-        (DurabilityState::Complete, Some(0)) => "no redundancy within the region".to_owned(),
+        (RedundancyState::Complete, Some(0)) => "no redundancy within the region".to_owned(),
         (_, Some(count)) => format!(
             "the data survives {}",
             text::plural(count as u64, "more node failure")
         ),
     };
     let kinds = report.data.iter().map(|data| match data.failure_tolerance {
-        Some(count) if data.is_external() && data.state == DurabilityState::Complete => {
+        Some(count) if data.is_external() && data.state == RedundancyState::Complete => {
             format!("{}: {}", label(data), text::plural(count as u64, "store failure"))
         }
-        Some(count) if data.state <= DurabilityState::Reduced => format!("{}: {count}", label(data)),
-        _ => format!("{}: {}", label(data), data.state.to_string().replace('_', " ")),
+        Some(count) if data.state <= RedundancyState::Reduced => format!("{}: {count}", label(data)),
+        _ => format!("{}: {}", label(data), data.state.as_str().replace('_', " ")),
     });
     let mut lines = vec![format!(
         "region {region}: {headline} ({})",

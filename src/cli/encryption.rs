@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use atoll_api::v1::cluster::encryption::NodeEncryption;
+use atoll_client::admin::encryption::NodeEncryption;
 use atoll_node::add_root_key;
 use atoll_runtime::env::error_chain;
 use clap::Subcommand;

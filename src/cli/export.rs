@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
 
+use atoll_client::node::types::{PageQuery, RecordKind, RecordName, RegisterResponse};
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::limits::OPERATIONS_PER_REQUEST_MAX;
 use base64::Engine as _;
@@ -12,7 +13,6 @@ use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::client::types::{PageQuery, RecordKind, RecordName, RegisterResponse};
 use crate::client::{Client, ClientError};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};

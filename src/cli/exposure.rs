@@ -1,6 +1,6 @@
 //! Describes the data that is waiting to be replicated, for `status` and `digest`.
 
-use atoll_api::v1::cluster::exposure::{Exposure, PendingData};
+use atoll_client::admin::exposure::{Exposure, PendingData};
 
 use crate::text;
 

@@ -1,11 +1,12 @@
 //! A fake node for unit tests: an HTTP server on a free port that serves the test's router.
 
-use atoll_api::server::{ConnectionLimits, Server};
 use atoll_net::https::test_certificate::TestCertificate;
+use atoll_node::http::{ConnectionLimits, Server};
 use atoll_runtime::supervision::Supervisor;
 use axum::Router;
 use axum::body::Body;
 use axum::http::Request;
+use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
 
@@ -49,4 +50,21 @@ pub async fn start_https(router: Router, certificate: &TestCertificate) -> BaseU
 /// test.
 pub fn unreachable_url() -> BaseUrl {
     "http://127.0.0.1:1".parse().unwrap()
+}
+
+/// Adds the missing fields that version 1.0.0 always sends to a status.
+pub fn status_json(mut status: Value) -> Value {
+    let defaults = json!({
+        "cluster": "test", "incarnation": 1, "state_for_ms": 0, "reasons": [], "problems": [],
+        "requests": {"count": 0, "errors": 0, "seconds": 0.0},
+        "partitions": 64, "log_bytes": 0, "missing_chunks": 0, "missing_bytes": 0,
+        "purge": {"waiting_rows": 0, "waiting_bytes": 0, "blocked_by": []},
+        "certificate_expires": "2100-01-01T00:00:00Z", "authorities": [],
+        "nodes": [], "leaderless": [], "peers": [],
+    });
+    let fields = status.as_object_mut().unwrap();
+    for (name, value) in defaults.as_object().unwrap() {
+        fields.entry(name).or_insert_with(|| value.clone());
+    }
+    status
 }

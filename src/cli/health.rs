@@ -1,16 +1,17 @@
 //! `atoll health`: probes the local node, prints one line and sets the exit code. Intended for
 //! containers that have no other HTTP client.
 
+use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use atoll_client::admin::health::{DurabilityHealth, Health, HealthProbe};
 use atoll_core::config::{ClusterConfig, ConfigError, HostPort};
 use atoll_core::model::ids::NodeId;
 use clap::Args;
 
 use crate::client::Client;
-use crate::client::cluster::{Health, Probe};
 use crate::client_command::Context;
 use crate::endpoints::BaseUrl;
 use crate::error::{CliError, CommandOutcome};
@@ -26,8 +27,8 @@ As a container health check:
 )]
 pub struct HealthArgs {
     /// The probe to run
-    #[arg(value_enum, default_value_t = Probe::Ready)]
-    probe: Probe,
+    #[arg(value_enum, default_value_t = HealthProbe::Ready)]
+    probe: HealthProbe,
     /// The node on this machine, as in regions.toml
     #[arg(long, value_name = "NODE")]
     node: Option<NodeId>,
@@ -46,23 +47,28 @@ pub async fn run(args: HealthArgs, context: &mut Context) -> Result<CommandOutco
     };
     let timeout = Duration::from_millis(options.timeout_ms).min(limits::HEALTH_TIMEOUT);
     let client = Client::without_key(endpoint, options, timeout)?;
-    let (passes, (raw, health)) = client.health(args.probe).await?;
-    context.show(&raw, &line(args.probe, passes, &health))?;
+    if args.probe == HealthProbe::Durability {
+        let (passes, (raw, health)) = client.health::<DurabilityHealth>(args.probe).await?;
+        context.show(&raw, &line(args.probe, passes, &health.state, &health.reasons))?;
+        return Ok(CommandOutcome::from(passes));
+    }
+    let (passes, (raw, health)) = client.health::<Health>(args.probe).await?;
+    context.show(&raw, &line(args.probe, passes, &health.state, &health.reasons))?;
     Ok(CommandOutcome::from(passes))
 }
 
-fn line(probe: Probe, passes: bool, health: &Health) -> String {
+fn line(probe: HealthProbe, passes: bool, state: &dyn Display, reasons: &[String]) -> String {
     let verdict = match (probe, passes) {
-        (Probe::Live, _) => return "live".to_owned(),
-        (Probe::Ready, true) => "ready",
-        (Probe::Ready, false) => "not ready",
-        (Probe::Durability, _) => "redundancy",
-        (Probe::Region, true) => "the region is serving",
-        (Probe::Region, false) => "the region should not receive traffic",
+        (HealthProbe::Live, _) => return "live".to_owned(),
+        (HealthProbe::Ready, true) => "ready",
+        (HealthProbe::Ready, false) => "not ready",
+        (HealthProbe::Durability, _) => "redundancy",
+        (HealthProbe::Region, true) => "the region is serving",
+        (HealthProbe::Region, false) => "the region should not receive traffic",
     };
-    let mut line = format!("{verdict}: {}", health.state);
-    if !health.reasons.is_empty() {
-        line.push_str(&format!(" ({})", health.reasons.join("; ")));
+    let mut line = format!("{verdict}: {state}");
+    if !reasons.is_empty() {
+        line.push_str(&format!(" ({})", reasons.join("; ")));
     }
     line
 }

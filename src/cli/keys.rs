@@ -1,10 +1,10 @@
 //! `atoll keys`: lists keys in byte order, page by page.
 
+use atoll_client::node::types::{PageQuery, RecordKind};
 use atoll_core::model::ids::Namespace;
 use clap::Args;
 use serde::Deserialize;
 
-use crate::client::types::{PageQuery, RecordKind};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
 use crate::pages::Paginator;

@@ -52,10 +52,10 @@ fn parse_mbit(text: &str) -> Result<u32, &'static str> {
 pub async fn run(command: LinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     match command {
-        LinkCommand::Pause { region } => client.link(region, "pause").await?,
-        LinkCommand::Resume { region } => client.link(region, "resume").await?,
-        LinkCommand::Cap { region, mbit } => client.cap_link(region, Some(mbit)).await?,
-        LinkCommand::Uncap { region } => client.cap_link(region, None).await?,
+        LinkCommand::Pause { region } => client.pause_link(region.as_str()).await?,
+        LinkCommand::Resume { region } => client.resume_link(region.as_str()).await?,
+        LinkCommand::Cap { region, mbit } => client.cap_link(region.as_str(), mbit).await?,
+        LinkCommand::Uncap { region } => client.uncap_link(region.as_str()).await?,
     }
     Ok(CommandOutcome::Success)
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_api::v1::cluster::missing_objects::MissingVersion;
-use atoll_objects::ScanDepth;
+use atoll_client::admin::missing_objects::{CheckDepth, MissingState, MissingVersion};
+use atoll_client::admin::regions::RegionMembership;
 
 use crate::client::Client;
 use crate::client_command::Context;
@@ -19,19 +19,19 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(600);
 const READ_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// Prints one line or JSON object per affected version, and a summary on stderr.
-pub(super) async fn run(depth: ScanDepth, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(super) async fn run(depth: CheckDepth, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let endpoint = context.connection.nodes().swap_remove(0);
     let timeout = match depth {
-        ScanDepth::Locate => PAGE_TIMEOUT,
-        ScanDepth::Read => READ_TIMEOUT,
+        CheckDepth::Locate => PAGE_TIMEOUT,
+        CheckDepth::Read => READ_TIMEOUT,
     };
     let client = Client::with_timeout(endpoint, &context.connection.options, timeout)?;
     let mut is_complete = check(&client, depth, context).await?;
     if context.connection.options.placement.is_none() {
         for placement in client.placements().await?.1.placements {
-            let name = placement.name;
+            let name = &placement.name;
             let region = client.nodes().await?.1.region;
-            if placement.state(&region) == Some("active") {
+            if placement.state(&region) == RegionMembership::Active {
                 note(&format!("placement {name}:"));
                 is_complete &= check(&client.in_placement(Some(name)), depth, context).await?;
             } else {
@@ -45,7 +45,7 @@ pub(super) async fn run(depth: ScanDepth, context: &mut Context) -> Result<Comma
 }
 
 /// Checks the objects of one engine, and returns whether all their data exists.
-async fn check(client: &Client, depth: ScanDepth, context: &mut Context) -> Result<bool, CliError> {
+async fn check(client: &Client, depth: CheckDepth, context: &mut Context) -> Result<bool, CliError> {
     let bar = spinner("{spinner} {human_pos} versions checked, {elapsed}");
     let mut pages = Paginator::new(None, None);
     let mut checked = 0;
@@ -54,7 +54,7 @@ async fn check(client: &Client, depth: ScanDepth, context: &mut Context) -> Resu
     while let Some(query) = pages.query() {
         let page = client.missing_objects(query.after, depth).await?;
         for object in &page.objects {
-            if object.state == "lost" {
+            if object.state == MissingState::Lost {
                 lost += 1;
             } else {
                 unknown += 1;
@@ -89,7 +89,9 @@ pub(super) fn name(bucket: &str, key: &str, version: &str) -> String {
 fn describe(object: &MissingVersion) -> String {
     let name = name(&object.bucket, &object.key, &object.version);
     match object.unreachable.as_slice() {
-        [] if object.state == "unreadable" => format!("unknown  {name}: the data exists, but a read failed"),
+        [] if object.state == MissingState::Unreadable => {
+            format!("unknown  {name}: the data exists, but a read failed")
+        }
         [] => format!("LOST     {name}"),
         nodes => format!("unknown  {name}: cannot reach {}", nodes.join(", ")),
     }

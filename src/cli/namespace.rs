@@ -1,14 +1,18 @@
 //! `atoll namespace`: shows, configures and drops namespaces.
 
+use std::num::NonZeroU32;
+
+use atoll_client::admin::namespaces::{NamespaceSettingsChange, NamespaceUse};
+use atoll_core::format::namespace::HOME_WRITES;
 use atoll_core::model::cluster::placement::{GLOBAL, PlacementName};
 use atoll_core::model::ids::{NameError, Namespace, RegionId};
 use atoll_core::model::namespaces::usage::parse_size;
 use clap::{Args, Subcommand};
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde_json::Value;
 
 use crate::args::{self, IdempotencyArgs};
 use crate::client::options::Consistency;
-use crate::client::types::NamespaceUse;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::placement::{is_selected, reject_option};
@@ -89,17 +93,17 @@ pub struct NamespacePutArgs {
     default_consistency: Option<Consistency>,
     /// Maximum number of records in each region; `none` for unlimited
     #[arg(long, value_name = "COUNT", value_parser = parse_limit)]
-    quota_records: Option<Value>,
+    quota_records: Option<LimitArg<u64>>,
     /// Maximum total size of keys and values in each region, such as 10GiB; `none` for unlimited
     #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
-    quota_bytes: Option<Value>,
+    quota_bytes: Option<LimitArg<u64>>,
     /// Maximum requests per second in each region, across all of a tenant's access keys; `none` for
     /// unlimited
-    #[arg(long, value_name = "COUNT", value_parser = parse_limit)]
-    rate: Option<Value>,
+    #[arg(long, value_name = "COUNT", value_parser = parse_rate)]
+    rate: Option<LimitArg<NonZeroU32>>,
     /// Maximum burst of requests after an idle period [default: the value of --rate]
-    #[arg(long, value_name = "COUNT", requires = "rate", value_parser = parse_limit)]
-    burst: Option<Value>,
+    #[arg(long, value_name = "COUNT", requires = "rate", value_parser = parse_rate)]
+    burst: Option<LimitArg<NonZeroU32>>,
     /// Allow a tenant to use Object Lock with retention periods up to this length; 0 forbids new locks
     #[arg(long, value_name = "DAYS")]
     max_retention_days: Option<u32>,
@@ -120,40 +124,56 @@ pub struct NamespacePutArgs {
 impl NamespacePutArgs {
     /// Returns the settings specified on the command line. The node leaves all other settings
     /// unchanged.
-    fn change(&self) -> Map<String, Value> {
-        let home = self.home_region.map(|region| region.to_string());
-        let level = self.default_consistency.map(Consistency::as_str);
-        let allowed =
-            (!self.allowed_placements.is_empty()).then(|| serde_json::json!(self.allowed_placements));
-        let settings = [
-            (
-                "placements",
-                allowed.or(self.any_placement.then_some(Value::Null)),
-            ),
-            ("conflict_policy", self.conflict_policy.clone().map(Value::from)),
-            (
-                "home_region",
-                home.map(Value::from)
-                    .or(self.no_home_region.then_some(Value::Null)),
-            ),
-            (
-                "mode",
-                self.home_writes
-                    .then(|| Value::from("home_writes"))
-                    .or(self.no_home_writes.then_some(Value::Null)),
-            ),
-            ("default_consistency", level.map(Value::from)),
-            ("quota_records", self.quota_records.clone()),
-            ("quota_bytes", self.quota_bytes.clone()),
-            ("rate", self.rate.clone()),
-            ("burst", self.burst.clone()),
-            ("max_retention_days", self.max_retention_days.map(Value::from)),
-            ("force", self.force.then_some(Value::Bool(true))),
-        ];
-        let settings = settings.into_iter();
-        settings
-            .filter_map(|(name, value)| Some((name.to_owned(), value?)))
-            .collect()
+    fn change(&self) -> NamespaceSettingsChange {
+        let home = self.home_region.map(|region| Some(region.to_string()));
+        let mode = self.home_writes.then(|| Some(HOME_WRITES.to_owned()));
+        let names = self.allowed_placements.iter().map(ToString::to_string);
+        let allowed = (!self.allowed_placements.is_empty()).then(|| Some(names.collect()));
+        NamespaceSettingsChange {
+            conflict_policy: self.conflict_policy.clone().map(Some),
+            home_region: home.or(self.no_home_region.then_some(None)),
+            mode: mode.or(self.no_home_writes.then_some(None)),
+            default_consistency: self
+                .default_consistency
+                .map(|level| Some(level.as_str().to_owned())),
+            quota_records: self.quota_records,
+            quota_bytes: self.quota_bytes,
+            rate: self.rate,
+            burst: self.burst.flatten(),
+            max_retention_days: self.max_retention_days.map(Some),
+            placements: allowed.or(self.any_placement.then_some(None)),
+            force: self.force,
+            ..NamespaceSettingsChange::default()
+        }
+    }
+}
+
+/// A limit, or `None` for unlimited. Without the alias, `clap` would make the value optional.
+type LimitArg<T> = Option<T>;
+
+/// An entry of `namespace list --json`. Unlike the API, it has nulls instead of omitted fields.
+#[derive(Serialize)]
+struct ListedNamespace {
+    namespace: String,
+    placement: Option<String>,
+    used_records: Option<u64>,
+    used_bytes: Option<u64>,
+    overhead_bytes: Option<u64>,
+    quota_records: Option<u64>,
+    quota_bytes: Option<u64>,
+}
+
+impl From<NamespaceUse> for ListedNamespace {
+    fn from(row: NamespaceUse) -> Self {
+        Self {
+            namespace: row.namespace,
+            placement: row.placement,
+            used_records: row.quota.used_records,
+            used_bytes: row.quota.used_bytes,
+            overhead_bytes: row.quota.overhead_bytes,
+            quota_records: row.quota.quota_records,
+            quota_bytes: row.quota.quota_bytes,
+        }
     }
 }
 
@@ -165,14 +185,32 @@ fn parse_name(text: &str) -> Result<String, NameError> {
     Ok(text.to_owned())
 }
 
-/// Parses an integer with an optional unit suffix into a JSON number, or `none` into null.
-fn parse_limit(text: &str) -> Result<Value, String> {
+/// Parses an integer with an optional unit suffix, or `none`.
+fn parse_limit(text: &str) -> Result<LimitArg<u64>, String> {
     if text == "none" {
-        return Ok(Value::Null);
+        return Ok(None);
     }
     let invalid =
         || "use a whole number, optionally followed by KiB, MiB, GiB or TiB, or use none".to_owned();
-    parse_size(text).map(Value::from).ok_or_else(invalid)
+    parse_size(text).map(Some).ok_or_else(invalid)
+}
+
+fn parse_rate(text: &str) -> Result<LimitArg<NonZeroU32>, String> {
+    let Some(limit) = parse_limit(text)? else {
+        return Ok(None);
+    };
+    let rate = u32::try_from(limit).ok().and_then(NonZeroU32::new);
+    rate.map(Some)
+        .ok_or_else(|| format!("use a number from 1 to {}, or use none", u32::MAX))
+}
+
+/// Reports the regions in which a namespace change may not be in effect yet.
+pub(super) fn note_unreachable(regions: Option<&str>) {
+    if let Some(regions) = regions {
+        note(&format!(
+            "the change takes effect in these regions only once they are reachable: {regions}"
+        ));
+    }
 }
 
 /// Runs `namespace`.
@@ -183,26 +221,31 @@ pub async fn run(command: NamespaceCommand, context: &mut Context) -> Result<Com
     }
     let client = context.connection.client()?;
     match command {
-        NamespaceCommand::Get { namespace } => print(&client.namespace_get(&namespace).await?, context)?,
+        NamespaceCommand::Get { namespace } => {
+            let (raw, _) = client.namespace_get(&namespace).await?;
+            print(&raw, context)?;
+        }
         NamespaceCommand::Put(args) => {
             let mut change = args.change();
-            change.extend(placement.map(|name| ("placement".to_owned(), Value::from(name.as_str()))));
-            let configuration = client.namespace_put(&args.namespace, &change).await?;
-            print(&configuration, context)?;
+            change.placement = placement.map(|name| name.to_string());
+            let (raw, changed) = client.namespace_put(&args.namespace, &change).await?;
+            note_unreachable(changed.unreachable.as_deref());
+            print(&raw, context)?;
         }
         NamespaceCommand::Drop(args) => drop_namespace(args, context).await?,
         NamespaceCommand::List => {
             let list = client.namespaces().await?;
-            for name in &list.unreachable_placements {
+            for name in list.unreachable_placements.iter().flatten() {
                 let name = text::escape(name);
                 note(&format!(
                     "placement {name} is unreachable, so its usage is missing"
                 ));
             }
             let mut namespaces = list.usage;
-            namespaces.retain(|row| is_selected(row.placement, placement));
+            namespaces.retain(|row| is_selected(row.placement.as_deref(), placement));
             if context.connection.json {
-                context.output.json(&namespaces)?;
+                let listed: Vec<_> = namespaces.into_iter().map(ListedNamespace::from).collect();
+                context.output.json(&listed)?;
             } else if !namespaces.is_empty() {
                 context.output.line(&table(&namespaces))?;
             }
@@ -227,7 +270,8 @@ async fn drop_namespace(args: NamespaceDropArgs, context: &mut Context) -> Resul
     }
     let key = args.idempotency.key();
     let dropped = client.namespace_drop(name, args.force, &key).await;
-    dropped.map_err(|error| args::with_retry_hint(error, &key))?;
+    let unreachable = dropped.map_err(|error| args::with_retry_hint(error, &key))?;
+    note_unreachable(unreachable.as_deref());
     let message = format!("dropped {kind} {name}; its space is reclaimed in the background");
     context.show(&serde_json::json!({"dropped": name}), &message)
 }
@@ -240,8 +284,8 @@ fn table(namespaces: &[NamespaceUse]) -> String {
     for namespace in namespaces {
         let limit = |limit: Option<u64>, unit: &str| Some(format!("{} {unit}", text::count(limit?)));
         let limits = [
-            limit(namespace.quota_records, "records"),
-            limit(namespace.quota_bytes, "bytes"),
+            limit(namespace.quota.quota_records, "records"),
+            limit(namespace.quota.quota_bytes, "bytes"),
         ];
         let limits: Vec<String> = limits.into_iter().flatten().collect();
         let placement = match &namespace.placement {
@@ -251,9 +295,13 @@ fn table(namespaces: &[NamespaceUse]) -> String {
         };
         let row = [
             namespace.namespace.clone(),
-            usage(namespace.used_records),
-            usage(namespace.used_bytes),
-            namespace.overhead_bytes.map(text::count).unwrap_or_default(),
+            usage(namespace.quota.used_records),
+            usage(namespace.quota.used_bytes),
+            namespace
+                .quota
+                .overhead_bytes
+                .map(text::count)
+                .unwrap_or_default(),
             limits.join(", "),
             placement.to_owned(),
         ];
@@ -262,11 +310,12 @@ fn table(namespaces: &[NamespaceUse]) -> String {
     table.trim_fmt()
 }
 
-fn print(configuration: &Map<String, Value>, context: &mut Context) -> Result<(), CliError> {
+/// Prints the untyped settings, because a newer node can have more of them.
+fn print(configuration: &Value, context: &mut Context) -> Result<(), CliError> {
     if context.connection.json {
         return context.output.json(configuration);
     }
-    for (name, value) in configuration {
+    for (name, value) in configuration.as_object().into_iter().flatten() {
         let value = match value {
             Value::Null => "none".to_owned(),
             Value::String(text) => text.clone(),
@@ -279,6 +328,7 @@ fn print(configuration: &Map<String, Value>, context: &mut Context) -> Result<()
 
 #[cfg(test)]
 mod tests {
+    use atoll_client::admin::namespaces::QuotaUse;
     use clap::Parser;
     use serde_json::json;
 
@@ -321,14 +371,14 @@ mod tests {
             ),
         ] {
             let cli = Cli::parse_from(["put", "carts"].into_iter().chain(arguments));
-            assert_eq!(Value::Object(cli.args.change()), expected);
+            assert_eq!(json!(cli.args.change()), expected);
         }
     }
 
     #[test]
     fn limits_are_whole_numbers_with_units_or_none() {
-        assert_eq!(parse_limit("7"), Ok(json!(7)));
-        assert_eq!(parse_limit("3KiB"), Ok(json!(3072)));
+        assert_eq!(parse_limit("7"), Ok(Some(7)));
+        assert_eq!(parse_limit("3KiB"), Ok(Some(3072)));
         for bad in ["", "GiB", "1.5GiB", "-1", "10 GiB", "10GB", "99999999TiB"] {
             assert!(parse_limit(bad).is_err(), "{bad}");
         }
@@ -339,11 +389,13 @@ mod tests {
         let namespace = |name: &str, quota_bytes: Option<u64>| NamespaceUse {
             namespace: name.to_owned(),
             placement: None,
-            used_records: Some(1234),
-            used_bytes: Some(5),
-            overhead_bytes: quota_bytes.map(|_| 64),
-            quota_records: None,
-            quota_bytes,
+            quota: QuotaUse {
+                used_records: Some(1234),
+                used_bytes: Some(5),
+                overhead_bytes: quota_bytes.map(|_| 64),
+                quota_records: None,
+                quota_bytes,
+            },
         };
         let text = table(&[namespace("bank", Some(1000)), namespace("shop", None)]);
         let words = |line: &str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();

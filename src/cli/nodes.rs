@@ -1,9 +1,7 @@
 //! `atoll node`: lists the nodes in the endpoint's region and changes its membership online.
 
-use atoll_api::v1::cluster::nodes::{Nodes, RegionGroup, RegionNode};
-use atoll_cluster::health::durability::DataDurability;
-use atoll_core::model::durability::DurabilityState;
-use atoll_core::model::health::Subject;
+use atoll_client::admin::durability::{DataKind, DataRedundancy, RedundancyState};
+use atoll_client::admin::nodes::{NodeAction, Nodes, RegionGroup, RegionNode, RegionNodeState};
 use atoll_core::model::ids::NodeId;
 use clap::{Args, Subcommand};
 use comfy_table::{Cell, presets};
@@ -87,21 +85,23 @@ pub async fn run(command: NodeCommand, context: &mut Context) -> Result<CommandO
         NodeCommand::Check(args) => return durability::check(args, context).await,
         NodeCommand::Recover(args) => return recover::run(args, context).await,
         NodeCommand::Add(change) => {
-            let is_added = |node: &RegionNode| node.state == "active";
-            let data = apply(&client, &change, "add", &[], |node| node.is_some_and(is_added)).await?;
-            let is_at_risk = |data: &DataDurability| {
-                matches!(data.kind, Subject::Chunks | Subject::Shards)
-                    && data.state >= DurabilityState::AtRisk
+            let is_added = |node: &RegionNode| node.state == RegionNodeState::Active;
+            let data = apply(&client, &change, NodeAction::Add, |node| {
+                node.is_some_and(is_added)
+            })
+            .await?;
+            let is_at_risk = |data: &DataRedundancy| {
+                matches!(data.kind, DataKind::Chunks | DataKind::Shards)
+                    && data.state >= RedundancyState::AtRisk
             };
             // If several nodes are being added, only the last addition can complete the data.
-            let is_waiting = |node: &RegionNode| node.state == "not_added" && node.reached;
+            let is_waiting = |node: &RegionNode| node.state == RegionNodeState::NotAdded && node.reached;
             let is_last = !client.nodes().await?.1.nodes.iter().any(is_waiting);
             outcome = CommandOutcome::from(!(is_last && data.iter().any(is_at_risk)));
         }
         NodeCommand::Drain { change, force } => {
-            let is_drained = |node: &RegionNode| node.state == "drained" && node.leads == 0;
-            let flags = force.then_some("force");
-            apply(&client, &change, "drain", flags.as_slice(), |node| {
+            let is_drained = |node: &RegionNode| node.state == RegionNodeState::Drained && node.leads == 0;
+            apply(&client, &change, NodeAction::Drain { force }, |node| {
                 node.is_some_and(is_drained)
             })
             .await?;
@@ -112,16 +112,12 @@ pub async fn run(command: NodeCommand, context: &mut Context) -> Result<CommandO
             force,
         } => {
             client = avoiding(client, change.node).await?;
-            let is_removed = |node: &RegionNode| node.state == "not_added" && node.copies == 0;
-            let flags = [
-                fewer_replicas.then_some("fewer_replicas"),
-                force.then_some("force"),
-            ];
-            let flags: Vec<&str> = flags.into_iter().flatten().collect();
-            apply(&client, &change, "remove", &flags, |node| {
-                node.is_none_or(is_removed)
-            })
-            .await?;
+            let is_removed = |node: &RegionNode| node.state == RegionNodeState::NotAdded && node.copies == 0;
+            let action = NodeAction::Remove {
+                fewer_replicas,
+                force,
+            };
+            apply(&client, &change, action, |node| node.is_none_or(is_removed)).await?;
         }
     }
     let (raw, nodes) = client.nodes().await?;
@@ -136,8 +132,9 @@ async fn avoiding(client: Client, node: NodeId) -> Result<Client, CliError> {
         return Ok(client);
     }
     let (_, nodes) = client.nodes().await?;
-    let is_other =
-        |other: &&RegionNode| other.node != node.as_str() && other.reached && other.state == "active";
+    let is_other = |other: &&RegionNode| {
+        other.node != node.as_str() && other.reached && other.state == RegionNodeState::Active
+    };
     let Some(other) = nodes.nodes.iter().find(is_other) else {
         return Ok(client);
     };
@@ -149,11 +146,10 @@ async fn avoiding(client: Client, node: NodeId) -> Result<Client, CliError> {
 async fn apply(
     client: &Client,
     change: &MembershipChangeArgs,
-    action: &str,
-    flags: &[&'static str],
+    action: NodeAction,
     is_done: impl Fn(Option<&RegionNode>) -> bool,
-) -> Result<Vec<DataDurability>, CliError> {
-    durability::with_spinner(client.change_node(change.node, action, flags)).await?;
+) -> Result<Vec<DataRedundancy>, CliError> {
+    durability::with_spinner(client.change_node(change.node.as_str(), action)).await?;
     if change.no_wait {
         note("the data moves in the background: run `atoll node check` before you stop any node");
         return Ok(Vec::new());
@@ -200,7 +196,7 @@ fn table(nodes: &Nodes) -> String {
     for node in &nodes.nodes {
         table.add_row([
             Cell::new(&node.node),
-            Cell::new(node.state.replace('_', " ")),
+            Cell::new(node.state.as_str().replace('_', " ")),
             Cell::new(if node.reached { "yes" } else { "no" }),
             Cell::new(node.copies),
             Cell::new(node.votes),
@@ -251,7 +247,7 @@ mod tests {
         let node = |name: &str, state: &str, leads| RegionNode {
             zone: None,
             node: name.to_owned(),
-            state: state.to_owned(),
+            state: state.into(),
             incarnation: None,
             reached: leads > 0,
             copies: 64,

@@ -3,9 +3,9 @@
 //! A cursor that does not advance is treated as an error, which prevents a listing from looping
 //! forever.
 
+use atoll_client::node::types::PageQuery;
 use atoll_core::model::limits;
 
-use crate::client::types::PageQuery;
 use crate::error::CliError;
 
 /// Position in a paginated listing.

@@ -1,14 +1,13 @@
 //! `atoll placement`: manages the sets of regions to which data can be confined.
 
-use atoll_api::v1::cluster::placements::Placement;
-use atoll_core::model::cluster::placement::{PlacementName, Transit};
+use atoll_client::admin::placements::{Placement, PlacementDefinition, TransitMode};
+use atoll_client::admin::regions::RegionMembership;
+use atoll_core::model::cluster::placement::{GLOBAL, PlacementName};
 use atoll_core::model::ids::RegionId;
 use clap::{Args, Subcommand};
-use hyper::Method;
 use serde_json::json;
 
-use crate::client::placements::PLACEMENTS;
-use crate::client::{Request, RequestPath};
+use crate::client::{Client, WithRawJson};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::progress::{PollPace, Poller};
@@ -36,7 +35,7 @@ pub enum PlacementCommand {
         regions: Vec<RegionId>,
         /// How other regions handle requests: proxy or redirect [default: proxy]
         #[arg(long, value_name = "MODE", value_parser = parse_transit)]
-        transit: Option<Transit>,
+        transit: Option<TransitMode>,
         /// Number of partitions, which cannot change later [default: the cluster's, at most 16]
         #[arg(long, value_name = "N")]
         partitions: Option<u32>,
@@ -49,7 +48,7 @@ pub enum PlacementCommand {
         name: PlacementName,
         /// proxy (forward without storing) or redirect (send the client to a member region)
         #[arg(long, value_name = "MODE", value_parser = parse_transit)]
-        transit: Transit,
+        transit: TransitMode,
     },
     /// Copy a placement to another region, or cancel the region's unfinished removal
     AddRegion(MemberArgs),
@@ -91,8 +90,11 @@ pub struct MemberArgs {
     no_wait: bool,
 }
 
-fn parse_transit(text: &str) -> Result<Transit, &'static str> {
-    text.parse().map_err(|_| "use proxy or redirect")
+fn parse_transit(text: &str) -> Result<TransitMode, &'static str> {
+    match TransitMode::from(text) {
+        TransitMode::Unrecognized(_) => Err("use proxy or redirect"),
+        mode => Ok(mode),
+    }
 }
 
 /// Runs `placement`.
@@ -107,41 +109,55 @@ pub async fn run(command: PlacementCommand, context: &mut Context) -> Result<Com
         } => {
             let timeout_ms = &mut context.connection.options.timeout_ms;
             *timeout_ms = CREATE_TIMEOUT_MS.max(*timeout_ms);
-            let body = json!({ "regions": regions, "transit": transit, "partitions": partitions });
-            put(name, "create", &body, context).await?;
+            let definition = PlacementDefinition {
+                regions: regions.iter().map(ToString::to_string).collect(),
+                transit,
+                partitions,
+            };
+            let client = context.connection.client()?;
+            let (raw, placement) = client.create_placement(name.as_str(), &definition).await?;
+            context.show(&raw, &table(&[placement]))?;
         }
         PlacementCommand::List => {
             let (raw, list) = client.placements().await?;
             context.show(&raw, &table(&list.placements))?;
         }
         PlacementCommand::Set { name, transit } => {
-            let request = Request::get(path(name)?);
-            let operation = format!("get placement {name}");
-            let (_, current) = client.send_placement(request, &operation).await?;
-            let regions: Vec<_> = current.regions.iter().map(|member| &member.name).collect();
-            put(
-                name,
-                "change",
-                &json!({ "regions": regions, "transit": transit }),
-                context,
-            )
-            .await?;
+            let (_, current) = client.placement(name.as_str()).await?;
+            let definition = PlacementDefinition {
+                regions: current.regions.into_iter().map(|member| member.name).collect(),
+                transit: Some(transit),
+                partitions: None,
+            };
+            let (raw, placement) = client.change_placement(name.as_str(), &definition).await?;
+            context.show(&raw, &table(&[placement]))?;
         }
-        PlacementCommand::AddRegion(member) => return change(&member, Method::PUT, false, context).await,
+        PlacementCommand::AddRegion(member) => {
+            let accepted = client
+                .add_placement_region(member.name.as_str(), member.region.as_str())
+                .await?;
+            return follow(&client, &member, accepted, RegionMembership::Active, context).await;
+        }
         PlacementCommand::RemoveRegion { member, force, yes } => {
             if force && !yes {
                 note("An eviction abandons every write that no other member has received from the region.");
                 let action = format!("evicting {} from the placement", member.region);
                 args::confirm(&action, member.region.as_str())?;
             }
-            return change(&member, Method::DELETE, force, context).await;
-        }
-        PlacementCommand::Open { name, force } => open(name, force, context).await?,
-        PlacementCommand::Delete { name } => {
-            let request = Request::new(Method::DELETE, path(name)?);
-            client
-                .send(request, &|| format!("delete placement {name}"))
+            let accepted = client
+                .remove_placement_region(member.name.as_str(), member.region.as_str(), force)
                 .await?;
+            return follow(&client, &member, accepted, RegionMembership::Removed, context).await;
+        }
+        PlacementCommand::Open { name, force } => {
+            let (raw, _) = client.open_placement(name.as_str(), force).await?;
+            context.show(
+                &raw,
+                &format!("placement {name} no longer waits for a restore to start"),
+            )?;
+        }
+        PlacementCommand::Delete { name } => {
+            client.delete_placement(name.as_str()).await?;
             context.show(&json!({ "deleted": name }), &format!("deleted placement {name}"))?;
         }
     }
@@ -160,72 +176,29 @@ pub fn reject_option(placement: Option<PlacementName>) -> Result<(), CliError> {
 }
 
 /// Returns whether `--placement` selects data that is in `placement`, or global if that is `None`.
-pub fn is_selected(placement: Option<PlacementName>, option: Option<PlacementName>) -> bool {
-    option.is_none() || placement == option.filter(|name| !name.is_global())
+pub fn is_selected(placement: Option<&str>, option: Option<PlacementName>) -> bool {
+    option.is_none_or(|name| name.as_str() == placement.unwrap_or(GLOBAL))
 }
 
-pub(super) fn path(name: PlacementName) -> Result<RequestPath, CliError> {
-    Ok(RequestPath::new(PLACEMENTS).segment(name.as_str())?)
-}
-
-async fn open(name: PlacementName, is_forced: bool, context: &mut Context) -> Result<(), CliError> {
-    let path = path(name)?
-        .segment("open")?
-        .query_optional("force", is_forced.then_some("true"));
-    let client = context.connection.client()?;
-    let (raw, _) = client
-        .send_placement(
-            Request::new(Method::POST, path),
-            &format!("open placement {name}"),
-        )
-        .await?;
-    context.show(
-        &raw,
-        &format!("placement {name} no longer waits for a restore to start"),
-    )
-}
-
-async fn put(
-    name: PlacementName,
-    verb: &str,
-    body: &serde_json::Value,
-    context: &mut Context,
-) -> Result<(), CliError> {
-    let client = context.connection.client()?;
-    let request = Request::json(Method::PUT, path(name)?, body);
-    let (raw, placement) = client
-        .send_placement(request, &format!("{verb} placement {name}"))
-        .await?;
-    context.show(&raw, &table(&[placement]))
-}
-
-/// Adds (PUT) or removes (DELETE) a region, and prints the progress until its state is final.
-async fn change(
+/// Prints the progress of adding or removing a region until its state is final.
+async fn follow(
+    client: &Client,
     args: &MemberArgs,
-    method: Method,
-    is_forced: bool,
+    mut latest: WithRawJson<Placement>,
+    goal: RegionMembership,
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
-    let client = context.connection.client()?;
     let name = args.name;
     let region = args.region;
-    let goal = if method == Method::PUT {
-        "active"
-    } else {
-        "removed"
-    };
-    let member = path(name)?.segment("regions")?.segment(region.as_str())?;
-    let mut request = Request::new(
-        method,
-        member.query_optional("force", is_forced.then_some("true")),
-    );
-    let mut operation = format!("change the regions of placement {name}");
     let mut poller = Poller::new(PollPace::Slow);
     loop {
-        let (raw, placement) = client.send_placement(request, &operation).await?;
-        let state = placement.state(region.as_str()).unwrap_or("removed");
-        let progress = format!("placement {name}: region {region} is {}", text::escape(state));
-        if args.no_wait || matches!(state, "active" | "removed") {
+        let (raw, placement) = latest;
+        let state = placement.state(region.as_str());
+        let progress = format!(
+            "placement {name}: region {region} is {}",
+            text::escape(state.as_str())
+        );
+        if args.no_wait || matches!(state, RegionMembership::Active | RegionMembership::Removed) {
             context.show(&raw, &progress)?;
             return Ok(CommandOutcome::from(args.no_wait || state == goal));
         }
@@ -234,26 +207,20 @@ async fn change(
                 "{progress}; `atoll status --placement {name}` shows the details"
             ))
             .await;
-        (request, operation) = (
-            Request::get(path(name)?),
-            format!("get the progress of placement {name}"),
-        );
+        latest = client.placement_progress(name.as_str()).await?;
     }
 }
 
 fn table(placements: &[Placement]) -> String {
     let rows = placements.iter().map(|placement| {
-        let regions = placement
-            .regions
-            .iter()
-            .map(|member| match member.state.as_str() {
-                "active" => member.name.clone(),
-                state => format!("{} ({state})", member.name),
-            });
+        let regions = placement.regions.iter().map(|member| match &member.state {
+            RegionMembership::Active => member.name.clone(),
+            state => format!("{} ({state})", member.name),
+        });
         [
-            placement.name.to_string() + if placement.deleting { " (deleting)" } else { "" },
+            placement.name.clone() + if placement.deleting { " (deleting)" } else { "" },
             regions.collect::<Vec<_>>().join(", "),
-            placement.transit.clone(),
+            placement.transit.to_string(),
             placement.partitions.to_string(),
             placement.namespaces.to_string(),
         ]

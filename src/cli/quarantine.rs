@@ -1,7 +1,7 @@
 //! `atoll storage rebuild` and `atoll storage purge`: adopt or delete unknown object data.
 
-use atoll_api::v1::cluster::quarantine::Quarantine;
-use atoll_objects::ScanDepth;
+use atoll_client::admin::missing_objects::CheckDepth;
+use atoll_client::admin::quarantine::Quarantine;
 use indicatif::{HumanBytes, ProgressBar};
 
 use crate::client::Client;
@@ -29,7 +29,7 @@ pub(super) async fn rebuild(context: &mut Context) -> Result<CommandOutcome, Cli
     };
     let is_complete = show(&quarantine, context)?;
     note("reading all objects; the catalog stays rebuilt if you interrupt this check");
-    let verified = Box::pin(missing_objects::run(ScanDepth::Read, context)).await?;
+    let verified = Box::pin(missing_objects::run(CheckDepth::Read, context)).await?;
     Ok(if is_complete {
         verified
     } else {
@@ -88,7 +88,10 @@ fn show(quarantine: &Quarantine, context: &mut Context) -> Result<bool, CliError
 /// Describes the quarantined data in one line.
 pub(super) fn summary(quarantine: &Quarantine) -> String {
     let kinds = quarantine.held.iter().map(|held| {
-        let count = text::plural(held.count, &held.kind.trim_end_matches('s').replace('_', " "));
+        let count = text::plural(
+            held.count,
+            &held.kind.as_str().trim_end_matches('s').replace('_', " "),
+        );
         match held.bytes {
             0 => count,
             bytes => format!("{count} ({})", HumanBytes(bytes)),

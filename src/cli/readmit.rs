@@ -7,6 +7,7 @@ use std::io::{BufWriter, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use atoll_client::admin::regions::RegionMembership;
 use atoll_core::format::manifest;
 use atoll_core::model::ids::RegionId;
 use clap::Args;
@@ -53,7 +54,7 @@ struct Exported {
 pub async fn run(args: ReadmitArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let region = args.region;
     let client = context.connection.client()?;
-    let (_, detail) = client.region(region).await?;
+    let (_, detail) = client.region(region.as_str()).await?;
     let mut exported = None;
     if !args.no_export {
         let path = args
@@ -80,14 +81,20 @@ pub async fn run(args: ReadmitArgs, context: &mut Context) -> Result<CommandOutc
         exported = Some(summary);
     }
     let (state, message) = if args.export_only {
-        ("removed", format!("region {region} remains removed"))
+        (
+            RegionMembership::Removed,
+            format!("region {region} remains removed"),
+        )
     } else {
         let suggested = detail.other_endpoints.iter().filter_map(|url| url.parse().ok());
         let endpoints = context.connection.nodes().into_iter().chain(suggested);
         let member = find_member(endpoints.collect(), region, context).await?;
-        member.readmit_region(region, &args.nodes).await?;
+        member.readmit_region(region.as_str(), &args.nodes).await?;
         let next = "stop all its nodes, move their data directories aside and start them again";
-        ("joining", format!("region {region} was readmitted: {next}"))
+        (
+            RegionMembership::Joining,
+            format!("region {region} was readmitted: {next}"),
+        )
     };
     context.show(
         &json!({"region": region, "state": state, "export": exported}),
@@ -140,7 +147,7 @@ async fn find_member(
 /// Writes the unshipped writes to a new file, and syncs it.
 async fn export(client: &Client, region: RegionId, path: PathBuf) -> Result<Exported, CliError> {
     // Request the first page first, so that a rejected request leaves no file behind.
-    let mut page = client.unshipped(region, None).await?;
+    let mut page = client.unshipped(region.as_str(), None).await?;
     let failed = |source| CliError::file("write", &path, source);
     let file = create_private(&path).map_err(|source| CliError::file("create", &path, source))?;
     let mut file = BufWriter::new(file);
@@ -157,7 +164,7 @@ async fn export(client: &Client, region: RegionId, path: PathBuf) -> Result<Expo
         exported.truncated += page.truncated;
         exported.unreachable.extend(page.unreachable);
         let Some(next) = page.next else { break };
-        page = client.unshipped(region, Some(&next)).await?;
+        page = client.unshipped(region.as_str(), Some(&next)).await?;
     }
     file.flush()
         .and_then(|()| file.get_ref().sync_all())
@@ -188,13 +195,15 @@ async fn save_object(
     let mut file = create_private(target).map_err(failed)?;
     let download = async {
         for id in ids.iter().filter_map(Value::as_str) {
-            let bytes = client.unshipped_chunk(region, id).await?;
+            let bytes = client.unshipped_chunk(region.as_str(), id).await?;
             let Some(listed) = manifest::decode(&bytes).filter(|_| has_manifests) else {
                 file.write_all(&bytes).map_err(failed)?;
                 continue;
             };
             for chunk in listed {
-                let bytes = client.unshipped_chunk(region, &chunk.id.to_string()).await?;
+                let bytes = client
+                    .unshipped_chunk(region.as_str(), &chunk.id.to_string())
+                    .await?;
                 file.write_all(&bytes).map_err(failed)?;
             }
         }

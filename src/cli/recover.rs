@@ -2,7 +2,8 @@
 
 use std::io::{self, IsTerminal as _};
 
-use atoll_api::v1::cluster::recovery::{RecoveredGroup, Recovery};
+use atoll_client::admin::nodes::RegionNodeState;
+use atoll_client::admin::recovery::{RecoveredGroup, Recovery, RecoveryReason};
 use atoll_core::model::ids::NodeId;
 use clap::Args;
 use comfy_table::{Cell, presets};
@@ -45,7 +46,8 @@ pub struct RecoverArgs {
 /// Runs `node recover`.
 pub async fn run(args: RecoverArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = durability::survey_client(context)?;
-    let (raw, plan) = client.recover_nodes(&args.lost, &[]).await?;
+    let lost: Vec<&str> = args.lost.iter().map(NodeId::as_str).collect();
+    let (raw, plan) = client.plan_recovery(&lost).await?;
     if args.dry_run {
         context.show(&raw, &describe(&plan))?;
         return Ok(CommandOutcome::Success);
@@ -60,12 +62,7 @@ pub async fn run(args: RecoverArgs, context: &mut Context) -> Result<CommandOutc
     if !args.yes {
         confirm(&plan.region)?;
     }
-    let flags: &[&str] = if args.force {
-        &["confirm", "force"]
-    } else {
-        &["confirm"]
-    };
-    let (raw, executed) = client.recover_nodes(&args.lost, flags).await?;
+    let (raw, executed) = client.recover_nodes(&lost, args.force).await?;
     if !args.no_wait {
         wait(&client, &executed).await?;
         durability::wait_until_rebuilt(&client).await?;
@@ -109,7 +106,7 @@ async fn wait(client: &Client, plan: &Recovery) -> Result<(), CliError> {
         let leaving = nodes
             .nodes
             .iter()
-            .filter(|node| node.state == "leaving")
+            .filter(|node| node.state == RegionNodeState::Leaving)
             .filter(|node| plan.lost.contains(&node.node))
             .count();
         let (_, status) = client.status(None).await?;
@@ -161,7 +158,7 @@ fn describe_groups(plan: &Recovery) -> String {
             Cell::new(text::ranges(&partitions(group).collect::<Vec<_>>())),
             Cell::new(group.voters.join(", ")),
             Cell::new(&group.source),
-            Cell::new(group.reason.replace('_', " ")),
+            Cell::new(group.reason.as_str().replace('_', " ")),
             Cell::new(group.discarded_entries),
         ]);
     }
@@ -176,8 +173,12 @@ fn partitions(group: &RecoveredGroup) -> impl Iterator<Item = u16> {
 
 /// Describes the data that may be lost.
 fn losses(plan: &Recovery) -> Vec<String> {
-    let is_empty =
-        |group: &&RecoveredGroup| ["no_replica", "partial_replica"].contains(&group.reason.as_str());
+    let is_empty = |group: &&RecoveredGroup| {
+        matches!(
+            group.reason,
+            RecoveryReason::NoReplica | RecoveryReason::PartialReplica
+        )
+    };
     let empty: Vec<u16> = plan.groups.iter().filter(is_empty).flat_map(partitions).collect();
     let regions = [plan.reachable_regions.as_slice(), &plan.unreachable_regions].concat();
     let mut lines = vec![match regions.is_empty() {
@@ -221,7 +222,7 @@ mod tests {
             last_partition: first_partition + 6,
             voters: vec!["eu-1".to_owned(), "eu-4".to_owned()],
             source: "eu-1".to_owned(),
-            reason: reason.to_owned(),
+            reason: reason.into(),
             discarded_entries: 2,
         };
         let mut plan = Recovery {

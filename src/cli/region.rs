@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use atoll_api::v1::cluster::regions::{Region, Regions};
+use atoll_client::admin::regions::{
+    InitialRole, Region, RegionMembership, RegionRole, Regions, SecondaryOptions,
+};
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::region_list::Secondary;
 use atoll_core::model::ids::RegionId;
@@ -100,25 +102,22 @@ pub struct JoinArgs {
     pub(super) no_wait: bool,
 }
 
-/// Returns the query parameters for the settings of a secondary.
-fn secondary_query(settings: Secondary) -> Vec<(&'static str, String)> {
-    let primary = settings.primary.map(|primary| ("primary", primary.to_string()));
-    let takeover = settings
-        .takeover_after_ms
-        .map(|ms| ("takeover_after_ms", ms.to_string()));
-    primary.into_iter().chain(takeover).collect()
+fn secondary_options(settings: Secondary) -> SecondaryOptions {
+    SecondaryOptions {
+        primary: settings.primary.map(|primary| primary.to_string()),
+        takeover_after_ms: settings.takeover_after_ms,
+    }
 }
 
 impl JoinArgs {
-    /// Returns the query parameters for the region's role in the `--from` file.
-    fn role(&self) -> Result<Vec<(&'static str, String)>, CliError> {
+    /// Returns the region's role in the `--from` file.
+    fn role(&self) -> Result<Option<InitialRole>, CliError> {
         let Some(path) = &self.from else {
-            return Ok(Vec::new());
+            return Ok(None);
         };
         let secondary = ClusterConfig::load(path)?.secondaries.get(&self.region).copied();
-        let mut query = secondary.map(secondary_query).unwrap_or_default();
-        query.push(("role", secondary.map_or("primary", |_| "secondary").to_owned()));
-        Ok(query)
+        let options = secondary.map(secondary_options);
+        Ok(Some(options.map_or(InitialRole::Primary, InitialRole::Secondary)))
     }
 
     /// Returns the nodes in the format of the API's `nodes` parameter, if any were specified.
@@ -148,27 +147,29 @@ pub async fn run(command: RegionCommand, context: &mut Context) -> Result<Comman
             return Ok(CommandOutcome::Success);
         }
         RegionCommand::Promote { region, force } => {
-            client
-                .set_role(region, "promote", &[("force", force.to_string())])
-                .await?;
+            client.promote_region(region.as_str(), force).await?;
         }
         RegionCommand::Demote {
             region,
             primary,
             takeover_after_ms,
         } => {
-            let query = secondary_query(Secondary {
+            let options = secondary_options(Secondary {
                 primary,
                 takeover_after_ms,
             });
-            client.set_role(region, "demote", &query).await?;
+            client.demote_region(region.as_str(), &options).await?;
         }
         RegionCommand::Decommission(args) => return departure::decommission(args, context).await,
         RegionCommand::Evict(args) => return departure::evict(args, context).await,
         RegionCommand::Readmit(args) => return readmit::run(args, context).await,
         RegionCommand::Add(args) => {
             client
-                .add_region(args.region, args.nodes()?.as_deref(), &args.role()?)
+                .add_region(
+                    args.region.as_str(),
+                    args.nodes()?.as_deref(),
+                    args.role()?.as_ref(),
+                )
                 .await?;
             if !args.no_wait {
                 wait_until_active(&client, args.region).await?;
@@ -186,7 +187,8 @@ pub(super) async fn wait_until_active(client: &Client, name: RegionId) -> Result
     loop {
         let (_, list) = client.regions().await?;
         let region = list.regions.iter().find(|found| found.region == name.as_str());
-        let Some(region) = region.filter(|region| region.voter || region.state == "joining") else {
+        let Some(region) = region.filter(|region| region.voter || region.state == RegionMembership::Joining)
+        else {
             return Err(CliError::Input(format!(
                 "region {name} was removed before it became active: see `atoll region list`"
             )));
@@ -201,9 +203,11 @@ pub(super) async fn wait_until_active(client: &Client, name: RegionId) -> Result
 }
 
 fn progress(region: &Region, partitions: u16) -> String {
-    match (region.state.as_str(), region.epoch) {
-        ("removed" | "evicting", _) => "-".to_owned(),
-        ("joining", None) => "waiting for its nodes to connect; see `atoll status`".to_owned(),
+    match (&region.state, region.epoch) {
+        (RegionMembership::Removed | RegionMembership::Evicting, _) => "-".to_owned(),
+        (RegionMembership::Joining, None) => {
+            "waiting for its nodes to connect; see `atoll status`".to_owned()
+        }
         (_, None) => "unreachable".to_owned(),
         _ if region.ready_partitions < usize::from(partitions) => {
             format!("{} of {partitions} partitions are ready", region.ready_partitions)
@@ -218,9 +222,9 @@ fn role(region: &Region) -> String {
         primary: region.primary.as_ref().and_then(|primary| primary.parse().ok()),
         takeover_after_ms: region.takeover_after_ms,
     };
-    match region.role.as_str() {
-        "secondary" => settings.to_string(),
-        other => other.to_owned(),
+    match &region.role {
+        RegionRole::Secondary => settings.to_string(),
+        other => other.to_string(),
     }
 }
 
@@ -242,7 +246,7 @@ fn table(list: &Regions) -> String {
     for region in &list.regions {
         table.add_row([
             region.region.clone(),
-            region.state.clone(),
+            region.state.to_string(),
             region.nodes.len().to_string(),
             optional(region.epoch),
             optional(region.incarnation),

@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use atoll_client::admin::backups::{Backup, BackupAction, BackupJob, RestoreQuery, RestoreStatus};
+use atoll_client::admin::placements::PlacementDefinition;
 use atoll_core::model::cluster::placement::{GLOBAL, PlacementName};
 use atoll_core::model::ids::Namespace;
 use clap::Args;
-use hyper::Method;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::backup::{self, JobArgs};
-use crate::client::Request;
 use crate::client_command::Context;
 use crate::connection::ConnectionArgs;
 use crate::endpoints::BaseUrl;
@@ -185,12 +184,13 @@ async fn create_placement(
 ) -> Result<(), CliError> {
     connection.options.timeout_ms = connection.options.timeout_ms.max(placement::CREATE_TIMEOUT_MS);
     let client = connection.client()?;
-    let body = serde_json::json!({ "regions": regions.split(',').collect::<Vec<_>>() });
+    let definition = PlacementDefinition {
+        regions: regions.split(',').map(str::to_owned).collect(),
+        transit: None,
+        partitions: None,
+    };
     until_started(async || {
-        let request = Request::json(Method::PUT, placement::path(name)?, &body);
-        client
-            .send_placement(request, &format!("create placement {name}"))
-            .await?;
+        client.create_placement(name.as_str(), &definition).await?;
         Ok(())
     })
     .await

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::v1::cluster::scrub::Scrub;
+use atoll_client::admin::scrub::Scrub;
 use clap::Args;
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use atoll_api::v1::cluster::storage::{RegionStorage, TierBytes};
+use atoll_client::admin::storage::{DiskCondition, RegionStorage, TierBytes};
 use atoll_storage::permit_adoption;
 use clap::Subcommand;
 use indicatif::HumanBytes;
@@ -153,7 +153,7 @@ fn tiers(tiers: &[TierBytes]) -> String {
             logical => format!("{:.2}", tier.physical_bytes as f64 / logical as f64),
         };
         [
-            tier.tier.clone(),
+            tier.tier.to_string(),
             size(tier.logical_bytes),
             size(tier.physical_bytes),
             ratio,
@@ -170,8 +170,8 @@ fn disks(storage: &RegionStorage) -> String {
             [
                 node.node.clone(),
                 disk.path.clone(),
-                disk.class.clone(),
-                disk.state.clone(),
+                disk.class.to_string(),
+                disk.state.to_string(),
                 free,
                 total,
             ]
@@ -189,10 +189,8 @@ fn problems(storage: &RegionStorage) -> Vec<String> {
                 .then(|| format!("{} is unreachable", node.node)),
         );
         for disk in node.disks.iter().flatten() {
-            let error = disk
-                .error
-                .as_deref()
-                .or((disk.state == "full").then_some("it is full: delete objects, or add a disk or a node"));
+            let error = disk.error.as_deref().or((disk.state == DiskCondition::Full)
+                .then_some("it is full: delete objects, or add a disk or a node"));
             problems
                 .extend(error.map(|error| format!("{} cannot write to {}: {error}", node.node, disk.path)));
         }

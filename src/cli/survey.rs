@@ -6,15 +6,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::v1::cluster::digest::Digest;
-use atoll_api::v1::cluster::placements::Placement;
-use atoll_api::v1::cluster::scrub::Scrub;
-use atoll_api::v1::cluster::workers::Workers;
+use atoll_client::admin::digest::Digest;
+use atoll_client::admin::placements::Placement;
+use atoll_client::admin::regions::RegionMembership;
+use atoll_client::admin::scrub::Scrub;
+use atoll_client::admin::status::NodeStatus;
+use atoll_client::admin::workers::Workers;
 use atoll_core::model::cluster::placement::PlacementError;
 use futures_util::future::{join_all, select_ok};
 use serde_json::{Value, json};
 
-use crate::client::cluster::NodeStatus;
 use crate::client::options::RequestOptions;
 use crate::client::{Client, ClientError, WithRawJson, credentials};
 use crate::client_command::Context;
@@ -126,7 +127,9 @@ pub async fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyT
         return Ok(nodes);
     };
     let placements = placements(&nodes).await?;
-    let placement = placements.iter().find(|placement| placement.name == name);
+    let placement = placements
+        .iter()
+        .find(|placement| placement.name == name.as_str());
     let unknown = || CliError::Input(PlacementError::Unknown(name).to_string());
     Ok(within(&nodes, placement.ok_or_else(unknown)?))
 }
@@ -140,7 +143,7 @@ pub async fn placements(nodes: &[SurveyTarget]) -> Result<Vec<Placement>, Client
 /// Returns targets that query a placement. Nodes of other regions would only forward the query, so
 /// they are omitted unless no node would remain.
 pub fn within(nodes: &[SurveyTarget], placement: &Placement) -> Vec<SurveyTarget> {
-    let is_serving = |region: &String| placement.state(region) == Some("active");
+    let is_serving = |region: &String| placement.state(region) == RegionMembership::Active;
     let may_serve = |node: &SurveyTarget| node.endpoint.region.as_ref().is_none_or(is_serving);
     let has_member = nodes.iter().any(may_serve);
     let selected = nodes.iter().filter(|node| !has_member || may_serve(node));
@@ -149,7 +152,7 @@ pub fn within(nodes: &[SurveyTarget], placement: &Placement) -> Vec<SurveyTarget
             region: node.endpoint.region.clone().filter(is_serving),
             url: node.endpoint.url.clone(),
         },
-        client: node.client.in_placement(Some(placement.name)),
+        client: node.client.in_placement(Some(&placement.name)),
     };
     selected.map(target).collect()
 }

@@ -1,6 +1,6 @@
 //! `atoll upgrade`: monitors and finalizes a rolling upgrade.
 
-use atoll_api::v1::cluster::upgrade::{Upgrade, UpgradeState};
+use atoll_client::admin::upgrade::{Upgrade, UpgradeState};
 use clap::Subcommand;
 
 use crate::client_command::Context;
@@ -52,7 +52,7 @@ fn table(upgrade: &Upgrade) -> String {
 fn summary(upgrade: &Upgrade) -> String {
     let level = upgrade.feature_level;
     let target = upgrade.target_level;
-    let advice = match upgrade.state {
+    let advice = match &upgrade.state {
         UpgradeState::Finalized => "The upgrade is finalized.".to_owned(),
         UpgradeState::Finalizing => "Finalization has started, so nodes cannot be downgraded.".to_owned(),
         UpgradeState::Blocked if upgrade.nodes.iter().any(|node| node.feature_level.is_none()) => {
@@ -62,6 +62,7 @@ fn summary(upgrade: &Upgrade) -> String {
         UpgradeState::Ready => {
             format!("Nodes can still be downgraded.\nRun `atoll upgrade finalize` to enable level {target}.")
         }
+        UpgradeState::Unrecognized(state) => format!("The state of the upgrade is {state}."),
     };
     let obstacle = upgrade
         .obstacle

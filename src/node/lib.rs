@@ -31,6 +31,7 @@ pub mod verify;
 pub mod wiring;
 
 pub use assemble::{Engine, NodeHooks};
+pub use atoll_api::DevCluster;
 pub use configuration::{ConfigFile, LoadConfig, version_of};
 pub use encryption::{KeyError, add_root_key, load_cipher};
 pub use fence::CommitGate;
@@ -43,3 +44,10 @@ pub use start::Node;
 pub use start_error::StartError;
 pub use telemetry::{LogGuard, init_telemetry};
 pub use wiring::handles::Handles;
+
+/// The parts of a node's HTTP server that development tools reuse.
+pub mod http {
+    pub use atoll_api::problem::{Code, Problem};
+    #[cfg(any(test, feature = "testing"))]
+    pub use atoll_api::server::{ConnectionLimits, Server};
+}

@@ -7,9 +7,6 @@ pub(super) const TEXT_FORMATS: &[&str] = &[
     // Defined by the OpenID Connect specification.
     "atoll_auth::oidc::discovery::Metadata",
     // Bodies of the HTTP API.
-    "atoll_cluster::health::durability::DataDurability",
-    "atoll_cluster::health::durability::DurabilityReport",
-    "atoll_cluster::health::problems::HealthProblem",
     "atoll_core::model::durability::findings::DurabilityState",
     // Flattened or untagged JSON, pinned by `samples.rs` or by the tests of its module.
     "atoll_auth::audit::line::AuditLine",

@@ -4,6 +4,7 @@
 mod metrics;
 mod probes;
 
+use atoll_client::admin::health::{DurabilityHealth, Health};
 use axum::http::{HeaderValue, StatusCode};
 
 use crate::endpoints::Handler::Probe;
@@ -47,7 +48,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::Global,
     )
-    .responses(200, "The process is alive", json::<probes::Health>()),
+    .responses(200, "The process is alive", json::<Health>()),
     Endpoint::new(
         Get,
         "/health/ready",
@@ -57,13 +58,13 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         EngineChoice::Global,
     )
     .query(&[LEAVING])
-    .responses(200, "The node can serve requests", json::<probes::Health>())
+    .responses(200, "The node can serve requests", json::<Health>())
     .responses(
         503,
         "The node is not ready; the body lists the reasons",
-        json::<probes::Health>(),
+        json::<Health>(),
     )
-    .responses(404, LEAVING_DESCRIPTION, json::<probes::Health>()),
+    .responses(404, LEAVING_DESCRIPTION, json::<Health>()),
     Endpoint::new(
         Get,
         "/health/region",
@@ -73,13 +74,13 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         EngineChoice::Global,
     )
     .query(&[LEAVING, DRAINED, REBUILDING, PARTIAL])
-    .responses(200, "The region should receive traffic", json::<probes::Health>())
+    .responses(200, "The region should receive traffic", json::<Health>())
     .responses(
         503,
         "The region should not receive traffic; the body lists the reasons",
-        json::<probes::Health>(),
+        json::<Health>(),
     )
-    .responses(404, LEAVING_DESCRIPTION, json::<probes::Health>()),
+    .responses(404, LEAVING_DESCRIPTION, json::<Health>()),
     Endpoint::new(
         Get,
         "/health/durability",
@@ -88,11 +89,11 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::Global,
     )
-    .responses(200, "No data is at risk", json::<probes::DurabilityHealth>())
+    .responses(200, "No data is at risk", json::<DurabilityHealth>())
     .responses(
         503,
         "Data is at risk, unavailable or lost, or its state is unknown",
-        json::<probes::DurabilityHealth>(),
+        json::<DurabilityHealth>(),
     ),
     Endpoint::new(
         Get,

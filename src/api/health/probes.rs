@@ -6,16 +6,16 @@
 
 use std::collections::BTreeMap;
 
+use atoll_client::admin::health::{DnsDrainStatus, DurabilityHealth, Health, HealthState};
 use atoll_cluster::health::status::HealthView;
 use atoll_cluster::metadata::dns_drains::DnsDrain;
 use atoll_core::model::durability::DurabilityState;
 use axum::http::StatusCode;
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::state::HealthApi;
+use crate::v1::cluster::durability::describe_state;
 use crate::{redact, responses};
 
 /// Query parameter that makes a draining node return 404 instead of 503.
@@ -27,29 +27,6 @@ const REBUILDING_BY_503: &str = "rebuilding=503";
 /// Query parameter that makes a node fail the probe if it can serve only some requests.
 const PARTIAL_BY_503: &str = "partial=503";
 
-/// The health state and the reasons for any degradation.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Health {
-    /// `healthy`, `degraded`, `unhealthy` or `recovering`. The liveness probe returns `live`.
-    state: &'static str,
-    /// Reasons why the node is not fully healthy.
-    reasons: Vec<String>,
-    /// The DNS state of each region that has ever been drained.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    dns_drains: BTreeMap<String, DnsDrain>,
-}
-
-/// The redundancy of the region's data as of the latest survey.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct DurabilityHealth {
-    /// `complete`, `reduced`, `unknown`, `at_risk`, `unavailable` or `lost`.
-    state: String,
-    /// Number of further nodes that the region can lose without losing data; null if unknown.
-    failure_tolerance: Option<usize>,
-    /// The problems that the region's nodes report.
-    reasons: Vec<String>,
-}
-
 pub(super) async fn durability(api: &HealthApi) -> HttpResult {
     let report = api.status.checker.durability_report();
     let status = if report.state <= DurabilityState::Reduced {
@@ -58,7 +35,7 @@ pub(super) async fn durability(api: &HealthApi) -> HttpResult {
         StatusCode::SERVICE_UNAVAILABLE
     };
     let body = DurabilityHealth {
-        state: report.state.to_string(),
+        state: describe_state(report.state),
         failure_tolerance: report.failure_tolerance,
         reasons: report
             .problems
@@ -71,7 +48,7 @@ pub(super) async fn durability(api: &HealthApi) -> HttpResult {
 
 pub(super) async fn live() -> HttpResult {
     Ok(responses::json(&Health {
-        state: "live",
+        state: HealthState::Live,
         reasons: Vec::new(),
         dns_drains: BTreeMap::new(),
     }))
@@ -109,13 +86,17 @@ pub(super) async fn probe(
         StatusCode::SERVICE_UNAVAILABLE
     };
     let body = Health {
-        state: health.state.name(),
+        state: health.state.name().into(),
         reasons: health
             .reasons
             .iter()
             .map(|reason| redact::health_reason(reason))
             .collect(),
-        dns_drains: drains.all(),
+        dns_drains: drains
+            .all()
+            .into_iter()
+            .map(|(region, DnsDrain { version, drained })| (region, DnsDrainStatus { version, drained }))
+            .collect(),
     };
     Ok(responses::json_with_status(status, &body))
 }

@@ -1,40 +1,37 @@
-//! Extends the `atoll-client` crate with administration ([`data`] and [`cluster`]) and a subset of
-//! S3 ([`s3`]).
+//! Extends the `atoll-client` crate with the command line's credentials and a subset of S3 ([`s3`]).
 //!
 //! Each call sends one request and never retries implicitly. Only `load` and `export` retry,
 //! and only idempotent requests. Response bodies are limited in size, and every failure becomes a
 //! [`ClientError`] that names the operation.
 
-pub mod cluster;
 pub mod credentials;
-mod data;
-mod departures;
 mod hint;
 pub mod options;
-pub mod placements;
 pub mod s3;
 pub mod sso;
-pub mod types;
 
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
+use atoll_client::admin::placements::ATOLL_PLACEMENT;
 use atoll_client::node::{
     BufferedResponse, DescribeOperation, NodeClient, Problem, insert_header, retry_after,
 };
-use hyper::Method;
+use atoll_core::model::cluster::placement::{GLOBAL, PlacementName};
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use serde::de::DeserializeOwned;
 
 use crate::endpoints::BaseUrl;
 use crate::limits;
 
 pub use atoll_client::ClientError;
+pub use atoll_client::admin::WithRawJson;
 pub use atoll_client::node::{DotSegment, Request, RequestPath};
 pub use hint::hint;
 use options::{Consistency, RequestOptions};
 
-/// A [`NodeClient`] with the command line's credentials and the administrative requests.
+const ATOLL_TARGET: &str = "atoll-target";
+
+/// A [`NodeClient`] with the command line's credentials.
 #[derive(Debug, Clone)]
 pub struct Client {
     node: NodeClient,
@@ -54,9 +51,6 @@ impl DerefMut for Client {
         &mut self.node
     }
 }
-
-/// A response in two forms: untyped JSON for `--json` output, and the parsed value.
-pub type WithRawJson<T> = (serde_json::Value, T);
 
 impl Client {
     /// Creates a client for one node. Connects on first use.
@@ -80,7 +74,7 @@ impl Client {
             value.set_sensitive(true);
             client.headers.insert(AUTHORIZATION, value);
         }
-        Ok(client.in_placement(options.placement))
+        Ok(client.in_placement(options.placement.as_ref().map(PlacementName::as_str)))
     }
 
     /// Creates a client that sends no `Authorization` header.
@@ -96,6 +90,27 @@ impl Client {
         Ok(Self { node, base })
     }
 
+    /// Returns a client whose cluster requests apply to a placement, or to the global data.
+    pub fn in_placement(&self, placement: Option<&str>) -> Self {
+        let mut client = self.clone();
+        client.headers.remove(ATOLL_PLACEMENT);
+        if let Some(name) = placement.filter(|name| *name != GLOBAL) {
+            let escaped = name.escape_default().to_string();
+            let value = escaped.parse().expect("escaped text has only printable ASCII");
+            client.headers.insert(ATOLL_PLACEMENT, value);
+        }
+        client
+    }
+
+    /// Returns a client whose requests the endpoint relays to `target`: `REGION` or `REGION/NODE`.
+    pub fn via(&self, target: &str) -> Self {
+        let mut client = self.clone();
+        if let Ok(value) = target.parse() {
+            client.headers.insert(ATOLL_TARGET, value);
+        }
+        client
+    }
+
     /// Checks that the endpoint is reachable, so that a wrong address is detected before a command
     /// starts its work. Any HTTP response counts as success, except an `invalid_request` error.
     pub async fn probe(&self) -> Result<(), ClientError> {
@@ -108,27 +123,6 @@ impl Client {
             Err(ClientError::Rejected { problem, .. }) if problem.code != "invalid_request" => Ok(()),
             Err(error) => Err(error),
         }
-    }
-
-    /// Sends a request without a body and returns the JSON response in both untyped and parsed
-    /// form.
-    async fn request_json<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: RequestPath,
-        operation: &str,
-    ) -> Result<WithRawJson<T>, ClientError> {
-        let operation = || operation.to_owned();
-        let response = self.send(Request::new(method, path), &operation).await?;
-        self.parse_with_raw(&response.body, &operation)
-    }
-
-    fn parse_with_raw<T: DeserializeOwned>(
-        &self,
-        body: &[u8],
-        operation: DescribeOperation<'_>,
-    ) -> Result<WithRawJson<T>, ClientError> {
-        Ok((self.parse(body, operation)?, self.parse(body, operation)?))
     }
 }
 

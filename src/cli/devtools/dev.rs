@@ -9,13 +9,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use atoll_api::DevCluster;
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use atoll_core::config::{ClusterConfig, ConfigError};
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_core::model::limits;
 use atoll_net::certificates::{CertificateDir, ensure_dev_certificates};
-use atoll_node::{Node, NodeOptions, StartError, version_of};
+use atoll_node::{DevCluster, Node, NodeOptions, StartError, version_of};
 use atoll_runtime::env::error_chain;
 use atoll_services::admin::configuration::FixedConfiguration;
 use clap::Args;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::v1::cluster::digest::Digest;
+use atoll_client::admin::digest::Digest;
 
 /// The overall result of comparing digests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

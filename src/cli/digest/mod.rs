@@ -6,8 +6,8 @@ mod compare;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_api::v1::cluster::digest::Digest;
-use atoll_api::v1::cluster::exposure::Exposure;
+use atoll_client::admin::digest::Digest;
+use atoll_client::admin::exposure::Exposure;
 use clap::Args;
 use serde_json::{Value, json};
 

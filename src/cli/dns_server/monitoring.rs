@@ -1,8 +1,10 @@
 //! The name server's read-only HTTP port: liveness, status and metrics.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use atoll_api::v1::cluster::dns::ProbedRegion;
+use atoll_client::admin::dns::ProbedRegion;
+use atoll_client::admin::health::{Health, HealthState};
 use atoll_node::metrics::page::{MetricsPage, label};
 use atoll_runtime::supervision::Failure;
 use axum::extract::State;
@@ -10,14 +12,19 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::{Json, Router};
-use serde_json::json;
 use tokio::net::TcpListener;
 
 use crate::dns_server::server::Shared;
 
 pub(super) async fn serve(listener: Arc<std::net::TcpListener>, shared: Arc<Shared>) -> Result<(), Failure> {
     let listener = TcpListener::from_std(listener.try_clone()?)?;
-    let live = || async { Json(json!({"state": "live", "reasons": []})) };
+    let live = || async {
+        Json(Health {
+            state: HealthState::Live,
+            reasons: Vec::new(),
+            dns_drains: BTreeMap::new(),
+        })
+    };
     let routes = Router::new()
         .route("/health/live", get(live))
         .route("/status", get(status))

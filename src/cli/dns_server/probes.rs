@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use atoll_client::admin::health::{DnsDrainStatus, Health};
 use atoll_client::node::{ClientTls, NodeClient, Request, RequestPath};
-use atoll_cluster::metadata::dns_drains::DnsDrain;
 use atoll_core::config::HostPort;
 use atoll_core::config::dns::DnsConfig;
 use atoll_core::model::ids::RegionId;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use serde::Deserialize;
 
 /// A load balancer or node of a region.
 pub(super) struct ProbedEndpoint {
@@ -27,7 +26,7 @@ pub(super) struct EndpointState {
     /// The addresses that have been probed.
     pub(super) addresses: BTreeMap<IpAddr, EndpointHealth>,
     /// The drains that the endpoint last reported.
-    pub(super) drains: BTreeMap<String, DnsDrain>,
+    pub(super) drains: BTreeMap<String, DnsDrainStatus>,
 }
 
 #[derive(Clone)]
@@ -52,14 +51,6 @@ impl Drop for DownOnDrop<'_> {
             };
         }
     }
-}
-
-/// The body of `/health/region`.
-#[derive(Deserialize)]
-struct Report {
-    state: String,
-    #[serde(default)]
-    dns_drains: BTreeMap<String, DnsDrain>,
 }
 
 impl ProbedEndpoint {
@@ -102,7 +93,7 @@ impl ProbedEndpoint {
             .map_err(|error| error.reason())?;
         let response = client.exchange(request, &String::new).await;
         let response = response.map_err(|error| error.reason())?;
-        let report: Report = serde_json::from_slice(&response.body)
+        let report: Health = serde_json::from_slice(&response.body)
             .map_err(|_| format!("HTTP {} without a health report", response.status.as_u16()))?;
         let region = response.header("atoll-region").unwrap_or_default();
         if region != self.region.as_str() {
@@ -117,7 +108,7 @@ impl ProbedEndpoint {
             Err(format!(
                 "HTTP {} in state {:?}",
                 response.status.as_u16(),
-                report.state
+                report.state.as_str()
             ))
         }
     }

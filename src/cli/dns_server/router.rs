@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use atoll_api::v1::cluster::dns::ProbedRegion;
+use atoll_client::admin::dns::ProbedRegion;
 use atoll_client::node::ClientTls;
 use atoll_core::config::dns::{DnsConfig, DnsRegionConfig};
 use atoll_core::model::security::network::IpNetwork;

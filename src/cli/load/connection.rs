@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use atoll_client::node::insert_header;
-use atoll_client::node::types::Receipt;
+use atoll_client::node::types::{PutOptions, Receipt, RecordName};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::nodes::LoadNodes;
@@ -16,7 +16,6 @@ use super::shared::LoadState;
 use super::stats::StopReason;
 use crate::args::random_key;
 use crate::client::ClientError;
-use crate::client::types::{PutOptions, RecordName};
 use crate::limits;
 use crate::retry::RequestRetries;
 

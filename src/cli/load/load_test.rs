@@ -230,9 +230,9 @@ async fn interrupted_load_counts_unconfirmed_records() {
 /// Starts one of two fake nodes and counts its writes in `counter`. The second node leads all
 /// partitions.
 async fn start_one_of_two(name: &'static str, counter: &Arc<AtomicU64>) -> Client {
-    let status = axum::Json(serde_json::json!({
+    let status = axum::Json(fake_node::status_json(serde_json::json!({
         "region": "us-east", "node": name, "version": "1", "state": "healthy", "partitions": 4
-    }));
+    })));
     let put_one = |State(counter): State<Arc<AtomicU64>>| async move {
         counter.fetch_add(1, Ordering::Relaxed);
         (StatusCode::NO_CONTENT, [("atoll-leader", "us-east-2")])

@@ -92,7 +92,7 @@ impl Leaders {
             let (_, status) = client.status(None).await.ok()?;
             names.push(status.node);
             regions.push(status.region);
-            partitions = status.partitions;
+            partitions = Some(u32::from(status.partitions));
         }
         regions.dedup();
         let partitions = PartitionCount::new(partitions?).ok()?;

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_client::admin::missing_objects::CheckDepth;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::ids::SubKey;
@@ -14,7 +15,6 @@ use atoll_core::model::records::record::RowId;
 use atoll_crypto::Cipher;
 use atoll_node::verify::{VerifyReport, placement_copies, verify};
 use atoll_node::{init_telemetry, load_cipher};
-use atoll_objects::ScanDepth;
 use atoll_storage::{is_encrypted, permissions};
 use clap::Args;
 
@@ -84,7 +84,7 @@ impl VerifyArgs {
     pub fn run(self, connection: ConnectionArgs) -> ExitCode {
         let Some(data) = &self.data else {
             return client_command::run(connection, async |context| {
-                Box::pin(missing_objects::run(ScanDepth::Locate, context)).await
+                Box::pin(missing_objects::run(CheckDepth::Locate, context)).await
             });
         };
         permissions::create_private_files();

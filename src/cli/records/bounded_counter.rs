@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use atoll_client::node::types::RecordKind::BoundedCounters;
 use atoll_core::model::ids::RegionId;
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::args::{self, IdempotencyArgs, RecordArgs};
-use crate::client::types::RecordKind::BoundedCounters;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 

@@ -1,12 +1,12 @@
 //! `atoll counter`: counters that every region can update.
 
+use atoll_client::node::types::RecordKind::Counters;
 use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::args::{self, IdempotencyArgs, RecordArgs};
-use crate::client::types::RecordKind::Counters;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
 

@@ -1,9 +1,9 @@
 //! `atoll delete`: deletes a register.
 
+use atoll_client::node::types::RecordKind::Registers;
 use clap::Args;
 
 use crate::args::RecordArgs;
-use crate::client::types::RecordKind::Registers;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
 

@@ -1,11 +1,11 @@
 //! `atoll flag`: Boolean flags that every region can enable or disable.
 
+use atoll_client::node::types::RecordKind::Flags;
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::args::RecordArgs;
-use crate::client::types::RecordKind::Flags;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::text;

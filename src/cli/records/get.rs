@@ -3,12 +3,12 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use atoll_client::node::types::{RegisterResponse, RegisterValue, Siblings};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 
 use crate::args::RecordArgs;
-use crate::client::types::{RegisterResponse, RegisterValue, Siblings};
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::output::replacement_options;

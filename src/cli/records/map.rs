@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
+use atoll_client::node::types::RecordKind::Maps;
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::limits;
 use clap::{Args, Subcommand};
@@ -10,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::args::{RecordArgs, ValueSource, parse_sub_key};
-use crate::client::types::RecordKind::Maps;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::pages::Paginator;

@@ -3,10 +3,10 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use atoll_client::node::types::PutOptions;
 use clap::Args;
 
 use crate::args::{RecordArgs, ValueSource};
-use crate::client::types::PutOptions;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
 use crate::records::get::write_file;

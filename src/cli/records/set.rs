@@ -1,5 +1,6 @@
 //! `atoll set`: sets of strings.
 
+use atoll_client::node::types::RecordKind::Sets;
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::limits::OPERATIONS_PER_REQUEST_MAX;
 use clap::{Args, Subcommand};
@@ -10,7 +11,6 @@ use tokio::io::BufReader;
 
 use crate::args::{RecordArgs, hint_if_terminal, parse_sub_key};
 use crate::client::Client;
-use crate::client::types::RecordKind::Sets;
 use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome};
 use crate::limits::MEMBER_BATCH_BYTES_MAX;

@@ -7,12 +7,12 @@ mod table;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_client::admin::status::NodeStatus;
 use clap::Args;
 use serde_json::Value;
 
 use self::redundancy::RedundancyByRegion;
 use crate::client::WithRawJson;
-use crate::client::cluster::NodeStatus;
 use crate::client_command::Context;
 use crate::endpoints::SurveyArgs;
 use crate::error::{CliError, CommandOutcome, note};
@@ -63,8 +63,12 @@ pub async fn run(args: StatusArgs, context: &mut Context) -> Result<CommandOutco
             .raw_line(&(render(&reports) + &redundancy.render()))?;
     }
     // The health reasons cover a region whose report did not arrive in time.
-    let reports_loss = |(raw, status): &WithRawJson<NodeStatus>| {
-        !redundancy.covers(&status.region) && raw["reasons"].to_string().contains("data is lost")
+    let reports_loss = |(_, status): &WithRawJson<NodeStatus>| {
+        !redundancy.covers(&status.region)
+            && status
+                .reasons
+                .iter()
+                .any(|reason| reason.contains("data is lost"))
     };
     if reports.iter().flat_map(|report| &report.result).any(reports_loss) {
         note("a node reports lost data: run `atoll verify` in its region");
@@ -109,13 +113,8 @@ fn as_json(reports: &[NodeReport], redundancy: &RedundancyByRegion) -> Vec<Value
 /// nodes on which purging is blocked.
 fn render(reports: &[NodeReport]) -> String {
     let mut text = table::render(reports);
-    for (raw, status) in reports.iter().flat_map(|report| &report.result) {
-        for reason in raw["reasons"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(Value::as_str)
-        {
+    for (_, status) in reports.iter().flat_map(|report| &report.result) {
+        for reason in &status.reasons {
             text.push('\n');
             text.push_str(&text::escape(&format!(
                 " {} is {}: {reason}",
@@ -192,9 +191,10 @@ fn deduplicate(mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
     reports
 }
 
-/// Builds a successful report from a JSON status.
+/// Builds a successful report from some fields of a status.
 #[cfg(test)]
-fn report(raw: Value) -> NodeReport {
+fn report(fields: Value) -> NodeReport {
+    let raw = crate::fake_node::status_json(fields);
     let status = serde_json::from_value(raw.clone()).unwrap();
     NodeReport {
         endpoint: crate::endpoints::NodeEndpoint {

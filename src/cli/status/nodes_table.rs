@@ -1,11 +1,11 @@
 //! Renders the second table of `atoll status`: each node's view of the nodes in its region.
 //! Performs no I/O.
 
-use comfy_table::{ContentArrangement, Row};
+use atoll_client::admin::status::{NeighborReachability, NeighborStatus, NodeStatus};
+use comfy_table::{Color, ContentArrangement, Row};
 
 use super::NodeReport;
-use super::table::{colored, plain};
-use crate::client::cluster::{NodeStatus, RegionNodeStatus};
+use super::table::plain;
 use crate::text;
 
 const HEADER: [&str; 7] = ["region", "node", "sees", "state", "leads", "rtt", "last error"];
@@ -41,18 +41,26 @@ pub(super) fn render(reports: &[NodeReport]) -> Option<String> {
     Some(text)
 }
 
-fn cells(node: &RegionNodeStatus) -> [comfy_table::Cell; 5] {
-    let state = match (node.state.as_str(), node.silent_ms) {
-        ("suspected", Some(silent_ms)) => {
-            format!("suspected, unresponsive for {}", text::milliseconds(silent_ms))
+fn cells(node: &NeighborStatus) -> [comfy_table::Cell; 5] {
+    let state = match (&node.state, node.silent_ms) {
+        (NeighborReachability::Suspected, Some(silent_ms)) => {
+            format!(
+                "suspected, unresponsive for {}",
+                text::milliseconds(silent_ms as f64)
+            )
         }
-        (state, _) => state.to_owned(),
+        (state, _) => state.to_string(),
     };
-    let led = node.partitions_led.map_or_else(|| "-".to_owned(), text::count);
+    let led = text::count(node.partitions_led as u64);
+    let color = if node.state == NeighborReachability::Up {
+        Color::Green
+    } else {
+        Color::Red
+    };
     let rtt = node.rtt_ms.map_or_else(|| "-".to_owned(), text::milliseconds);
     [
         plain(&node.node),
-        colored(&state),
+        plain(&state).fg(color),
         plain(&led),
         plain(&rtt),
         plain(node.last_error.as_deref().unwrap_or("")),

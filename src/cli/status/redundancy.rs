@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::v1::cluster::durability::{RegionDurability, UnreadableObject};
-use atoll_cluster::health::durability::DataDurability;
-use atoll_core::model::durability::DurabilityState;
-use atoll_core::model::health::Subject;
+use atoll_client::admin::durability::{
+    DataKind, DataRedundancy, RedundancyState, RegionDurability, UnreadableObject,
+};
+use atoll_client::admin::health::HealthState;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -27,7 +27,7 @@ impl RedundancyByRegion {
             if let (Some(node), Ok((_, status))) = (node, &report.result) {
                 let clients = candidates.entry(status.region.clone()).or_default();
                 // An unhealthy node may be isolated from the rest of its region.
-                let index = if status.state == "unhealthy" {
+                let index = if status.state == HealthState::Unhealthy {
                     clients.len()
                 } else {
                     0
@@ -39,7 +39,7 @@ impl RedundancyByRegion {
             let mut last = None;
             for client in clients {
                 match fetch_region(&client).await {
-                    Ok(found) if found.durability.state != DurabilityState::Unknown => {
+                    Ok(found) if found.durability.state != RedundancyState::Unknown => {
                         return Some((region, Ok(found)));
                     }
                     Err(error) if durability::is_unsupported(&error) => {}
@@ -101,16 +101,16 @@ impl RedundancyByRegion {
     }
 }
 
-fn is_unreadable(data: &DataDurability) -> bool {
-    data.state == DurabilityState::Lost
-        || (data.state == DurabilityState::Unavailable && data.kind != Subject::Rows)
+fn is_unreadable(data: &DataRedundancy) -> bool {
+    data.state == RedundancyState::Lost
+        || (data.state == RedundancyState::Unavailable && data.kind != DataKind::Rows)
 }
 
 async fn fetch_region(client: &Client) -> Result<RegionDurability, ClientError> {
     let mut region = client.durability().await?;
     let affected = region.durability.data.iter().filter(|data| is_unreadable(data));
     for placement in affected
-        .filter_map(|data| data.placement)
+        .filter_map(|data| data.placement.as_deref())
         .collect::<BTreeSet<_>>()
     {
         // A placement that forbids transit reveals its keys only within its regions.
@@ -122,7 +122,7 @@ async fn fetch_region(client: &Client) -> Result<RegionDurability, ClientError> 
 }
 
 fn describe_object(object: &UnreadableObject) -> String {
-    let state = if object.state == DurabilityState::Lost {
+    let state = if object.state == RedundancyState::Lost {
         "LOST"
     } else {
         "unavailable"

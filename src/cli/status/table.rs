@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use atoll_client::admin::health::HealthState;
+use atoll_client::admin::status::{NodeStatus, PeerLinkState, PeerStatus};
 use comfy_table::{Cell, Color, ContentArrangement, Row, Table};
 
 use super::NodeReport;
-use crate::client::cluster::{NodeStatus, PeerStatus};
 use crate::{exposure, text};
 
 const HEADER: [&str; 10] = [
@@ -70,7 +71,7 @@ fn exposure_lines(reports: &[NodeReport]) -> Vec<String> {
     let mut by_region = BTreeMap::new();
     for (_, status) in reports.iter().filter_map(|report| report.result.as_ref().ok()) {
         if let Some(measured) = &status.exposure {
-            let lines = if status.peers.iter().all(|peer| peer.link == "up") {
+            let lines = if status.peers.iter().all(|peer| peer.link == PeerLinkState::Up) {
                 exposure::lines(&status.region, measured)
             } else {
                 exposure::lines_during_outage(&status.region, measured)
@@ -172,17 +173,17 @@ fn node_cells(status: &NodeStatus) -> Vec<Cell> {
     vec![
         plain(&status.region),
         plain(&status.node),
-        colored(&status.state),
+        health_cell(&status.state),
         plain(&status.version),
     ]
 }
 
 fn peer_cells(peer: &PeerStatus) -> Vec<Cell> {
     // Show the peer's state only if the link state does not already imply it.
-    let mut name = match peer.state.as_deref() {
-        Some(state) if state != "healthy" && peer.link == "up" => format!("{} ({state})", peer.region),
-        _ => peer.region.clone(),
-    };
+    let mut name = peer.region.clone();
+    if peer.state != HealthState::Healthy && peer.link == PeerLinkState::Up {
+        name = format!("{name} ({})", peer.state);
+    }
     if let Some(mbit) = peer.cap_mbit {
         name = format!("{name} (cap {mbit} Mbit/s)");
     }
@@ -192,10 +193,10 @@ fn peer_cells(peer: &PeerStatus) -> Vec<Cell> {
     let span = |ms: Option<f64>| ms.map_or_else(|| "-".to_owned(), text::milliseconds);
     vec![
         plain(&name),
-        colored(&peer.link),
+        link_cell(&peer.link),
         plain(&span(peer.rtt_ms)),
         plain(&lag(peer)),
-        plain(&peer.backlog_changes.map_or_else(|| "-".to_owned(), text::count)),
+        plain(&text::count(peer.backlog_changes)),
         plain(peer.last_error.as_deref().unwrap_or("")),
     ]
 }
@@ -203,14 +204,14 @@ fn peer_cells(peer: &PeerStatus) -> Vec<Cell> {
 /// Formats the replication lag, with the number of missing changes and the catch-up time if
 /// available.
 fn lag(peer: &PeerStatus) -> String {
-    let lag = peer.lag_ms.map_or_else(|| "-".to_owned(), text::milliseconds);
+    let lag = text::milliseconds(peer.lag_ms as f64);
     match (peer.behind_changes, peer.catch_up_ms) {
-        (None | Some(0), _) => lag,
-        (Some(behind), None) => format!("{lag} ({} missing)", text::count(behind)),
-        (Some(behind), Some(ms)) => format!(
+        (0, _) => lag,
+        (behind, None) => format!("{lag} ({} missing)", text::count(behind)),
+        (behind, Some(ms)) => format!(
             "{lag} ({} missing, {} left)",
             text::count(behind),
-            text::milliseconds(ms)
+            text::milliseconds(ms as f64)
         ),
     }
 }
@@ -220,14 +221,22 @@ pub(super) fn plain(content: &str) -> Cell {
     Cell::new(text::escape(content))
 }
 
-/// Creates a cell colored by state.
-pub(super) fn colored(state: &str) -> Cell {
+fn health_cell(state: &HealthState) -> Cell {
     let color = match state {
-        "healthy" | "up" => Color::Green,
-        "degraded" | "recovering" | "paused" => Color::Yellow,
+        HealthState::Healthy => Color::Green,
+        HealthState::Degraded | HealthState::Recovering => Color::Yellow,
         _ => Color::Red,
     };
-    plain(state).fg(color)
+    plain(state.as_str()).fg(color)
+}
+
+fn link_cell(link: &PeerLinkState) -> Cell {
+    let color = match link {
+        PeerLinkState::Up => Color::Green,
+        PeerLinkState::Paused => Color::Yellow,
+        _ => Color::Red,
+    };
+    plain(link.as_str()).fg(color)
 }
 
 #[cfg(test)]
@@ -242,7 +251,7 @@ mod tests {
     fn lag_includes_missing_changes_and_catch_up_time() {
         let rendered = |behind: u64, catch_up: serde_json::Value| {
             let raw = json!({ "region": "eu", "link": "up", "lag_ms": 4000, "behind_changes": behind,
-                              "catch_up_ms": catch_up });
+                              "catch_up_ms": catch_up, "state": "healthy", "backlog_changes": 0 });
             lag(&PeerStatus::deserialize(&raw).unwrap())
         };
         assert_eq!(rendered(0, json!(null)), text::milliseconds(4000.0));
@@ -276,6 +285,7 @@ mod tests {
         let raw = json!({
             "region": "us-east", "node": "us-east-1", "version": "0.1.0", "state": "degraded",
             "peers": [{ "region": "ap-south", "state": "unhealthy", "link": "down", "lag_ms": 93_000,
+                        "behind_changes": 0, "backlog_changes": 0,
                         "last_error": "connection refused\u{1b}[2J" }],
         });
         let reports = [report(raw)];

@@ -4,8 +4,7 @@ mod table;
 #[cfg(test)]
 mod worker_test;
 
-use atoll_api::v1::cluster::workers::Workers;
-use atoll_runtime::supervision::ActivityStatus;
+use atoll_client::admin::workers::{WorkerStatus, Workers};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
@@ -52,7 +51,7 @@ impl Filter {
     /// Removes the workers that do not match from both forms of a response.
     fn apply(&self, (mut raw, mut node): WithRawJson<Workers>) -> WithRawJson<Workers> {
         let prefix = self.prefix.as_deref().unwrap_or_default();
-        let matches = |worker: &ActivityStatus| {
+        let matches = |worker: &WorkerStatus| {
             worker.path.starts_with(prefix) && (!self.errors || worker.failing || worker.errors > 0)
         };
         if let Some(Value::Array(entries)) = raw.get_mut("workers") {

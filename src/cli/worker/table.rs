@@ -1,8 +1,7 @@
 //! Renders the workers of one node for an 80-column terminal. Errors follow the table, so that they
 //! are never truncated.
 
-use atoll_api::v1::cluster::workers::Workers;
-use atoll_runtime::supervision::{ActivityState, ActivityStatus};
+use atoll_client::admin::workers::{WorkerState, WorkerStatus, Workers};
 
 use crate::text;
 
@@ -22,8 +21,8 @@ pub(super) fn render(node: &Workers, is_expanded: bool) -> String {
     for column in table.column_iter_mut() {
         column.set_padding((0, 1));
     }
-    let is_collapsed = |worker: &ActivityStatus| {
-        let is_healthy = worker.state == ActivityState::Running && worker.consecutive_failures == 0;
+    let is_collapsed = |worker: &WorkerStatus| {
+        let is_healthy = worker.state == WorkerState::Running && worker.consecutive_failures == 0;
         !is_expanded && is_healthy && worker.path != worker.name
     };
     for members in group(&workers, |one, other| is_collapsed(one) && is_collapsed(other)) {
@@ -44,10 +43,10 @@ pub(super) fn render(node: &Workers, is_expanded: bool) -> String {
 
 /// Groups workers that have the same name and satisfy `is_alike`. No group is empty.
 fn group<'a>(
-    workers: &[&'a ActivityStatus],
-    is_alike: impl Fn(&ActivityStatus, &ActivityStatus) -> bool,
-) -> Vec<Vec<&'a ActivityStatus>> {
-    let mut groups: Vec<Vec<&ActivityStatus>> = Vec::new();
+    workers: &[&'a WorkerStatus],
+    is_alike: impl Fn(&WorkerStatus, &WorkerStatus) -> bool,
+) -> Vec<Vec<&'a WorkerStatus>> {
+    let mut groups: Vec<Vec<&WorkerStatus>> = Vec::new();
     for &worker in workers {
         match groups
             .iter_mut()
@@ -60,7 +59,7 @@ fn group<'a>(
     groups
 }
 
-fn row(members: &[&ActivityStatus], is_collapsed: bool) -> Vec<String> {
+fn row(members: &[&WorkerStatus], is_collapsed: bool) -> Vec<String> {
     let first = members[0];
     let (name, progress) = if is_collapsed {
         (format!("{} ({})", first.name, members.len()), None)
@@ -72,10 +71,10 @@ fn row(members: &[&ActivityStatus], is_collapsed: bool) -> Vec<String> {
         Some((done, _)) => done.to_string(),
         None => "-".to_owned(),
     };
-    let values = |value: fn(&ActivityStatus) -> u64| members.iter().copied().map(value);
+    let values = |value: fn(&WorkerStatus) -> u64| members.iter().copied().map(value);
     vec![
         text::escape(&name).into_owned(),
-        state(first).to_owned(),
+        text::escape(state(first)).into_owned(),
         age(values(|worker| worker.state_age_ms).min().unwrap_or_default()),
         progress,
         values(|worker| worker.runs).sum::<u64>().to_string(),
@@ -84,24 +83,20 @@ fn row(members: &[&ActivityStatus], is_collapsed: bool) -> Vec<String> {
     ]
 }
 
-fn state(worker: &ActivityStatus) -> &'static str {
-    match worker.state {
-        ActivityState::Failed => "FAILED",
+fn state(worker: &WorkerStatus) -> &str {
+    match &worker.state {
+        WorkerState::Failed => "FAILED",
         _ if worker.failing => "FAILING",
-        ActivityState::Starting => "starting",
-        ActivityState::Running => "running",
-        ActivityState::Idle => "idle",
-        ActivityState::Restarting => "restarting",
-        ActivityState::Finished => "finished",
+        state => state.as_str(),
     }
 }
 
-fn message(worker: &ActivityStatus) -> Option<&str> {
+fn message(worker: &WorkerStatus) -> Option<&str> {
     worker.last_error.as_ref().map(|error| error.message.as_str())
 }
 
 /// Describes the most recent occurrence of the error that `members` share, if any.
-fn last_error(members: &[&ActivityStatus]) -> Option<String> {
+fn last_error(members: &[&WorkerStatus]) -> Option<String> {
     let errors = members
         .iter()
         .filter_map(|worker| Some((worker, worker.last_error.as_ref()?)));

@@ -1,6 +1,6 @@
 //! Tests the output, filters and exit code of `atoll worker list`.
 
-use atoll_api::v1::cluster::workers::Workers;
+use atoll_client::admin::workers::Workers;
 use serde_json::{Value, json};
 
 use super::{Filter, Report, is_healthy, table};

@@ -3,18 +3,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use atoll_client::admin::health::HealthProblem;
 use atoll_core::format::durability::SurveyResult;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::durability::{DurabilityState, Tally};
 use atoll_core::model::health::{Condition, Subject};
 use atoll_core::model::ids::NodeId;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use utoipa::ToSchema;
 
 use crate::health::checker::HealthChecker;
-use crate::health::problems::HealthProblem;
 
 /// A survey and the time at which it started.
 #[derive(Debug, Clone)]
@@ -82,11 +80,10 @@ impl DurabilityCache {
 }
 
 /// The redundancy of a region's data, including its placements.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone)]
 pub struct DurabilityReport {
     /// The worst state of any data: `complete`, `reduced`, `unknown`, `at_risk`, `unavailable` or
     /// `lost`.
-    #[schema(value_type = String)]
     pub state: DurabilityState,
     /// Number of further nodes that the region can lose without losing data; null if unknown.
     pub failure_tolerance: Option<usize>,
@@ -99,16 +96,13 @@ pub struct DurabilityReport {
 }
 
 /// The redundancy of one kind of data. Counts are partitions for `rows`, and otherwise chunks.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone)]
 pub struct DataDurability {
     /// `rows`, `chunks`, `shards`, `cold` or `backups`, or `access` for an unreadable KMS key.
-    #[schema(value_type = String)]
     pub kind: Subject,
     /// The placement; null for the data that the request addresses.
-    #[schema(value_type = Option<String>)]
     pub placement: Option<PlacementName>,
     /// `complete`, `reduced`, `unknown`, `at_risk`, `unavailable` or `lost`.
-    #[schema(value_type = String)]
     pub state: DurabilityState,
     /// Number of further nodes that can be lost; null if unknown. For `cold` and `backups`, the
     /// count is in whole stores, and equals the number of intact backups that the region writes.

@@ -1,7 +1,6 @@
 //! Derives a list of problems and their remedies from a node's status.
 
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use atoll_client::admin::health::HealthProblem;
 
 use crate::health::overview::NodeReachability;
 use crate::health::status::StatusView;
@@ -98,14 +97,6 @@ const REMEDIES: &[(&str, &str)] = &[
     ("recovering from", WAIT),
     ("last problem cleared", WAIT),
 ];
-
-/// A condition that needs an operator's attention.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub struct HealthProblem {
-    pub summary: String,
-    /// The action to take. Commands and options are enclosed in backticks.
-    pub remedy: String,
-}
 
 /// Returns the health reasons, followed by the failures that a healthy region tolerates.
 pub fn problems(status: &StatusView) -> Vec<HealthProblem> {

@@ -15,7 +15,6 @@ use atoll_runtime::env::store::DiskSpace;
 use atoll_runtime::supervision::ActivityStatus;
 use atoll_storage::NodeChunks;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::health::checker::HealthChecker;
 use crate::health::overview::{Leaderless, RegionNodeStatus};
@@ -65,7 +64,7 @@ pub struct StatusView {
 }
 
 /// The health of a placement's engine on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementStatus {
     pub name: String,
     /// `healthy`, `degraded`, `unhealthy`, `recovering` or `stopped`.
@@ -75,14 +74,14 @@ pub struct PlacementStatus {
 }
 
 /// The progress of a node's resync, in partitions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResyncStatus {
     pub done: u64,
     pub total: u64,
 }
 
 /// Totals over the data and S3 requests that a node has served since it started.
-#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Default, Serialize, Deserialize)]
 pub struct RequestTotals {
     pub count: u64,
     /// Number of responses with a 5xx status.

@@ -10,7 +10,6 @@ use atoll_core::model::request::WriteRequest;
 use atoll_core::model::time::hlc::WallTime;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::metadata::iam_values;
 use crate::metadata::system_records::Catalog;
@@ -18,7 +17,7 @@ use crate::metadata::system_records::Catalog;
 const PREFIX: &str = "dns-drain/";
 
 /// Whether a region is drained from the global DNS name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DnsDrain {
     /// Increases with each change. If regions report different states, the highest version applies.
     pub version: u64,

@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use atoll_core::model::errors::RequestError;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::env::error_chain;
 pub use crate::env::write_set::{ReserveShare, Update, WriteSet};
@@ -278,7 +277,7 @@ impl PageBuilder {
 }
 
 /// The capacity of the volume that holds a node's data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskSpace {
     pub total_bytes: u64,
     /// Bytes available to unprivileged users, including the node's disk reserve.

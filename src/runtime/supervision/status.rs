@@ -1,10 +1,9 @@
 //! Status snapshots of activities. Times are monotonic ages, so clock changes do not affect them.
 
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 /// The execution model of an activity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
     /// A job that runs on a schedule.
@@ -18,7 +17,7 @@ pub enum Kind {
 }
 
 /// The lifecycle state of an activity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ActivityState {
     Starting,
@@ -34,21 +33,21 @@ pub enum ActivityState {
 }
 
 /// Progress of the current or most recent pass, in a unit that the activity chooses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     pub done: u64,
     pub total: Option<u64>,
 }
 
 /// The most recent error or panic of an activity. Retained after the activity recovers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastError {
     pub message: String,
     pub age_ms: u64,
 }
 
 /// The status of one activity.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActivityStatus {
     /// Position in the tree, such as `raft/group/1-21`.
     pub path: String,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use atoll_api::v1::cluster::status::Status;
+use atoll_api::v1::cluster::status;
 use atoll_cluster::health::overview::{Leaderless, NodeReachability, RegionNodeStatus};
 use atoll_cluster::health::status::{RequestTotals, ResyncStatus, StatusView};
 use atoll_cluster::state::peer_view::{LinkState, PeerView};
@@ -80,7 +80,7 @@ fn status_serializes_all_fields() {
         }],
     };
     assert_eq!(
-        serde_json::to_value(Status::from(view)).unwrap(),
+        serde_json::to_value(status::describe(view)).unwrap(),
         json!({
             "cluster": "test", "region": "us-east", "incarnation": 1, "node": "us-east-1", "version": "0.1.0",
             "state": "healthy", "state_for_ms": 5, "reasons": [], "partitions": 1, "log_bytes": 7,

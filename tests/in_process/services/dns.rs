@@ -2,7 +2,7 @@
 
 use atoll_api::s3::S3Port;
 use atoll_cli::dns_server::{DnsError, DnsServer, Zone};
-use atoll_cluster::metadata::dns_drains::DnsDrain;
+use atoll_client::admin::health::DnsDrainStatus;
 use atoll_core::config::ClusterConfig;
 use atoll_runtime::supervision::{ActivityState, ActivityStatus};
 use axum::body::Body;
@@ -132,7 +132,7 @@ fn standby_and_drained_regions_are_last_resorts() {
         let mut state = zone.router.endpoints[reporter].state.lock();
         state
             .drains
-            .insert("eu".to_owned(), DnsDrain { version, drained });
+            .insert("eu".to_owned(), DnsDrainStatus { version, drained });
     }
     zone.router.publish();
     for expected in [AP, US, EU] {

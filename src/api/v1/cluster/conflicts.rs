@@ -1,5 +1,6 @@
 //! The conflict log endpoint. Lists the versions that lost conflict resolution, with their values.
 
+use atoll_client::admin::conflicts::{Conflict, Conflicts};
 use atoll_cluster::metadata::scope::EngineScope;
 use atoll_core::format::values::decode_lost_object;
 use atoll_core::model::ids::Namespace;
@@ -11,8 +12,6 @@ use atoll_core::model::security::access::Grant;
 use atoll_runtime::env::clock::format_wall_time;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
@@ -20,67 +19,24 @@ use crate::responses;
 use crate::reveals::Viewer;
 use crate::state::ClusterApi;
 
-/// A page of the conflict log.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Conflicts {
-    /// Conflicts in the requested order.
-    conflicts: Vec<Conflict>,
-    /// Opaque cursor to pass as `after` for the next page. Null on the last page.
-    next: Option<String>,
-}
-
-/// A version that lost conflict resolution.
-#[derive(Debug, Serialize, ToSchema)]
-struct Conflict {
-    /// Identifies the entry within this region.
-    id: String,
-    /// The record's namespace.
-    namespace: String,
-    /// `register`, `map` or `object`.
-    r#type: &'static str,
-    /// The record's key.
-    key: String,
-    /// The field of a map, or the version of an object; null for registers.
-    field: Option<String>,
-    /// The version that is visible instead.
-    winner: String,
-    /// The version that lost.
-    loser: String,
-    /// Time at which this region resolved the conflict (RFC 3339).
-    #[schema(format = DateTime)]
-    lost_at: String,
-    /// `concurrent_write`, `concurrent_delete`, `delete_overruled`, `concurrent_field`, `repaired`
-    /// (the row was corrupted on disk), or `overruled` (hidden by a write that observed the version
-    /// without replacing it, such as a forced namespace change).
-    reason: &'static str,
-    /// The losing value or, for an object, a reference to its data. Null if a delete lost.
-    value_base64: Option<String>,
-    /// Content type of the losing value or object, if it has one.
-    content_type: Option<String>,
-    /// Size of the losing value or object in bytes. Null if a delete, object tags or an ACL lost.
-    size: Option<u64>,
-}
-
-impl Conflict {
-    /// Converts a conflict to its API representation, with the namespace name relative to the
-    /// admin's tenant. Returns `None` if the admin may not see the namespace.
-    fn from_view(view: ConflictView, admin: &Grant, engine: &EngineScope) -> Option<Self> {
-        let (content_type, size) = describe_value(&view).unzip();
-        Some(Self {
-            id: engine.qualify(view.id),
-            content_type: content_type.flatten(),
-            size,
-            namespace: admin.name_of(&view.record.namespace)?.to_owned(),
-            r#type: view.record.record_type.name(),
-            key: view.record.key.to_string(),
-            field: view.field.map(|field| field.to_string()),
-            winner: view.winner.to_string(),
-            loser: view.losing_version.to_string(),
-            lost_at: format_wall_time(view.lost_at),
-            reason: view.reason.name(),
-            value_base64: view.value.map(|value| STANDARD.encode(value)),
-        })
-    }
+/// Converts a conflict to its API representation, with the namespace name relative to the
+/// admin's tenant. Returns `None` if the admin may not see the namespace.
+fn describe(view: ConflictView, admin: &Grant, engine: &EngineScope) -> Option<Conflict> {
+    let (content_type, size) = describe_value(&view).unzip();
+    Some(Conflict {
+        id: engine.qualify(view.id),
+        content_type: content_type.flatten(),
+        size,
+        namespace: admin.name_of(&view.record.namespace)?.to_owned(),
+        r#type: view.record.record_type.name().into(),
+        key: view.record.key.to_string(),
+        field: view.field.map(|field| field.to_string()),
+        winner: view.winner.to_string(),
+        loser: view.losing_version.to_string(),
+        lost_at: format_wall_time(view.lost_at),
+        reason: view.reason.name().into(),
+        value_base64: view.value.map(|value| STANDARD.encode(value)),
+    })
 }
 
 /// Returns the content type and size of a losing value.
@@ -145,7 +101,7 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
     let mut conflicts = Vec::new();
     for view in page.conflicts {
         if is_visible(&viewer, &view)? {
-            conflicts.extend(Conflict::from_view(view, admin, &api.scope));
+            conflicts.extend(describe(view, admin, &api.scope));
         }
     }
     let response = responses::json(&Conflicts {

@@ -1,10 +1,10 @@
 //! Endpoints that decommission, evict and readmit regions.
 
+use atoll_client::admin::departures::RegionDetail;
+use atoll_client::admin::unshipped::UnshippedPage;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
 use axum::http::StatusCode;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::{regions, unshipped};
 use crate::endpoints::Parameter::Text;
@@ -103,7 +103,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "after",
         "Pagination cursor: the `next` value of the previous page",
     )])
-    .responses(200, "A page of writes", json::<unshipped::UnshippedPage>()),
+    .responses(200, "A page of writes", json::<UnshippedPage>()),
     Endpoint::new(
         Get,
         "/v1/cluster/regions/{region}/unshipped/{chunk}",
@@ -125,31 +125,6 @@ const SUCCESSOR: Parameter = Text(
      or to the first other active region by name",
 );
 
-/// A region, as seen from the responding node.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct RegionDetail {
-    /// Region name.
-    pub region: String,
-    /// `joining`, `active`, `leaving`, `evicting` or `removed`.
-    pub state: String,
-    /// The region that takes over if this region departs.
-    pub successor: String,
-    /// Number of namespaces whose home is still this region.
-    pub home_count: u64,
-    /// The first 1000 of those namespaces.
-    pub homes: Vec<String>,
-    /// Time since the last message from the region. Null if none has arrived since the responding
-    /// node started, or if the node has no link to the region.
-    pub last_contact_ms: Option<u64>,
-    /// Number of changes that the region has reported and the responding node has not applied.
-    pub behind_changes: u64,
-    /// The step that a departure is waiting for, if known.
-    pub waiting_for: Option<String>,
-    /// URLs of the nodes of the other active regions, according to the responding node's
-    /// regions.toml.
-    pub other_endpoints: Vec<String>,
-}
-
 async fn detail(api: &ClusterApi, region: RegionId) -> Result<RegionDetail, Problem> {
     let view = api.departures.view(region).await?;
     let urls = api.settings.node_urls.iter();
@@ -157,7 +132,7 @@ async fn detail(api: &ClusterApi, region: RegionId) -> Result<RegionDetail, Prob
     let homes = view.homes.iter().take(limits::LISTING_MAX);
     Ok(RegionDetail {
         region: region.to_string(),
-        state: view.state.to_string(),
+        state: regions::describe_membership(view.state),
         successor: view.successor.to_string(),
         home_count: view.homes.len() as u64,
         homes: homes.map(ToString::to_string).collect(),

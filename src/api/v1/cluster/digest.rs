@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use atoll_client::admin::digest::Digest;
 use atoll_core::format::requests::PeerRequest;
 use atoll_core::model::ids::{RegionId, ReplicaId};
 use atoll_core::model::results::{DigestView, PartitionDigest};
 use data_encoding::HEXLOWER;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
@@ -15,37 +14,17 @@ use crate::responses;
 use crate::state::ClusterApi;
 use crate::v1::cluster::remote_region;
 
-/// The digest of a region.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-pub struct Digest {
-    /// Hex-encoded root hash over all partitions. Regions with the same root hold the same data.
-    pub root: String,
-    /// Hex-encoded digest of each partition.
-    pub partitions: Vec<String>,
-    /// Version vector of each partition: the number of changes applied from each replica. A
-    /// region that has written under several incarnations is keyed by its name followed by `@` and
-    /// the incarnation number. An incarnation is omitted if a later one started with all of its
-    /// changes.
-    #[schema(example = json!([{"us-east": 12}]))]
-    pub vector: Vec<BTreeMap<String, u64>>,
-    /// All regions in the cluster. The cluster has converged when their digests match.
-    #[schema(example = json!(["ap-south", "eu-west", "us-east"]))]
-    pub regions: Vec<String>,
-}
-
-impl Digest {
-    fn new(view: &DigestView, mut regions: Vec<RegionId>) -> Self {
-        regions.sort_unstable();
-        Self {
-            root: HEXLOWER.encode(&view.root),
-            partitions: view
-                .partitions
-                .iter()
-                .map(|digest| digest.root.to_string())
-                .collect(),
-            vector: view.partitions.iter().map(entries).collect(),
-            regions: regions.iter().map(ToString::to_string).collect(),
-        }
+fn describe(view: &DigestView, mut regions: Vec<RegionId>) -> Digest {
+    regions.sort_unstable();
+    Digest {
+        root: HEXLOWER.encode(&view.root),
+        partitions: view
+            .partitions
+            .iter()
+            .map(|digest| digest.root.to_string())
+            .collect(),
+        vector: view.partitions.iter().map(entries).collect(),
+        regions: regions.iter().map(ToString::to_string).collect(),
     }
 }
 
@@ -68,6 +47,6 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
         Some(remote) => remote,
         None => (api.identity.region, api.inspector.digest().await),
     };
-    let response = responses::json(&Digest::new(&digest?, api.regions.all()));
+    let response = responses::json(&describe(&digest?, api.regions.all()));
     Ok(responses::with_region(api.identity.region, region, response))
 }

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use atoll_client::admin::dns::{DnsRegion, DnsStatus, NameServer, ProbedRegion};
 use atoll_client::node::{NodeClient, Request, RequestPath};
 use atoll_core::config::dns::NameServerConfig;
 use atoll_core::model::ids::RegionId;
 use atoll_runtime::env::clock::Clock as _;
 use futures_util::future::join_all;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::endpoints::Verb::{Get, Post};
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, json};
@@ -55,54 +54,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
     )
     .responses(204, "The region is no longer drained", BodyContentType::Empty),
 ];
-
-/// The state of DNS routing.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct DnsStatus {
-    /// The global name. Null if `regions.toml` has no `dns` table.
-    pub zone: Option<String>,
-    /// The regions behind the global name.
-    pub regions: Vec<DnsRegion>,
-    /// The configured name servers.
-    pub servers: Vec<NameServer>,
-}
-
-/// A region behind the global name.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct DnsRegion {
-    /// Name of the region.
-    pub region: String,
-    /// Whether an operator has drained the region.
-    pub drained: bool,
-}
-
-/// The report of one name server.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct NameServer {
-    /// Host name of the server.
-    pub name: String,
-    /// Reason why the report is unavailable.
-    pub error: Option<String>,
-    /// The regions as the server observes them. Empty after an error.
-    pub regions: Vec<ProbedRegion>,
-}
-
-/// A region as one name server observes it.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct ProbedRegion {
-    /// Name of the region.
-    pub region: String,
-    /// Whether the server treats the region as drained.
-    pub drained: bool,
-    /// Share among equally near regions.
-    pub weight: u32,
-    /// The addresses that pass their probes. The region is down if there are none.
-    pub healthy_addresses: Vec<String>,
-    /// Errors of the most recent probes and host name lookups.
-    pub errors: Vec<String>,
-    /// Number of responses with this region's addresses since the server started.
-    pub responses: u64,
-}
 
 /// Returns the regions in the `[dns]` table, or all regions if another DNS service routes clients.
 fn routed_regions(api: &ClusterApi) -> Vec<RegionId> {

@@ -2,66 +2,54 @@
 
 use std::collections::BTreeSet;
 
+use atoll_client::admin::durability::{
+    DataKind, DataRedundancy, RedundancyReport, RedundancyState, RegionDurability, SafetyVerdict,
+    UnreadableObject,
+};
 use atoll_cluster::health::durability::DurabilityReport;
 use atoll_core::model::durability::{DurabilityState, Intent};
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::records::record::{RecordType, RowId};
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
 use crate::state::ClusterApi;
 
-/// The redundancy of a region's data, and the objects that cannot be read.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct RegionDurability {
-    /// Region name.
-    pub region: String,
-    pub durability: DurabilityReport,
-    /// Up to 100 lost and 100 unavailable object versions. The objects of a placement are listed
-    /// only if `Atoll-Placement` names it.
-    pub objects: Vec<UnreadableObject>,
-}
-
-/// An object version whose data no reachable node can supply.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct UnreadableObject {
-    /// The bucket, prefixed with its tenant if it has one.
-    pub bucket: String,
-    /// The object's key.
-    pub key: String,
-    /// The S3 version ID; null for a part of an incomplete multipart upload.
-    pub version: Option<String>,
-    /// `lost` if every node has responded, and otherwise `unavailable`.
-    #[schema(value_type = String)]
-    pub state: DurabilityState,
-}
-
-impl UnreadableObject {
-    fn new(row: &RowId, state: DurabilityState) -> Self {
-        let version = row
-            .sub_key
-            .as_ref()
-            .filter(|_| row.record.record_type == RecordType::Object);
-        Self {
-            bucket: row.record.namespace.to_string(),
-            key: row.record.key.to_string(),
-            version: version.map(ToString::to_string),
-            state,
-        }
+pub(super) fn describe(report: DurabilityReport) -> RedundancyReport {
+    let data = report.data.iter().map(|data| DataRedundancy {
+        kind: DataKind::from(data.kind.to_string().as_str()),
+        placement: data.placement.map(|name| name.to_string()),
+        state: describe_state(data.state),
+        failure_tolerance: data.failure_tolerance,
+        total: data.total,
+        rebuilding: data.rebuilding,
+        remote: data.remote,
+    });
+    RedundancyReport {
+        state: describe_state(report.state),
+        failure_tolerance: report.failure_tolerance,
+        age_ms: report.age_ms,
+        data: data.collect(),
+        problems: report.problems,
     }
 }
 
-/// The result of checking whether nodes or disks can be stopped or destroyed.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct SafetyVerdict {
-    /// Whether the operation is safe.
-    pub safe: bool,
-    /// The data that the operation would endanger.
-    pub reasons: Vec<String>,
-    pub durability: DurabilityReport,
+pub(crate) fn describe_state(state: DurabilityState) -> RedundancyState {
+    RedundancyState::from(state.to_string().as_str())
+}
+
+fn describe_object(row: &RowId, state: RedundancyState) -> UnreadableObject {
+    let version = row
+        .sub_key
+        .as_ref()
+        .filter(|_| row.record.record_type == RecordType::Object);
+    UnreadableObject {
+        bucket: row.record.namespace.to_string(),
+        key: row.record.key.to_string(),
+        version: version.map(ToString::to_string),
+        state,
+    }
 }
 
 pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
@@ -79,14 +67,14 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
     let lost = survey
         .lost
         .iter()
-        .map(|row| UnreadableObject::new(row, DurabilityState::Lost));
+        .map(|row| describe_object(row, RedundancyState::Lost));
     let unavailable = survey
         .unavailable
         .iter()
-        .map(|row| UnreadableObject::new(row, DurabilityState::Unavailable));
+        .map(|row| describe_object(row, RedundancyState::Unavailable));
     Ok(responses::json(&RegionDurability {
         region: api.identity.region.to_string(),
-        durability: checker.durability_report(),
+        durability: describe(checker.durability_report()),
         objects: lost.chain(unavailable).collect(),
     }))
 }
@@ -126,6 +114,6 @@ pub(super) async fn check(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResul
     Ok(responses::json(&SafetyVerdict {
         safe: reasons.is_empty(),
         reasons,
-        durability: api.inspector.status.checker.durability_report(),
+        durability: describe(api.inspector.status.checker.durability_report()),
     }))
 }

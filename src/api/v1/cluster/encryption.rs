@@ -1,29 +1,11 @@
 //! Endpoints for this node's encryption at rest.
 
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use atoll_client::admin::encryption::NodeEncryption;
 
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
 use crate::state::ClusterApi;
-
-/// The state of a node's encryption at rest.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct NodeEncryption {
-    /// Region name.
-    pub region: String,
-    /// Node name.
-    pub node: String,
-    /// Name and version of the root key that wraps the node's data key, or null if the node does
-    /// not encrypt its data.
-    pub root_key: Option<String>,
-    /// The reason why the last check of the root key failed, or null if it succeeded. The node
-    /// keeps running, but might not be able to restart.
-    pub error: Option<String>,
-    /// Size of the object data from before encryption was enabled that is not encrypted yet.
-    pub unencrypted_bytes: u64,
-}
 
 pub(super) async fn get(api: &ClusterApi) -> HttpResult {
     let view = api

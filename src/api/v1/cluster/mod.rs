@@ -38,9 +38,24 @@ pub mod upgrade;
 pub mod workers;
 
 use atoll_client::admin::audit::{AuditEntries, AuditHeads};
+use atoll_client::admin::configuration::Configuration;
+use atoll_client::admin::conflicts::Conflicts;
+use atoll_client::admin::digest::Digest;
+use atoll_client::admin::durability::{RegionDurability, SafetyVerdict};
+use atoll_client::admin::encryption::NodeEncryption;
 use atoll_client::admin::erasures::{Erasure, Erasures};
 use atoll_client::admin::keys::{AccessKeys, ChangedKey, KeyPolicy};
+use atoll_client::admin::missing_objects::MissingObjectPage;
+use atoll_client::admin::nodes::Nodes;
+use atoll_client::admin::quarantine::Quarantine;
+use atoll_client::admin::recovery::Recovery;
+use atoll_client::admin::regions::Regions;
+use atoll_client::admin::scrub::Scrub;
+use atoll_client::admin::status::NodeStatus;
+use atoll_client::admin::storage::RegionStorage;
 use atoll_client::admin::tenants::Tenants;
+use atoll_client::admin::upgrade::Upgrade;
+use atoll_client::admin::workers::Workers;
 use atoll_core::model::consensus::NodeChange;
 use atoll_core::model::limits;
 
@@ -65,7 +80,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         EngineChoice::Monitoring,
     )
     .query(REGION)
-    .responses(200, "The node status", json::<status::Status>()),
+    .responses(200, "The node status", json::<NodeStatus>()),
     Endpoint::new(
         Get,
         "/v1/cluster/digest",
@@ -75,7 +90,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         EngineChoice::Monitoring,
     )
     .query(REGION)
-    .responses(200, "The digest", json::<digest::Digest>()),
+    .responses(200, "The digest", json::<Digest>()),
     Endpoint::new(
         Get,
         "/v1/cluster/scrub",
@@ -84,7 +99,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::Monitoring,
     )
-    .responses(200, "The scrub progress", json::<scrub::Scrub>()),
+    .responses(200, "The scrub progress", json::<Scrub>()),
     Endpoint::new(
         Post,
         "/v1/cluster/scrub",
@@ -98,7 +113,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "trust",
         "The region to treat as authoritative if regions disagree",
     )])
-    .responses(202, "The scrub has started", json::<scrub::Scrub>()),
+    .responses(202, "The scrub has started", json::<Scrub>()),
     Endpoint::new(
         Get,
         "/v1/cluster/missing-objects",
@@ -121,11 +136,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         ),
         Choice("read", "Whether to read and verify all data", &["true", "false"]),
     ])
-    .responses(
-        200,
-        "The affected versions",
-        json::<missing_objects::MissingObjectPage>(),
-    ),
+    .responses(200, "The affected versions", json::<MissingObjectPage>()),
     Endpoint::new(
         Get,
         "/v1/cluster/workers",
@@ -134,7 +145,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Names,
         EngineChoice::Monitoring,
     )
-    .responses(200, "The workers", json::<workers::Workers>()),
+    .responses(200, "The workers", json::<Workers>()),
     Endpoint::new(
         Get,
         "/v1/cluster/storage",
@@ -143,7 +154,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::Header,
     )
-    .responses(200, "The storage", json::<storage::RegionStorage>()),
+    .responses(200, "The storage", json::<RegionStorage>()),
     Endpoint::new(
         Post,
         "/v1/cluster/storage/rebuild",
@@ -153,7 +164,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::Header,
     )
-    .responses(202, "The scan has started", json::<quarantine::Quarantine>()),
+    .responses(202, "The scan has started", json::<Quarantine>()),
     Endpoint::new(
         Post,
         "/v1/cluster/storage/purge",
@@ -168,7 +179,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "force",
         "Must be `true`, because the data cannot be recovered",
     )])
-    .responses(202, "The deletion has started", json::<quarantine::Quarantine>()),
+    .responses(202, "The deletion has started", json::<Quarantine>()),
     Endpoint::new(
         Get,
         "/v1/cluster/upgrade",
@@ -177,7 +188,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::Header,
     )
-    .responses(200, "The state of the upgrade", json::<upgrade::Upgrade>()),
+    .responses(200, "The state of the upgrade", json::<Upgrade>()),
     Endpoint::new(
         Post,
         "/v1/cluster/upgrade/finalize",
@@ -189,7 +200,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::Header,
     )
-    .responses(200, "The upgrade is finalized", json::<upgrade::Upgrade>()),
+    .responses(200, "The upgrade is finalized", json::<Upgrade>()),
     Endpoint::new(
         Get,
         "/v1/cluster/encryption",
@@ -198,7 +209,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::Header,
     )
-    .responses(200, "The state", json::<encryption::NodeEncryption>()),
+    .responses(200, "The state", json::<NodeEncryption>()),
     Endpoint::new(
         Post,
         "/v1/cluster/encryption/rewrap",
@@ -214,11 +225,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "force",
         "If `true`, proceeds even if the previous root key is no longer available",
     )])
-    .responses(
-        200,
-        "The state after the attempt",
-        json::<encryption::NodeEncryption>(),
-    ),
+    .responses(200, "The state after the attempt", json::<NodeEncryption>()),
     Endpoint::new(
         Get,
         "/v1/cluster/config",
@@ -227,7 +234,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::ClusterWide,
     )
-    .responses(200, "The configuration", json::<configuration::Configuration>()),
+    .responses(200, "The configuration", json::<Configuration>()),
     Endpoint::new(
         Post,
         "/v1/cluster/config/reload",
@@ -243,11 +250,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "new_incarnation",
         "If `true`, also starts a new incarnation, after the node has lost acknowledged writes",
     )])
-    .responses(
-        202,
-        "Any changes are being applied",
-        json::<configuration::Configuration>(),
-    ),
+    .responses(202, "Any changes are being applied", json::<Configuration>()),
     Endpoint::new(
         Get,
         "/v1/cluster/regions",
@@ -256,7 +259,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::Header,
     )
-    .responses(200, "The regions", json::<regions::Regions>()),
+    .responses(200, "The regions", json::<Regions>()),
     Endpoint::new(
         Post,
         "/v1/cluster/regions",
@@ -272,7 +275,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         roles::PRIMARY,
         roles::TAKEOVER,
     ])
-    .responses(202, "The region is joining", json::<regions::Regions>()),
+    .responses(202, "The region is joining", json::<Regions>()),
     Endpoint::new(
         Get,
         "/v1/cluster/nodes",
@@ -281,7 +284,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::Monitoring,
     )
-    .responses(200, "The nodes", json::<nodes::Nodes>()),
+    .responses(200, "The nodes", json::<Nodes>()),
     Endpoint::new(
         Get,
         "/v1/cluster/durability",
@@ -295,7 +298,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "fresh",
         "If `true`, waits for a new survey, however long it takes",
     )])
-    .responses(200, "The redundancy", json::<durability::RegionDurability>()),
+    .responses(200, "The redundancy", json::<RegionDurability>()),
     Endpoint::new(
         Get,
         "/v1/cluster/durability/check",
@@ -310,7 +313,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Text("action", "`stop` or `destroy`"),
         Text("targets", "Comma-separated nodes, or object disks as `NODE:PATH`"),
     ])
-    .responses(200, "The verdict", json::<durability::SafetyVerdict>()),
+    .responses(200, "The verdict", json::<SafetyVerdict>()),
     Endpoint::new(
         Post,
         "/v1/cluster/nodes/{node}/add",
@@ -381,7 +384,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             "If `true`, executes the recovery. Otherwise, only returns the plan",
         ),
     ])
-    .responses(200, "The plan", json::<recovery::Recovery>()),
+    .responses(200, "The plan", json::<Recovery>()),
     Endpoint::new(
         Post,
         "/v1/cluster/links/{region}/pause",
@@ -566,7 +569,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
             "Maximum number of results. Defaults to 100 and is capped at 1000",
         ),
     ])
-    .responses(200, "A page of the conflict log", json::<conflicts::Conflicts>()),
+    .responses(200, "A page of the conflict log", json::<Conflicts>()),
     Endpoint::new(
         Post,
         "/v1/cluster/conflicts/restore",

@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
+use atoll_client::admin::placements::{
+    Placement, PlacementDefinition, PlacementRegion, Placements, TransitMode,
+};
 use atoll_cluster::metadata::restore::RestoreState;
 use atoll_core::model::cluster::placement::{self, Transit};
 use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::ids::{PartitionCount, RegionId};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tokio::time::Instant;
-use utoipa::ToSchema;
 
-use super::regions::deadline;
+use super::regions::{deadline, describe_membership};
 use crate::body::parse_object;
 use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
@@ -105,73 +107,23 @@ pub const ENDPOINTS: &[Endpoint] = &[
     .responses(200, "The removal has started", json::<Placement>()),
 ];
 
-/// The placements of the cluster.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Placements {
-    /// The placements in order of creation.
-    pub placements: Vec<Placement>,
-}
-
-/// A named subset of the regions.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Placement {
-    /// Placement name.
-    #[schema(value_type = String)]
-    pub name: placement::PlacementName,
-    /// `proxy` or `redirect`: the handling of requests in other regions.
-    pub transit: String,
-    /// Number of partitions in the placement.
-    pub partitions: u16,
-    /// The regions that store the data. Empty if the last copy was evicted from the cluster.
-    pub regions: Vec<PlacementRegion>,
-    /// Number of namespaces, buckets and tenants that use the placement.
-    pub namespaces: usize,
-    /// Whether a deletion is unfinished. Repeat the DELETE to finish it, or the PUT to abort it.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub deleting: bool,
-}
-
-impl Placement {
-    /// Returns the state of a region, or `None` if it is not a member.
-    pub fn state(&self, region: &str) -> Option<&str> {
-        let member = self.regions.iter().find(|member| member.name == region)?;
-        Some(&member.state)
-    }
-}
-
-/// A region of a placement.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct PlacementRegion {
-    /// Region name.
-    pub name: String,
-    /// `joining`, `active`, `leaving` or `evicting`.
-    pub state: String,
-}
-
-/// The settings of a placement.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct PlacementDefinition {
-    /// The regions that store the data. Must match the regions of an existing placement.
-    #[schema(value_type = Vec<String>)]
+/// A [`PlacementDefinition`] that is validated while it is parsed, so that errors have a position.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields, expecting = "struct PlacementDefinition")]
+struct ValidDefinition {
     regions: Vec<RegionId>,
-    /// `proxy` or `redirect`. Defaults to the current mode, or else to `proxy`.
-    #[schema(value_type = Option<String>)]
     transit: Option<Transit>,
-    /// A power of two that cannot be changed later. Defaults to 16, or to the cluster's partition
-    /// count if that is lower.
-    #[schema(value_type = Option<u32>)]
     partitions: Option<PartitionCount>,
 }
 
 fn describe(api: &ClusterApi, placement: &placement::PlacementRecord) -> Placement {
     let regions = placement.members.iter().map(|member| PlacementRegion {
         name: member.region.to_string(),
-        state: member.state.to_string(),
+        state: describe_membership(member.state),
     });
     Placement {
-        name: placement.id.name,
-        transit: placement.transit.to_string(),
+        name: placement.id.name.to_string(),
+        transit: TransitMode::from(placement.transit.to_string().as_str()),
         partitions: placement.partitions.get(),
         regions: regions.collect(),
         namespaces: api.namespaces.bindings.bound_to(placement.id.name).len(),
@@ -198,7 +150,7 @@ async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 
 async fn put(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let name = path::name(http.params[0])?;
-    let body = parse_object::<PlacementDefinition>(http.body)?;
+    let body = parse_object::<ValidDefinition>(http.body)?;
     let timeout = DataHeaders::parse(&api.sessions, http)?.timeout;
     let deadline = Instant::now() + timeout.unwrap_or(CREATE_TIMEOUT);
     let regions = body.regions.into_iter().collect();
@@ -271,4 +223,22 @@ async fn remove_region(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         .remove_region(name, region, is_forced, deadline)
         .await?;
     get(api, http).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_field_of_the_shared_definition_is_accepted() {
+        let definition = PlacementDefinition {
+            regions: vec!["eu-west".to_owned()],
+            transit: Some(TransitMode::Redirect),
+            partitions: Some(4),
+        };
+        let parsed: ValidDefinition = serde_json::from_value(serde_json::json!(definition)).unwrap();
+        assert_eq!(parsed.regions[0].as_str(), "eu-west");
+        assert_eq!(parsed.transit, Some(Transit::Redirect));
+        assert_eq!(parsed.partitions.unwrap().get(), 4);
+    }
 }

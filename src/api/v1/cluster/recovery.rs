@@ -2,73 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_client::admin::recovery::{RecoveredGroup, Recovery};
 use atoll_core::model::consensus::lost_quorum::{GroupRecovery, RecoveryPlan};
 use atoll_core::model::ids::NodeId;
 use atoll_services::admin::node_admin::OtherRegions;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
 use crate::state::ClusterApi;
 
-/// The plan for recovering a region from the loss of nodes.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Recovery {
-    /// Region name.
-    pub region: String,
-    /// Whether the plan was executed. Elections, resyncs and the removal of the lost nodes then
-    /// continue in the background.
-    pub executed: bool,
-    /// The nodes that are fenced and removed.
-    pub lost: Vec<String>,
-    /// The remaining members.
-    pub survivors: Vec<String>,
-    /// The Raft groups that are rebuilt. All other groups have a quorum and lose no writes.
-    pub groups: Vec<RecoveredGroup>,
-    /// Connected regions, which supply the changes that the survivors are missing.
-    pub reachable_regions: Vec<String>,
-    /// Regions that supply missing changes only once they are reachable.
-    pub unreachable_regions: Vec<String>,
-    /// The plans of the placements that need a recovery, by name, in the format of this plan.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[schema(value_type = Object)]
-    pub placements: BTreeMap<String, Recovery>,
-    /// The reasons why other placements cannot be recovered yet.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub placement_errors: Vec<String>,
-}
-
-/// The recovery of one Raft group.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct RecoveredGroup {
-    /// First partition of the range.
-    pub first_partition: u16,
-    /// Last partition of the range, inclusive.
-    pub last_partition: u16,
-    /// The voters before the recovery. Empty if no replica survives.
-    pub voters: Vec<String>,
-    /// The survivor on which the group is rebuilt.
-    pub source: String,
-    /// `only_replica`, `longest_log`, `partial_replica` (from an interrupted snapshot) or
-    /// `no_replica` (the group restarts empty and resyncs from other regions).
-    pub reason: String,
-    /// Number of Raft entries on the source that are discarded because they are not known to be
-    /// committed.
-    pub discarded_entries: u64,
-}
-
-impl From<GroupRecovery> for RecoveredGroup {
-    fn from(plan: GroupRecovery) -> Self {
-        Self {
-            first_partition: plan.group.first.0,
-            last_partition: plan.group.last.0,
-            voters: plan.voters.iter().map(ToString::to_string).collect(),
-            source: plan.source.node.to_string(),
-            reason: <&str>::from(plan.basis).to_owned(),
-            discarded_entries: plan.discarded_entries,
-        }
+fn describe_group(plan: &GroupRecovery) -> RecoveredGroup {
+    RecoveredGroup {
+        first_partition: plan.group.first.0,
+        last_partition: plan.group.last.0,
+        voters: plan.voters.iter().map(ToString::to_string).collect(),
+        source: plan.source.node.to_string(),
+        reason: <&str>::from(plan.basis).into(),
+        discarded_entries: plan.discarded_entries,
     }
 }
 
@@ -102,7 +53,7 @@ pub(super) async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
             .iter()
             .map(|member| member.node.to_string())
             .collect(),
-        groups: plan.groups.into_iter().map(RecoveredGroup::from).collect(),
+        groups: plan.groups.iter().map(describe_group).collect(),
         reachable_regions: regions(&others, true),
         unreachable_regions: regions(&others, false),
         placements: BTreeMap::new(),

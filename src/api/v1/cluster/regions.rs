@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use atoll_client::admin::regions::{Region, RegionMembership, RegionRole, Regions};
 use atoll_core::config::HostPort;
-use atoll_core::model::cluster::region_list::NodeAddress;
+use atoll_core::model::cluster::region_list::{MemberState, NodeAddress};
 use atoll_services::admin::region_admin::RegionView;
 use axum::http::StatusCode;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use utoipa::ToSchema;
 
 use super::roles;
 use crate::http_request::HttpRequest;
@@ -20,63 +19,27 @@ use crate::v1::data::data_headers::DataHeaders;
 /// Default time for a membership change, which takes several round trips between regions.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The regions of the cluster.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Regions {
-    /// Version of the region list, which every membership change increments. 0 while a new node
-    /// has only the list from its regions.toml.
-    pub epoch: u32,
-    /// Number of partitions in the cluster.
-    pub partitions: u16,
-    /// The current and former regions, in the order in which they were added.
-    pub regions: Vec<Region>,
-    /// Whether the responding node belongs to a secondary that has taken over writes.
-    pub taken_over: bool,
+pub(super) fn describe_membership(state: MemberState) -> RegionMembership {
+    RegionMembership::from(state.to_string().as_str())
 }
 
-/// A current or former region, as observed by the responding node.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Region {
-    /// Region name.
-    pub region: String,
-    /// `joining`, `active`, `leaving`, `evicting` or `removed`.
-    pub state: String,
-    /// Whether the region counts in global quorums.
-    pub voter: bool,
-    /// `primary`, or `secondary` if the region forwards writes.
-    pub role: String,
-    /// The primary that a secondary prefers; null if there is no preference.
-    pub primary: Option<String>,
-    /// Time without a primary after which a secondary executes writes; null if it never does.
-    pub takeover_after_ms: Option<u64>,
-    /// Names of the region's nodes.
-    pub nodes: Vec<String>,
-    /// The epoch that the region follows; null if the region is unreachable.
-    pub epoch: Option<u32>,
-    /// The incarnation under which the region writes; null if unknown.
-    pub incarnation: Option<u32>,
-    /// Number of partitions that the region has completely resynced and can serve.
-    pub ready_partitions: usize,
-    /// Number of changes that the responding node has applied and the region has not.
-    pub behind_changes: u64,
-}
-
-impl From<RegionView> for Region {
-    fn from(view: RegionView) -> Self {
-        let settings = view.entry.secondary.unwrap_or_default();
-        Self {
-            region: view.entry.id.to_string(),
-            state: view.entry.state.to_string(),
-            voter: view.entry.state.is_voter(),
-            role: view.entry.secondary.map_or("primary", |_| "secondary").to_owned(),
-            primary: settings.primary.map(|primary| primary.to_string()),
-            takeover_after_ms: settings.takeover_after_ms,
-            nodes: view.nodes.iter().map(ToString::to_string).collect(),
-            epoch: view.epoch.map(|epoch| epoch.0),
-            incarnation: view.incarnation.map(|incarnation| incarnation.0),
-            ready_partitions: view.ready_partitions,
-            behind_changes: view.behind_changes,
-        }
+fn describe_region(view: &RegionView) -> Region {
+    let settings = view.entry.secondary.unwrap_or_default();
+    Region {
+        region: view.entry.id.to_string(),
+        state: describe_membership(view.entry.state),
+        voter: view.entry.state.is_voter(),
+        role: view
+            .entry
+            .secondary
+            .map_or(RegionRole::Primary, |_| RegionRole::Secondary),
+        primary: settings.primary.map(|primary| primary.to_string()),
+        takeover_after_ms: settings.takeover_after_ms,
+        nodes: view.nodes.iter().map(ToString::to_string).collect(),
+        epoch: view.epoch.map(|epoch| epoch.0),
+        incarnation: view.incarnation.map(|incarnation| incarnation.0),
+        ready_partitions: view.ready_partitions,
+        behind_changes: view.behind_changes,
     }
 }
 
@@ -86,7 +49,7 @@ pub(super) async fn describe(api: &ClusterApi) -> Regions {
         epoch: epoch.0,
         taken_over: api.regions.peers.secondary().is_some() && api.regions.peers.takeover.is_active(),
         partitions: api.identity.partitions.get(),
-        regions: regions.into_iter().map(Region::from).collect(),
+        regions: regions.iter().map(describe_region).collect(),
     }
 }
 

@@ -1,9 +1,10 @@
 //! Endpoints that make a region a primary or a secondary.
 
+use atoll_client::admin::regions::Regions;
 use atoll_core::model::cluster::region_list::{Secondary, TAKEOVER_AFTER_MS};
 use atoll_core::model::ids::RegionId;
 
-use super::regions::{self, Regions};
+use super::regions;
 use crate::endpoints::Parameter::{Choice, Number, Text};
 use crate::endpoints::Verb::Post;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};

@@ -1,7 +1,6 @@
 //! Endpoints that export the writes that a removed region never shipped.
 
-use std::collections::BTreeSet;
-
+use atoll_client::admin::unshipped::UnshippedPage;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_coordinator::consistency::proxied;
 use atoll_core::format::{agreement, audit_head};
@@ -18,29 +17,12 @@ use axum::http::{HeaderValue, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use data_encoding::HEXLOWER;
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use utoipa::ToSchema;
 
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::state::ClusterApi;
 use crate::{path, responses};
-
-/// A page of unshipped writes.
-#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
-pub struct UnshippedPage {
-    /// The writes, in the order in which each key received them. Every write has `namespace`,
-    /// `type`, `key`, `version` and `change`, and the fields of `atoll load` for its type.
-    #[schema(value_type = Vec<Object>)]
-    pub writes: Vec<Map<String, Value>>,
-    /// Number of writes that cannot be listed, because the log was truncated at its size limit.
-    pub truncated: u64,
-    /// Nodes of the region that did not respond. They may have further writes.
-    pub unreachable: BTreeSet<String>,
-    /// Opaque cursor to pass as `after` for the next page. Null on the last page.
-    pub next: Option<String>,
-}
 
 pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let region = local_region(api, http)?;

@@ -1,25 +1,15 @@
 //! The endpoint that lists a node's supervised activities. Their errors can contain file paths and
 //! tenant data, so the endpoint is restricted to operators.
 
-use atoll_runtime::supervision::ActivityStatus;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use atoll_client::admin::workers::{
+    WorkerKind, WorkerLastError, WorkerProgress, WorkerState, WorkerStatus, Workers,
+};
+use atoll_runtime::supervision::{ActivityState, ActivityStatus, Kind};
 
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
 use crate::state::ClusterApi;
-
-/// The background workers of a node.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub struct Workers {
-    /// Region name.
-    pub region: String,
-    /// Node name.
-    pub node: String,
-    /// All supervised activities, in the order in which they were started.
-    pub workers: Vec<ActivityStatus>,
-}
 
 pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let mut workers = api.inspector.status.workers();
@@ -35,6 +25,45 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult
     Ok(responses::json(&Workers {
         region: api.identity.region.to_string(),
         node: api.identity.node.to_string(),
-        workers,
+        workers: workers.into_iter().map(describe).collect(),
     }))
+}
+
+fn describe(status: ActivityStatus) -> WorkerStatus {
+    let kind = match status.kind {
+        Kind::Worker => WorkerKind::Worker,
+        Kind::Task => WorkerKind::Task,
+        Kind::Actor => WorkerKind::Actor,
+        Kind::Thread => WorkerKind::Thread,
+    };
+    let state = match status.state {
+        ActivityState::Starting => WorkerState::Starting,
+        ActivityState::Running => WorkerState::Running,
+        ActivityState::Idle => WorkerState::Idle,
+        ActivityState::Restarting => WorkerState::Restarting,
+        ActivityState::Finished => WorkerState::Finished,
+        ActivityState::Failed => WorkerState::Failed,
+    };
+    WorkerStatus {
+        kind,
+        state,
+        path: status.path,
+        name: status.name,
+        critical: status.critical,
+        failing: status.failing,
+        state_age_ms: status.state_age_ms,
+        runs: status.runs,
+        restarts: status.restarts,
+        errors: status.errors,
+        consecutive_failures: status.consecutive_failures,
+        last_success_age_ms: status.last_success_age_ms,
+        progress: status.progress.map(|progress| WorkerProgress {
+            done: progress.done,
+            total: progress.total,
+        }),
+        last_error: status.last_error.map(|error| WorkerLastError {
+            message: error.message,
+            age_ms: error.age_ms,
+        }),
+    }
 }

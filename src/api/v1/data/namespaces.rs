@@ -7,6 +7,9 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_client::admin::namespaces::{
+    NamespaceNames, NamespaceSettings, NamespaceSettingsChange, NamespaceUse, QuotaUse,
+};
 use atoll_cluster::metadata::authorizer::PolicyBudget;
 use atoll_cluster::metadata::retention_caps::RetentionCaps;
 use atoll_core::format::namespace;
@@ -29,11 +32,9 @@ use atoll_core::model::security::rate_limit::RateLimit;
 use axum::body::Body;
 use axum::http::{HeaderValue, Response};
 use axum::response::IntoResponse as _;
-use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use utoipa::ToSchema;
 
-use crate::body::{self, double_option};
+use crate::body;
 use crate::endpoints::Verb::{Delete, Get, Put};
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_UNREACHABLE};
@@ -111,278 +112,99 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
     .responses(200, "The namespaces, sorted by name", json::<NamespaceNames>()),
 ];
 
-/// The configuration of a namespace.
-#[derive(Debug, Serialize, ToSchema)]
-struct NamespaceSettings {
-    /// Resolution policy for concurrent writes to a register: `lww`, `siblings`, or `custom:`
-    /// followed by the name of a registered handler.
-    #[schema(pattern = "^(lww|siblings|custom:.+)$")]
-    conflict_policy: String,
-    /// The region that serves `strong` requests.
-    #[schema(example = "us-east")]
-    home_region: Option<String>,
-    /// `home_writes` if all writes are forwarded to the home region. Omitted if every region
-    /// executes writes locally.
-    #[schema(pattern = "^home_writes$")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    mode: Option<String>,
-    /// Consistency level for requests that do not specify one: `eventual`, `local_quorum`,
-    /// `global_quorum` or `strong`.
-    default_consistency: String,
-    /// Maximum number of requests per second in each region, across all of a tenant's access keys.
-    /// Omitted if unlimited.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    rate: Option<u32>,
-    /// Maximum number of requests in a burst. Omitted if unlimited.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    burst: Option<u32>,
-    /// Longest Object Lock retention that a tenant may set. Omitted if it was never configured.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    max_retention_days: Option<u32>,
-    /// Whether the bucket can be searched. Omitted if the namespace is not a bucket.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    search_index: Option<bool>,
-    /// Whether other regions are queried before an object is reported as missing. Omitted if the
-    /// namespace is not a bucket.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    read_after_create: Option<bool>,
-    /// The placement that stores the namespace. Omitted if all regions store it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    placement: Option<String>,
-    /// The placements that a tenant may use, with the default first. Omitted if unrestricted.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    placements: Option<Vec<String>>,
-    #[serde(flatten)]
-    quota: QuotaUse,
-}
-
-/// Quota and usage of a namespace in the responding region. Byte counts include keys, members,
-/// fields and values.
-#[derive(Debug, Default, Serialize, ToSchema)]
-struct QuotaUse {
-    /// Maximum number of records. Omitted if unlimited.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    quota_records: Option<u64>,
-    /// Maximum number of bytes. Omitted if unlimited.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    quota_bytes: Option<u64>,
-    /// Number of stored records. Omitted if usage is currently unavailable, and in responses to
-    /// updates.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    used_records: Option<u64>,
-    /// Number of stored bytes. Omitted whenever `used_records` is.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    used_bytes: Option<u64>,
-    /// Bytes of tombstones, delete markers, metadata, search indexes and fixed per-row charges.
-    /// Present only with `quota_bytes`, which also limits them.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    overhead_bytes: Option<u64>,
-}
-
-impl QuotaUse {
-    fn new(quota: Quota, usage: Option<Usage>) -> Self {
-        Self {
-            quota_records: quota.records,
-            quota_bytes: quota.bytes,
-            used_records: usage.map(|usage| usage.records),
-            used_bytes: usage.map(|usage| u64::try_from(usage.bytes).unwrap_or(u64::MAX)),
-            overhead_bytes: quota
-                .bytes
-                .and(usage)
-                .map(|usage| u64::try_from(usage.overhead_bytes()).unwrap_or(u64::MAX)),
-        }
+fn describe_quota(quota: Quota, usage: Option<Usage>) -> QuotaUse {
+    QuotaUse {
+        quota_records: quota.records,
+        quota_bytes: quota.bytes,
+        used_records: usage.map(|usage| usage.records),
+        used_bytes: usage.map(|usage| u64::try_from(usage.bytes).unwrap_or(u64::MAX)),
+        overhead_bytes: quota
+            .bytes
+            .and(usage)
+            .map(|usage| u64::try_from(usage.overhead_bytes()).unwrap_or(u64::MAX)),
     }
 }
 
-/// An update to a namespace's configuration. Omitted settings are left unchanged, and null resets a
-/// setting to its default.
-#[derive(Debug, Default, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, default)]
-struct NamespaceSettingsChange {
-    /// Resolution policy for concurrent writes to a register: `lww`, `siblings`, or `custom:`
-    /// followed by the name of a registered handler. Null resets it to `lww`.
-    #[schema(value_type = Option<String>, pattern = "^(lww|siblings|custom:.+)$")]
-    #[serde(deserialize_with = "double_option")]
-    conflict_policy: Option<Option<String>>,
-    /// The region that serves `strong` requests. Null clears the home region.
-    #[schema(value_type = Option<String>, example = "us-east")]
-    #[serde(deserialize_with = "double_option")]
-    home_region: Option<Option<String>>,
-    /// `home_writes` forwards all writes to the home region. Null lets every region execute writes
-    /// locally.
-    #[schema(value_type = Option<String>, pattern = "^home_writes$")]
-    #[serde(deserialize_with = "double_option")]
-    mode: Option<Option<String>>,
-    /// Consistency level for requests that do not specify one: `eventual`, `local_quorum`,
-    /// `global_quorum` or `strong`. Null resets it to `local_quorum`.
-    #[schema(value_type = Option<String>)]
-    #[serde(deserialize_with = "double_option")]
-    default_consistency: Option<Option<String>>,
-    /// Maximum number of records in each region. Once the quota is reached, writes that add data
-    /// fail with 507. Null removes the quota.
-    #[schema(value_type = Option<u64>)]
-    #[serde(deserialize_with = "double_option")]
-    quota_records: Option<Option<u64>>,
-    /// Maximum number of bytes of keys, members, fields and values in each region. Enforced like
-    /// `quota_records`. Null removes the quota.
-    #[schema(value_type = Option<u64>)]
-    #[serde(deserialize_with = "double_option")]
-    quota_bytes: Option<Option<u64>>,
-    /// Maximum number of requests per second in each region, across all of a tenant's access keys.
-    /// Excess requests fail with 429. Null removes the limit.
-    #[schema(value_type = Option<u32>)]
-    #[serde(deserialize_with = "double_option")]
-    rate: Option<Option<NonZeroU32>>,
-    /// Maximum number of requests in a burst. Defaults to `rate`, and is ignored without it.
-    #[schema(value_type = Option<u32>)]
-    burst: Option<NonZeroU32>,
-    /// Allows a tenant to use Object Lock, with retention periods of up to this many days. Zero or
-    /// null forbids new locks and legal holds. Existing locks are not affected.
-    #[schema(value_type = Option<u32>)]
-    #[serde(deserialize_with = "double_option")]
-    max_retention_days: Option<Option<u32>>,
-    /// Enables or disables the search index of an existing bucket. The index is built or removed in
-    /// the background. Null disables the index.
-    #[schema(value_type = Option<bool>)]
-    #[serde(deserialize_with = "double_option")]
-    search_index: Option<Option<bool>>,
-    /// Whether an existing bucket queries other regions before it reports an object as missing. Null
-    /// resets it to true.
-    #[schema(value_type = Option<bool>)]
-    #[serde(deserialize_with = "double_option")]
-    read_after_create: Option<Option<bool>>,
-    /// The placement that stores the namespace, or `global` for all regions. Can change only while
-    /// the namespace has no data and no bucket. Earlier settings do not move. Null is ignored.
-    #[schema(example = "eu")]
-    placement: Option<String>,
-    /// Restricts a tenant to these placements, which may include `global`. The first is the default
-    /// for new namespaces and buckets. Null removes the restriction.
-    #[schema(value_type = Option<Vec<String>>)]
-    #[serde(deserialize_with = "double_option")]
-    placements: Option<Option<Vec<String>>>,
-    /// Moves the home region even if the old one is lost. The new home region will not see `strong`
-    /// writes that were acknowledged but not yet replicated. Also changes other settings without
-    /// waiting for unreachable regions.
-    force: bool,
-}
-
-impl NamespaceSettings {
-    fn new(
-        api: &DataApi,
-        name: &Namespace,
-        configuration: NamespaceConfiguration,
-        usage: Option<Usage>,
-    ) -> Self {
-        let catalog = &api.executor.scope.global_namespaces;
-        let allowed = catalog.bindings.allowed(name);
-        let names = allowed.iter().map(|location| location_name(location).to_owned());
-        Self {
-            placement: catalog.binding(name).location().map(|name| name.to_string()),
-            placements: (name.is_whole_tenant() && !allowed.is_empty()).then(|| names.collect()),
-            conflict_policy: namespace::format_policy(&configuration),
-            search_index: configuration.search_index(),
-            read_after_create: configuration.read_after_create(),
-            home_region: configuration.home_region.map(|region| region.to_string()),
-            mode: configuration
-                .writes_at_home
-                .then(|| namespace::HOME_WRITES.to_owned()),
-            default_consistency: configuration.default_consistency,
-            rate: configuration.limit.map(RateLimit::rate),
-            burst: configuration.limit.map(RateLimit::burst),
-            max_retention_days: name
-                .as_tenant()
-                .and_then(|tenant| catalog.max_retention_days(tenant)),
-            quota: QuotaUse::new(configuration.quota, usage),
-        }
+fn describe_settings(
+    api: &DataApi,
+    name: &Namespace,
+    configuration: NamespaceConfiguration,
+    usage: Option<Usage>,
+) -> NamespaceSettings {
+    let catalog = &api.executor.scope.global_namespaces;
+    let allowed = catalog.bindings.allowed(name);
+    let names = allowed.iter().map(|location| location_name(location).to_owned());
+    NamespaceSettings {
+        placement: catalog.binding(name).location().map(|name| name.to_string()),
+        placements: (name.is_whole_tenant() && !allowed.is_empty()).then(|| names.collect()),
+        conflict_policy: namespace::format_policy(&configuration),
+        search_index: configuration.search_index(),
+        read_after_create: configuration.read_after_create(),
+        home_region: configuration.home_region.map(|region| region.to_string()),
+        mode: configuration
+            .writes_at_home
+            .then(|| namespace::HOME_WRITES.to_owned()),
+        default_consistency: configuration.default_consistency,
+        rate: configuration.limit.map(RateLimit::rate),
+        burst: configuration.limit.map(RateLimit::burst),
+        max_retention_days: name
+            .as_tenant()
+            .and_then(|tenant| catalog.max_retention_days(tenant)),
+        quota: describe_quota(configuration.quota, usage),
     }
 }
 
-impl TryFrom<NamespaceSettingsChange> for NamespaceChange {
-    type Error = Problem;
-
-    fn try_from(change: NamespaceSettingsChange) -> Result<Self, Problem> {
-        let defaults = NamespaceConfiguration::default();
-        let policy = change
-            .conflict_policy
-            .map(|name| parse_conflict_policy(name.as_deref().unwrap_or("lww")));
-        let (conflict_policy, merge_handler) = policy.transpose()?.unzip();
-        let home_region = change
-            .home_region
-            .map(|name| name.map(|name| name.parse::<RegionId>()).transpose())
-            .transpose()
-            .map_err(|error| Problem::invalid(format!("in the body, home_region: {error}")))?;
-        let writes_at_home = match change.mode.as_ref().map(Option::as_deref) {
-            None => None,
-            Some(None) => Some(false),
-            Some(Some(namespace::HOME_WRITES)) => Some(true),
-            Some(Some(mode)) => {
-                return Err(Problem::invalid(format!(
-                    "in the body, mode is {mode:?}: use \"home_writes\", or null"
-                )));
-            }
-        };
-        let default_consistency = change
-            .default_consistency
-            .map(|level| level.unwrap_or(defaults.default_consistency));
-        if let Some(level) = &default_consistency
-            && Consistency::parse(level).is_none()
-        {
+fn parse_change(change: NamespaceSettingsChange) -> Result<NamespaceChange, Problem> {
+    let defaults = NamespaceConfiguration::default();
+    let policy = change
+        .conflict_policy
+        .map(|name| parse_conflict_policy(name.as_deref().unwrap_or("lww")));
+    let (conflict_policy, merge_handler) = policy.transpose()?.unzip();
+    let home_region = change
+        .home_region
+        .map(|name| name.map(|name| name.parse::<RegionId>()).transpose())
+        .transpose()
+        .map_err(|error| Problem::invalid(format!("in the body, home_region: {error}")))?;
+    let writes_at_home = match change.mode.as_ref().map(Option::as_deref) {
+        None => None,
+        Some(None) => Some(false),
+        Some(Some(namespace::HOME_WRITES)) => Some(true),
+        Some(Some(mode)) => {
             return Err(Problem::invalid(format!(
-                "in the body, default_consistency is {level:?}: use one of {}",
-                Consistency::names()
+                "in the body, mode is {mode:?}: use \"home_writes\", or null"
             )));
         }
-        let search_index = change.search_index.map(|value| value == Some(true));
-        let read_after_create = change.read_after_create.map(|value| value != Some(false));
-        let burst = change.burst.map_or(0, NonZeroU32::get);
-        let limit = |rate: Option<NonZeroU32>| RateLimit::new(rate?.get(), burst);
-        Ok(Self {
-            conflict_policy,
-            merge_handler: merge_handler.flatten(),
-            claims_global_name: false,
-            is_drop: false,
-            binding: None,
-            home_region,
-            writes_at_home,
-            default_consistency,
-            quota_records: change.quota_records,
-            quota_bytes: change.quota_bytes,
-            limit: change.rate.map(limit),
-            bucket: BucketChange::features(search_index, read_after_create).map(Box::new),
-            is_forced: change.force,
-        })
+    };
+    let default_consistency = change
+        .default_consistency
+        .map(|level| level.unwrap_or(defaults.default_consistency));
+    if let Some(level) = &default_consistency
+        && Consistency::parse(level).is_none()
+    {
+        return Err(Problem::invalid(format!(
+            "in the body, default_consistency is {level:?}: use one of {}",
+            Consistency::names()
+        )));
     }
-}
-
-/// The namespaces of a region.
-#[derive(Debug, Serialize, ToSchema)]
-struct NamespaceNames {
-    /// Sorted names of the namespaces that are configured or hold data.
-    #[schema(example = json!(["packages"]))]
-    namespaces: Vec<String>,
-    /// Usage of each namespace, plus per-tenant totals under names such as `acme/`. A tenant's own
-    /// access keys see its total as `/`.
-    usage: Vec<NamespaceUse>,
-    /// S3 endpoint URL of the responding node. Omitted if the node does not serve S3.
-    #[schema(example = "https://atoll.example.org:9101")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    s3: Option<String>,
-    /// Placements that did not respond. Their namespaces are listed without usage, and are missing
-    /// from tenant totals. Omitted if there are none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    unreachable_placements: Option<Vec<String>>,
-}
-
-/// Quota and usage of a namespace.
-#[derive(Debug, Serialize, ToSchema)]
-struct NamespaceUse {
-    /// Namespace name.
-    namespace: String,
-    /// The placement that stores the namespace. Omitted if all regions store it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    placement: Option<String>,
-    #[serde(flatten)]
-    quota: QuotaUse,
+    let search_index = change.search_index.map(|value| value == Some(true));
+    let read_after_create = change.read_after_create.map(|value| value != Some(false));
+    let burst = change.burst.map_or(0, NonZeroU32::get);
+    let limit = |rate: Option<NonZeroU32>| RateLimit::new(rate?.get(), burst);
+    Ok(NamespaceChange {
+        conflict_policy,
+        merge_handler: merge_handler.flatten(),
+        claims_global_name: false,
+        is_drop: false,
+        binding: None,
+        home_region,
+        writes_at_home,
+        default_consistency,
+        quota_records: change.quota_records,
+        quota_bytes: change.quota_bytes,
+        limit: change.rate.map(limit),
+        bucket: BucketChange::features(search_index, read_after_create).map(Box::new),
+        is_forced: change.force,
+    })
 }
 
 async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
@@ -391,7 +213,7 @@ async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let placement = change.placement.take();
     let placements = change.placements.take();
     let max_retention_days = change.max_retention_days;
-    let request = change_request(api, http, &data_headers, change.try_into()?)?;
+    let request = change_request(api, http, &data_headers, parse_change(change)?)?;
     if let Some(days) = max_retention_days {
         Box::pin(cap_retention(api, &request, days.unwrap_or(0))).await?;
     }
@@ -531,7 +353,7 @@ async fn render(
             responses::json(&serde_json::Map::new())
         }
         QueryResult::Configuration(configuration) => {
-            responses::json(&NamespaceSettings::new(api, namespace, configuration, usage))
+            responses::json(&describe_settings(api, namespace, configuration, usage))
         }
         QueryResult::Namespaces(found) => {
             let inventory = Box::pin(NamespaceInventory::gather(api, http.caller.grant.tenant, found)).await;
@@ -616,7 +438,7 @@ fn visible_namespaces(
         Some(NamespaceUse {
             placement: placement.map(|name| name.to_string()),
             namespace: name.to_owned(),
-            quota: QuotaUse::new(quota.unwrap_or_default(), is_known.then_some(*usage)),
+            quota: describe_quota(quota.unwrap_or_default(), is_known.then_some(*usage)),
         })
     });
     let usage: Vec<NamespaceUse> = usage.collect();

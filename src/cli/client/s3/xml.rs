@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 
-use atoll_core::model::cluster::placement::PlacementName;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -74,7 +73,7 @@ pub struct BucketXml {
     pub creation_date: Option<String>,
     /// Filled in from the native API.
     #[serde(skip_deserializing)]
-    pub placement: Option<PlacementName>,
+    pub placement: Option<String>,
 }
 
 /// The versioning state of a bucket: `Enabled`, `Suspended`, or `None` if never configured.

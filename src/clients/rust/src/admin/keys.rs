@@ -1,10 +1,10 @@
 //! Access keys. A secret is returned only once, by the request that generates it.
 
 use hyper::Method;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{AdminResult, open_enum};
+use super::{AdminResult, double_option, open_enum};
 use crate::error::ClientError;
 use crate::node::{NodeClient, Request, RequestPath};
 
@@ -84,13 +84,6 @@ pub struct KeyPolicy<'a> {
     #[serde(borrow, deserialize_with = "double_option")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
     pub policy: Option<Option<&'a RawValue>>,
-}
-
-/// Deserializes `null` as `Some(None)` to distinguish it from a missing field.
-fn double_option<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<Option<T>>, D::Error> {
-    Option::deserialize(deserializer).map(Some)
 }
 
 /// The result of creating or updating an access key.

@@ -7,17 +7,42 @@
 pub mod audit;
 pub mod auth;
 pub mod backups;
+pub mod configuration;
+pub mod conflicts;
 pub mod consumers;
+pub mod departures;
+pub mod digest;
+pub mod dns;
+pub mod durability;
+pub mod encryption;
 pub mod erasures;
+pub mod exposure;
+pub mod health;
 pub mod keys;
 pub mod kms;
+pub mod links;
 pub mod merge_handlers;
+pub mod missing_objects;
+pub mod namespaces;
+pub mod nodes;
 mod open_enum;
+pub mod placements;
+pub mod quarantine;
+pub mod recovery;
+pub mod regions;
+pub mod scrub;
 pub mod sinks;
+pub mod status;
+pub mod storage;
 pub mod tenants;
+pub mod topology;
+pub mod unshipped;
+pub mod upgrade;
+pub mod workers;
 
 use hyper::Method;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
 
 use crate::error::ClientError;
 use crate::node::{DescribeOperation, NodeClient, Request, RequestPath};
@@ -66,4 +91,12 @@ impl NodeClient {
     ) -> AdminResult<T> {
         Ok((self.parse(body, operation)?, self.parse(body, operation)?))
     }
+}
+
+/// Deserializes `null` as `Some(None)` to distinguish it from a missing field. The field must be
+/// marked `#[serde(default)]`.
+fn double_option<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Option<T>>, D::Error> {
+    Option::deserialize(deserializer).map(Some)
 }

@@ -1,10 +1,11 @@
 //! Enums that are strings in JSON and that preserve values added by newer nodes.
 
 /// Defines an enum with the given JSON names and an additional `Unrecognized` variant.
+/// `as "Name"` overrides its name in the OpenAPI document.
 macro_rules! open_enum {
     (
         $(#[doc = $doc:literal])*
-        pub enum $name:ident {
+        pub enum $name:ident $(as $schema_name:literal)? {
             $($(#[$attribute:meta])* $variant:ident = $text:literal,)+
         }
     ) => {
@@ -62,7 +63,11 @@ macro_rules! open_enum {
         }
 
         #[cfg(feature = "openapi")]
-        impl utoipa::ToSchema for $name {}
+        impl utoipa::ToSchema for $name {
+            $(fn name() -> std::borrow::Cow<'static, str> {
+                std::borrow::Cow::Borrowed($schema_name)
+            })?
+        }
     };
 }
 
@@ -77,4 +82,37 @@ pub(super) fn schema(doc_lines: &[&str], values: &[&str]) -> utoipa::openapi::Re
         .description(Some(doc_lines.join("\n")))
         .enum_values(Some(values.iter().copied()))
         .into()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::admin::workers::WorkerKind;
+
+    #[test]
+    fn known_and_unknown_values_round_trip() {
+        for (text, kind) in [
+            ("actor", WorkerKind::Actor),
+            ("fiber", WorkerKind::Unrecognized("fiber".to_owned())),
+        ] {
+            assert_eq!(serde_json::from_value::<WorkerKind>(json!(text)).unwrap(), kind);
+            assert_eq!(json!(kind), text);
+            assert_eq!(kind.to_string(), text);
+        }
+    }
+
+    #[cfg(feature = "openapi")]
+    #[test]
+    fn schema_lists_only_known_values() {
+        use utoipa::{PartialSchema as _, ToSchema as _};
+
+        let expected = json!({
+            "type": "string",
+            "description": "The execution model of an activity.",
+            "enum": ["worker", "task", "actor", "thread"],
+        });
+        assert_eq!(json!(WorkerKind::schema()), expected);
+        assert_eq!(WorkerKind::name(), "Kind");
+    }
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_core::format::manifest;
+use atoll_core::inject_bug;
 use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::objects::chunk::{Chunk, ChunkScope};
 use atoll_core::model::objects::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
 use atoll_core::model::objects::sse::{self, Segment};
@@ -325,9 +325,8 @@ impl<'a> Upload<'a> {
     }
 
     fn pin(&mut self, id: ChunkId) {
-        if !mutation::is_on(Mutation::ForgetPins) {
-            self.pins.push(self.uploader.chunks.stored().pin(id));
-        }
+        inject_bug!(ForgetPins, return);
+        self.pins.push(self.uploader.chunks.stored().pin(id));
     }
 
     /// Creates a chunk and pins it against garbage collection. The pin must exist before the chunk

@@ -17,10 +17,10 @@ use atoll_core::format::raft::{
     StoredEntry, StoredLogId, StoredPayload, decode_entry, decode_log_id, decode_split_level, encode_applied,
     encode_entry, encode_log_id, encode_split_level,
 };
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::raft::RaftIndex;
 use atoll_core::model::consensus::{GroupId, Layout, SplitLevel};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 
 use crate::partition::{ReadError, SnapshotError, read_checkpoint, read_value, scan};
@@ -161,8 +161,8 @@ impl ParentCopy {
         store: &dyn Store,
         set: &mut WriteSet,
     ) -> Result<(RaftIndex, RaftIndex), ReadError> {
-        let vote = store.get(Family::Raft, &raft::vote(self.parent))?;
-        let vote = vote.filter(|_| !mutation::is_on(Mutation::SplitForgetsVote));
+        let mut vote = store.get(Family::Raft, &raft::vote(self.parent))?;
+        inject_bug!(SplitForgetsVote, vote = None);
         let checkpoint = read_checkpoint(store, self.parent)?;
         let purged = self.last_omitted(store, checkpoint.last.map_or(0, |id| id.index.0))?;
         for &child in &self.children {
@@ -181,12 +181,11 @@ impl ParentCopy {
             }
         }
         let after = |id: Option<StoredLogId>| RaftIndex(id.map_or(0, |id| id.index.0 + 1));
-        let end = if mutation::is_on(Mutation::SplitDropsLogTail) {
-            after(checkpoint.last)
-        } else {
-            RaftIndex::END
-        };
-        Ok((after(purged), end))
+        inject_bug!(
+            SplitDropsLogTail,
+            return Ok((after(purged), after(checkpoint.last)))
+        );
+        Ok((after(purged), RaftIndex::END))
     }
 
     /// Returns the ID of the last entry that is not copied, which is the children's purge marker.

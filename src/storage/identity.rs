@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use atoll_core::format::keys::meta;
+use atoll_core::inject_bug;
 use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
 use atoll_core::model::ids::{ClusterName, Incarnation, NodeId, PartitionCount, RegionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::time::hlc::WallTime;
 use atoll_core::model::time::steady_time::is_far_future;
 use atoll_crypto::Cipher;
@@ -184,19 +184,16 @@ pub fn check_or_create(
     if holds_data(store).map_err(|source| store_error(dir, source))? {
         return Err(IdentityError::Missing { dir: dir.to_owned() });
     }
-    let identity = Identity {
+    let mut identity = Identity {
         format_version: FORMAT_VERSION_MIN,
         feature_level: None,
         cluster: expected.cluster,
         region: expected.region,
         node: expected.node,
         partitions: expected.partitions,
-        incarnation: if mutation::is_on(Mutation::ReuseNodeIncarnation) {
-            Incarnation::FIRST
-        } else {
-            Incarnation::starting_at(expected.now, None)
-        },
+        incarnation: Incarnation::starting_at(expected.now, None),
     };
+    inject_bug!(ReuseNodeIncarnation, identity.incarnation = Incarnation::FIRST);
     write(store, dir, &identity)?;
     Ok(identity)
 }

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use atoll_core::format::namespace::{Setting, record_of};
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::{HomeWrite, HomeWrites, LeaderEpoch};
 use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::{SYSTEM_PARTITION, partition_of};
 use atoll_runtime::wait::{ChangeNotifier, Subscription, wait_until_before};
@@ -101,7 +101,9 @@ impl Homes {
     pub fn check(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), NotHome> {
         let configuration = self.namespaces.get(namespace);
         let home = configuration.home_region.ok_or(NotHome::None)?;
-        if home != self.identity.region && !mutation::is_on(Mutation::StrongAnywhere) {
+        let mut is_home = home == self.identity.region;
+        inject_bug!(StrongAnywhere, is_home = true);
+        if !is_home {
             return Err(NotHome::Elsewhere(home));
         }
         // A decision based on rolled-back rows could grant a lock twice. The system partition may
@@ -115,9 +117,7 @@ impl Homes {
         let Some(takeover) = configuration.takeover else {
             return Ok(());
         };
-        if mutation::is_on(Mutation::StartUnprepared) {
-            return Ok(());
-        }
+        inject_bug!(StartUnprepared, return Ok(()));
         let Some(needs) = takeover.needs else {
             let waits_for = format!(
                 "is waiting for {} to finish its in-flight requests",
@@ -147,7 +147,8 @@ impl Homes {
             .partitions(self.identity.partitions)
             .chain([SYSTEM_PARTITION]);
         let is_unverified = partitions.any(|id| self.local_replica.unverified_incarnation(id).is_some());
-        if is_unverified && !mutation::is_on(Mutation::SkipRollbackCheck) {
+        inject_bug!(SkipRollbackCheck, return Ok(()));
+        if is_unverified {
             return Err(NotHome::Unverified(self.identity.region));
         }
         Ok(())

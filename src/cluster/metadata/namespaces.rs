@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use atoll_core::format::codec::DecodeError;
 use atoll_core::format::namespace::{self, StoredDot, StoredHome, StoredSetting, StoredTakeover};
 use atoll_core::format::{agreement, binding, kms, merge_handler};
+use atoll_core::inject_bug;
 use atoll_core::model::causality::vector::{Dot, VersionVector};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{HandlerName, Incarnation, Namespace, PartitionId, ReplicaId, Tenant};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::namespaces::binding::{Binding, BindingState};
 use atoll_core::model::namespaces::generations::Generations;
 use atoll_core::model::namespaces::namespace::{NamespaceConfiguration, Takeover};
@@ -372,8 +372,8 @@ impl NamespaceCatalog {
 
     /// Returns whether [`Self::decides_locks`] holds for the writes of a request.
     pub fn is_lock_decision(&self, request: &Request) -> bool {
+        inject_bug!(DecideLocksLocally, return false);
         matches!(&request.action, Action::Write(transaction) if self.decides_locks(transaction))
-            && !mutation::is_on(Mutation::DecideLocksLocally)
     }
 
     pub fn has_object_lock(&self, namespace: &Namespace) -> bool {

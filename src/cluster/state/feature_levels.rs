@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use atoll_core::inject_bug;
 use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
 use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::store::{Durability, Store, StoreError};
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use atoll_storage::{Database, Identity, IdentityError};
@@ -67,11 +67,8 @@ impl FeatureLevels {
 
     /// Returns the level whose formats may be stored and sent.
     pub fn active(&self) -> FeatureLevel {
-        if mutation::is_on(Mutation::UseFormatBeforeFinalize) {
-            self.supported
-        } else {
-            self.state().active
-        }
+        inject_bug!(UseFormatBeforeFinalize, return self.supported);
+        self.state().active
     }
 
     /// Durably merges `other` into the state. `database` must belong to the global engine.

@@ -4,12 +4,12 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::causality::stability::MemberVector;
 use atoll_core::model::causality::vector::VersionVector;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::cluster::region_list::{Epoch, MemberState, RegionList, Secondary};
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::link::Connection;
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
@@ -64,9 +64,7 @@ impl PeerEpoch {
 
     /// Returns the remote regions that count in global quorums.
     pub fn voters(&self) -> &[Arc<PeerRegion>] {
-        if mutation::is_on(Mutation::LearnerInQuorum) {
-            return &self.regions;
-        }
+        inject_bug!(LearnerInQuorum, return &self.regions);
         &self.regions[..self.voter_count]
     }
 

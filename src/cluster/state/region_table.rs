@@ -10,12 +10,12 @@ use atoll_core::format::messages::LevelReport;
 use atoll_core::format::pauses::decode_pause;
 use atoll_core::format::region_list::encode_region_list;
 use atoll_core::format::values::decode_partition_state;
+use atoll_core::inject_bug;
 use atoll_core::model::cluster::feature_level::LevelState;
 use atoll_core::model::cluster::hubs::HubLayout;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::cluster::region_list::{NodeAddress, RegionEntry, RegionList, RegionListComparison};
 use atoll_core::model::ids::{PartitionCount, RegionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::link::DialTarget;
 use atoll_runtime::env::store::{Durability, Family, StoreError, WriteSet};
@@ -189,9 +189,9 @@ impl RegionTableParts {
             let peer = previous.regions().iter().find(|peer| peer.region() == region)?;
             (is_same(region) && is_same(local)).then(|| Arc::clone(peer))
         };
-        let entries = list.entries().iter();
-        let remote = entries.filter(|entry| {
-            entry.id != local && (entry.state.is_linked() || mutation::is_on(Mutation::AcceptEvictedWrites))
+        let remote = list.entries().iter().filter(|entry| {
+            inject_bug!(AcceptEvictedWrites, return entry.id != local);
+            entry.id != local && entry.state.is_linked()
         });
         let regions = remote
             .map(|entry| kept(entry.id).unwrap_or_else(|| self.peer_region(entry)))

@@ -13,13 +13,13 @@ use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::frontier::Frontier;
 use atoll_core::model::causality::session::{Consistency, SessionToken};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::request::{Action, Request};
 use atoll_core::model::results::QueryResult;
@@ -151,7 +151,8 @@ impl Barriers {
 
     /// Returns this region's frontier. Concurrent calls share a capture that started after them.
     async fn capture(&self) -> Result<Arc<Frontier>, RequestError> {
-        if self.peers.is_empty() || mutation::is_on(Mutation::ReleaseWithoutDependencies) {
+        inject_bug!(ReleaseWithoutDependencies, return Ok(Arc::default()));
+        if self.peers.is_empty() {
             return Ok(Arc::default());
         }
         let state = &self.barrier_state;

@@ -13,11 +13,11 @@ use atoll_cluster::state::link::Link;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_region::{self, PeerRegion};
 use atoll_cluster::state::peer_regions::{PeerEpoch, PeerRegions};
+use atoll_core::inject_bug;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::causality::vector::{Dot, VersionVector};
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::records::idempotency::WriteResult;
 use atoll_core::model::replication::leadership::RegionResponses;
@@ -96,9 +96,7 @@ impl GlobalQuorum {
         let is_local_commit = written
             .version()
             .is_some_and(|version| version.region == self.identity.region);
-        if mutation::is_on(Mutation::RespondBeforeMajority) {
-            return;
-        }
+        inject_bug!(RespondBeforeMajority, return);
         for partition in scope.partitions(self.identity.partitions) {
             // Include all incarnations, because an earlier one may have committed a retried write.
             let last: Vec<Dot> = self.partitions.read(partition, |view| {
@@ -125,9 +123,7 @@ impl GlobalQuorum {
     /// Waits until this node has applied every change that a majority of regions acknowledged
     /// before the call.
     pub async fn catch_up_with_majority(&self, scope: PartitionScope) {
-        if mutation::is_on(Mutation::SkipReadQuorum) {
-            return;
-        }
+        inject_bug!(SkipReadQuorum, return);
         let mut holders: BTreeMap<PartitionId, BTreeMap<RegionId, VersionVector>> = BTreeMap::new();
         let responses = loop {
             let epoch = self.peers.current();

@@ -8,10 +8,10 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::local_replica::LocalReplica;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
@@ -435,7 +435,8 @@ impl<'a> Guard<'a> {
         if transaction.is_conditional() || self.guarantees.namespaces.is_lock_decision(request) {
             return self.catch_up_with_majority().await;
         }
-        if request.is_pin() || !transaction.replaces_values() || mutation::is_on(Mutation::SkipWriteQuorum) {
+        inject_bug!(SkipWriteQuorum, return Ok(()));
+        if request.is_pin() || !transaction.replaces_values() {
             return Ok(());
         }
         if transaction.idempotency.is_some() {

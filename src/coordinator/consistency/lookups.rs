@@ -11,10 +11,10 @@ use atoll_cluster::state::peer_region::PeerRegion;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::namespace::{Setting, record_of};
 use atoll_core::format::requests::PeerRequest;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::session::{Consistency, SessionToken};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::objects::bucket::ObjectQuery;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_core::model::request::{Action, Query, Request};
@@ -68,7 +68,8 @@ pub fn is_lookup(request: &Request) -> bool {
 impl RemoteLookups {
     /// Returns whether a miss needs a lookup, for a request at `level` or at the bucket's default.
     pub fn applies(&self, bucket: &Namespace, level: Option<Consistency>) -> bool {
-        if self.peers.voters().is_empty() || mutation::is_on(Mutation::SkipRemoteLookup) {
+        inject_bug!(SkipRemoteLookup, return false);
+        if self.peers.voters().is_empty() {
             return false;
         }
         self.executor.namespaces.read(bucket, |configuration| {

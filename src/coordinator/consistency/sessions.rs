@@ -19,13 +19,13 @@ use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::keys::meta;
 use atoll_core::format::session::{ENGINES_MAX, EngineTokens, TokenCodec, TokenError};
 use atoll_core::format::values;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::footprint::{self, Footprint};
 use atoll_core::model::causality::session::SessionToken;
 use atoll_core::model::cluster::region_list::{Epoch, RegionList};
 use atoll_core::model::consensus::REGION_GROUP;
 use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_core::model::request::Request;
@@ -128,9 +128,7 @@ impl Sessions {
         token: &SessionToken,
         admission: Option<&Admission>,
     ) {
-        if mutation::is_on(Mutation::IgnoreSession) {
-            return;
-        }
+        inject_bug!(IgnoreSession, return);
         // A region in the token may be removed during the wait.
         let mut changes = self.peers.subscribe();
         loop {
@@ -329,10 +327,11 @@ impl Sessions {
                 merge_timestamps(&mut token, &view.timestamps);
                 view.is_writing
             });
+            inject_bug!(TokenFromTable, continue);
             // An entry is readable in the store slightly before it appears in the partition table.
             // The partition state is stored atomically with the rows, so it covers any earlier
             // read. Writes are acknowledged only after both are updated.
-            if has_written || !is_writing || mutation::is_on(Mutation::TokenFromTable) {
+            if has_written || !is_writing {
                 continue;
             }
             if let Some(stored) = self

@@ -7,9 +7,9 @@ use atoll_cluster::health::monitor::HealthMonitor;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::request::{Action, Query};
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
@@ -100,9 +100,7 @@ impl Staleness {
     /// Returns `None` until every peer has reported since startup, and zero if there are no peers.
     fn staleness(&self, scope: PartitionScope) -> Option<Duration> {
         let now = self.clock.tick();
-        if mutation::is_on(Mutation::UnderstateStaleness) {
-            return Some(Duration::ZERO);
-        }
+        inject_bug!(UnderstateStaleness, return Some(Duration::ZERO));
         let mut oldest = now;
         for partition in scope.partitions(self.identity.partitions) {
             for peer in self.peers.voters() {

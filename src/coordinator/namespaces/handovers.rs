@@ -20,11 +20,11 @@ use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_core::format::namespace::StoredSetting;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::vector::VersionVector;
 use atoll_core::model::cluster::region_list::{RegionList, RegionVectors};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::namespaces::decider::UNAVAILABLE_HINT;
 use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration, Takeover};
 use atoll_core::model::partitions::partition_set::PartitionScope;
@@ -198,10 +198,9 @@ impl Handovers {
                 .drained_vectors(self.partitions.ids().collect())
                 .await;
         }
-        if !mutation::is_on(Mutation::HandOverWithoutDrain) {
-            self.homes.wait_until_idle(namespace).await;
-            self.writer.drain().await.map_err(RequestError::unavailable)?;
-        }
+        inject_bug!(HandOverWithoutDrain, return Ok(self.partitions.vectors()));
+        self.homes.wait_until_idle(namespace).await;
+        self.writer.drain().await.map_err(RequestError::unavailable)?;
         Ok(self.partitions.vectors())
     }
 

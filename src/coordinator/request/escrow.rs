@@ -10,11 +10,11 @@ use std::time::Duration;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::session::SessionToken;
 use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Incarnation, Key, Namespace, RegionId, ReplicaId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::records::record::{RecordId, RecordType};
 use atoll_core::model::records::rows::Row;
 use atoll_core::model::records::rows::bounded::BoundedOperation::{Add, Create, Grant, Rebalance, Reclaim};
@@ -503,7 +503,8 @@ impl Counter<'_> {
         let is_frozen = self
             .ledger()?
             .is_some_and(|ledger| ledger.owners().any(is_suspect));
-        if is_frozen && !mutation::is_on(Mutation::InheritLostRights) {
+        inject_bug!(InheritLostRights, return Ok(()));
+        if is_frozen {
             return Err(RequestError::Conflict(format!(
                 "the rights of {region} are frozen, because that region was evicted or lost data and \
                  may have spent them; an administrator can run `atoll bounded-counter reclaim`"

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::inject_bug;
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::objects::lock::Lock;
 use atoll_core::model::request::{Operation, Transaction};
 use atoll_core::model::time::hlc::WallTime;
@@ -81,9 +81,7 @@ impl LockClock<'_> {
     /// Returns a time that has passed both on this node and in a majority of regions. Returns the
     /// Unix epoch if too few clocks are known.
     fn passed_time(&self) -> WallTime {
-        if mutation::is_on(Mutation::EndLockByLocalClock) {
-            return self.clock.local_time();
-        }
+        inject_bug!(EndLockByLocalClock, return self.clock.local_time());
         let local = self.clock.passed_time();
         let times = self.region_times(local);
         let passed = times.iter().rev().nth(self.peers.majority().saturating_sub(1));

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::state::identity::NodeIdentity;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::session::SessionToken;
 use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::request::{Action, Request};
 use atoll_core::model::results::QueryResult;
@@ -226,7 +226,13 @@ impl Forwarder {
             return Ok(());
         };
         let is_barrier = execution.request.frontier().is_some();
-        if written.requires_release() || (is_barrier && mutation::is_on(Mutation::SkipAcquire)) {
+        inject_bug!(
+            SkipAcquire,
+            if is_barrier {
+                return Ok(());
+            }
+        );
+        if written.requires_release() {
             return Ok(());
         }
         let is_required = written.outcome.is_ok() || is_barrier;
@@ -287,7 +293,8 @@ fn pin_request(execution: &Execution<'_>, primary: RegionId) -> Option<Request> 
     transaction.idempotency.as_mut()?.pin_to = Some(Box::new(primary));
     // Only the region that executes the write needs the session's changes.
     request.session = SessionToken::default();
-    (!mutation::is_on(Mutation::ForwardWithoutPin)).then_some(request)
+    inject_bug!(ForwardWithoutPin, return None);
+    Some(request)
 }
 
 /// Returns whether a response is consistent with the number of writes in the request.

@@ -8,11 +8,11 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::namespaces::decider::Decider;
 use atoll_core::model::objects::bucket::BucketChange;
 use atoll_core::model::partitions::partition_set::PartitionScope;
@@ -80,11 +80,11 @@ impl HomeClaims {
     /// Returns whether a request needs the home region to create a bounded counter only once
     /// (decision 0104). A full restore excludes clients, and does not need the home region.
     fn is_counter_creation(&self, request: &Request) -> bool {
+        inject_bug!(CreateCounterAnywhere, return false);
         request.creates_bounded_counter()
             && request.principal != Principal::Store
             // A node of version 1.0 would keep forwarding the request to the same place.
             && (request.origin.is_client() || self.peers.levels.active() >= FeatureLevel::V3)
-            && !mutation::is_on(Mutation::CreateCounterAnywhere)
     }
 
     /// Acquires permission to act as the namespace's home region, or returns the region that is the

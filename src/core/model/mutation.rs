@@ -1,6 +1,32 @@
 //! The mutation corpus: deliberate bugs that simulation builds can enable to verify that the
-//! checkers detect them. In all other builds [`is_on`] is `false` at compile time, so the bugs are
-//! compiled out.
+//! checkers detect them. [`inject_bug!`](crate::inject_bug) places a bug in the code. In all other
+//! builds [`is_on`] is `false` at compile time, so the bugs are compiled out.
+
+/// Runs a statement only while a simulation has enabled the named [`Mutation`]. Separate several
+/// names with `|`.
+///
+/// Write the correct code first, then add a statement that breaks it, such as an early return or an
+/// assignment. Removing the statement must leave the production behavior. Every build type-checks
+/// the statement, so the variables and imports that it uses cause no warnings.
+///
+/// ```
+/// use atoll_core::inject_bug;
+///
+/// fn is_next(seq: u64, applied: u64) -> bool {
+///     inject_bug!(SkipGap, return seq > applied);
+///     seq == applied + 1
+/// }
+///
+/// assert!(!is_next(3, 1));
+/// ```
+#[macro_export]
+macro_rules! inject_bug {
+    ($($name:ident)|+, $statement:expr $(,)?) => {
+        if $($crate::model::mutation::is_on($crate::model::mutation::Mutation::$name))||+ {
+            $statement;
+        }
+    };
+}
 
 /// An injectable bug. Each is a plausible mistake, or one that a similar system has shipped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::EnumIter)]
@@ -250,4 +276,25 @@ pub fn is_on(_mutation: Mutation) -> bool {
 pub fn start_simulation(mutation: Option<Mutation>) {
     IS_SIMULATING.set(true);
     ACTIVE.set(mutation);
+}
+
+#[cfg(all(test, feature = "simulation"))]
+mod tests {
+    use super::{Mutation, start_simulation};
+
+    #[test]
+    fn statement_runs_only_for_the_named_mutations() {
+        let is_injected = |mutation| {
+            let simulation = std::thread::spawn(move || {
+                start_simulation(mutation);
+                inject_bug!(SkipGap | ApplyTwice, return true);
+                false
+            });
+            simulation.join().unwrap()
+        };
+        assert!(is_injected(Some(Mutation::SkipGap)));
+        assert!(is_injected(Some(Mutation::ApplyTwice)));
+        assert!(!is_injected(Some(Mutation::DropDot)));
+        assert!(!is_injected(None));
+    }
 }

@@ -13,10 +13,10 @@ use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::requests::{ChunkRequest, encode_response};
+use atoll_core::inject_bug;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::objects::chunk::Chunk;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
@@ -205,11 +205,11 @@ impl LocalChunks {
     /// that it references.
     pub async fn store_local_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, ChunkError> {
         let this = Arc::clone(self);
-        let unsynced = mutation::is_on(Mutation::RespondBeforeChunkSync).then(|| chunk.id());
+        let id = chunk.id();
         // Spawned to survive cancellation by the sender. Once a manifest is stored, its references
         // must be indexed and the referenced chunks fetched.
         let task = tokio::spawn(async move {
-            this.chunks.sweeps.protect(this.chunks.stored(), &[chunk.id()]);
+            this.chunks.sweeps.protect(this.chunks.stored(), &[id]);
             let (id, referenced) = this.chunks.put(chunk).await?;
             if this.quotas.chunk_budget(id.owner()).is_some() {
                 this.chunks.sweeps.request(id.owner(), false);
@@ -217,9 +217,7 @@ impl LocalChunks {
             this.chunks.new_references.push(referenced);
             Ok::<_, ChunkError>(id)
         });
-        if let Some(id) = unsynced {
-            return Ok(id);
-        }
+        inject_bug!(RespondBeforeChunkSync, return Ok(id));
         // The result is missing only after a panic or during runtime shutdown.
         task.await.unwrap_or(Err(ChunkError::Store(StoreError::Closed)))
     }

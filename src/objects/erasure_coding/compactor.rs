@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
 use atoll_core::model::objects::pack::{Extent, Pack, PackChange, PackContents, PackId, PackState, Stripe};
 use atoll_core::model::objects::quarantine::{Amount, ChunkRelease, Remainder, UnknownKind};
@@ -324,13 +324,7 @@ impl Compactor {
             .into_iter()
             .map(|(id, _)| id)
             .collect();
-        if !mutation::is_on(Mutation::DeletePackWithoutSurvey)
-            && region
-                .survey(&released, true)
-                .await?
-                .iter()
-                .any(|demand| demand.needs_pack)
-        {
+        if self.is_pack_needed(&released).await? {
             return Ok(false);
         }
         let id = pack.id;
@@ -350,6 +344,13 @@ impl Compactor {
             }
         }
         Ok(true)
+    }
+
+    /// Returns whether any node still needs the pack that contains the `released` chunks.
+    async fn is_pack_needed(&self, released: &[ChunkId]) -> Result<bool, RequestError> {
+        inject_bug!(DeletePackWithoutSurvey, return Ok(false));
+        let demands = self.writer.region.survey(released, true).await?;
+        Ok(demands.iter().any(|demand| demand.needs_pack))
     }
 
     /// Unlists a pack whose writer has failed. If the writer is still running, it cannot activate
@@ -443,9 +444,14 @@ impl Compactor {
         let wait = self.remaining(inspection, since, scan);
         // Unless space is low, readers get until the next scan to finish with a retired pack.
         let is_due = wait.is_zero() && (!inspection.pack.is_active() || scan.is_urgent(&pack));
-        if (mutation::is_on(Mutation::DeletePackWithoutSurvey) && !inspection.pack.is_active())
-            || (!is_needed && is_due && !self.is_quarantined(inspection, scan).await?)
-        {
+        inject_bug!(
+            DeletePackWithoutSurvey,
+            if !inspection.pack.is_active() {
+                scan.has_worked |= self.delete(&pack).await?;
+                return Ok(());
+            }
+        );
+        if !is_needed && is_due && !self.is_quarantined(inspection, scan).await? {
             scan.has_worked |= self.delete(&pack).await?;
         } else if !is_needed && !is_due {
             scan.reclaimable.schedule(inspection.physical_bytes(), wait);

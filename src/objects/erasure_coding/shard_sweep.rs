@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use atoll_core::format::packs::PackRequest;
+use atoll_core::inject_bug;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::objects::pack::{
     Pack, PackContents, PackDescription, PackId, PackState, Shard, ShardId, ShardState, Stripe,
 };
@@ -96,13 +96,20 @@ impl<'a> ShardSweep<'a> {
     async fn resolve(&mut self, id: ShardId) -> Result<(), RequestError> {
         let region = self.orphans.region;
         let guard = region.unlisted_shards.lock().await;
-        match region.catalog(move |catalog| catalog.pack(id.pack)).await? {
-            Some(Pack { stripe: None, .. }) if mutation::is_on(Mutation::SweepShardsInFlight) => {
-                region.shards.remove(id).await.map_err(unavailable)
+        let pack = region.catalog(move |catalog| catalog.pack(id.pack)).await?;
+        inject_bug!(
+            SweepShardsInFlight,
+            if matches!(pack, Some(Pack { stripe: None, .. })) {
+                return region.shards.remove(id).await.map_err(unavailable);
             }
-            None if mutation::is_on(Mutation::SweepUnknownShards) => {
-                region.shards.remove(id).await.map_err(unavailable)
+        );
+        inject_bug!(
+            SweepUnknownShards,
+            if pack.is_none() {
+                return region.shards.remove(id).await.map_err(unavailable);
             }
+        );
+        match pack {
             Some(pack) if pack.claims(id, region.identity.node) => Ok(()),
             Some(pack) => self.resolve_copy(id, &pack).await,
             None => {

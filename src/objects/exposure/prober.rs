@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::cluster::exposure::CONFIRMED_CHUNKS_MAX;
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::objects::object::ChunkId;
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -122,9 +122,7 @@ impl Prober {
         if pieces.is_empty() {
             return exposed;
         }
-        if mutation::is_on(Mutation::ConfirmChunksWithRow) {
-            return BTreeSet::new();
-        }
+        inject_bug!(ConfirmChunksWithRow, return BTreeSet::new());
         if budget == ProbeBudget::Unlimited {
             let found = self.probe(&pieces).await.unwrap_or_default();
             return &exposed - &found;

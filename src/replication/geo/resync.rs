@@ -13,11 +13,11 @@ use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::salvage::{SalvageRequest, SalvageRequests};
+use atoll_core::inject_bug;
 use atoll_core::model::causality::vector::{Dot, VersionVector};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::entry::ResyncStep;
 use atoll_core::model::replication::resync::{
     ResyncDecision, ResyncProgress, catch_up_source, decide_initial_resync,
@@ -167,15 +167,13 @@ impl Resyncer {
         let now = self.clock.tick();
         let mut due = Vec::new();
         for partition in self.partitions.ids() {
-            let missing = self.partitions.read(partition, |view| view.missing.clone());
+            let mut missing = self.partitions.read(partition, |view| view.missing.clone());
             // A resync would repair the loss that these injected bugs cause and hide them from the
             // checkers.
-            let hidden = [
-                Mutation::TruncateLogEarly,
-                Mutation::RewindAcknowledges,
-                Mutation::KeepMissing,
-            ];
-            let missing = missing.filter(|_| !hidden.into_iter().any(mutation::is_on));
+            inject_bug!(
+                TruncateLogEarly | RewindAcknowledges | KeepMissing,
+                missing = None
+            );
             if !self.groups.is_resynced(partition) {
                 due.push((partition, None));
             } else if let Some(request) = self.salvage_request(partition) {

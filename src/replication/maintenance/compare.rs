@@ -19,10 +19,10 @@ use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::values::decode_row;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::vector::VersionVector;
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::objects::lock::Lock;
 use atoll_core::model::partitions::digest::LeafId;
 use atoll_core::model::partitions::reconciliation::{Reconciliation, ReplicaRows, reconcile};
@@ -367,8 +367,9 @@ impl Comparer {
         let read = move |store: &dyn Store| -> Result<usize, ReadError> {
             let mut correct = 0;
             for RowRepair { key, row, .. } in rows {
-                let is_correct = store.get(Family::Rows, &key)? == row;
-                correct += usize::from(is_correct || mutation::is_on(Mutation::SkipRepairVerification));
+                let mut is_correct = store.get(Family::Rows, &key)? == row;
+                inject_bug!(SkipRepairVerification, is_correct = true);
+                correct += usize::from(is_correct);
             }
             Ok(correct)
         };
@@ -417,9 +418,7 @@ fn changed_between(
     if !are_comparable(local, other) {
         return Ok(None);
     }
-    if mutation::is_on(Mutation::CompareWithoutMask) {
-        return Ok(Some(BTreeSet::new()));
-    }
+    inject_bug!(CompareWithoutMask, return Ok(Some(BTreeSet::new())));
     let forward = rows_changed(store, partition, local, other)?;
     let backward = rows_changed(store, partition, other, local)?;
     Ok(forward

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use atoll_cluster::health::scrub::ScrubState;
 use atoll_cluster::rpc::fetch_rows::RowFetcher;
 use atoll_cluster::state::group_table::GroupTable;
+use atoll_core::inject_bug;
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::digest::LeafId;
 use atoll_core::model::partitions::repair::{LeafCorruption, Repair, repair};
 use atoll_runtime::env::error_chain;
@@ -54,9 +54,10 @@ impl Verifier {
             if repairs == 0 {
                 self.scrub.progress().record_rows(scrub.rows);
             }
-            if !mutation::is_on(Mutation::SkipRepairVerification) {
-                written.retain(|leaf| corruptions.iter().all(|corruption| corruption.leaf != *leaf));
-            }
+            written.retain(|leaf| {
+                inject_bug!(SkipRepairVerification, return true);
+                corruptions.iter().all(|corruption| corruption.leaf != *leaf)
+            });
             if !written.is_empty() {
                 let leaves = std::mem::take(&mut written).len();
                 tracing::warn!(%region, %partition, leaves, "corrupt rows were repaired; the previous values are in the conflict log");

@@ -12,10 +12,10 @@ use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_core::format::keys::raft;
 use atoll_core::format::raft::StoredApplied;
 use atoll_core::format::snapshot::SnapshotId;
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::GroupId;
 use atoll_core::model::consensus::raft::RaftIndex;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
 use atoll_storage::Database;
 use atoll_storage::partition::{
@@ -130,9 +130,7 @@ impl Dispatcher {
         let mut state = self.lock_open()?;
         let mut through = state.dispatched.clone();
         let bytes = std::mem::take(&mut state.recent_bytes);
-        if mutation::is_on(Mutation::CheckpointBeforeApply) {
-            return Ok(through);
-        }
+        inject_bug!(CheckpointBeforeApply, return Ok(through));
         for handle in self.handles() {
             let is_stopped = self.table.read(handle.partition(), |view| view.stopped.is_some());
             let limited = handle

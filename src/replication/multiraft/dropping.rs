@@ -14,9 +14,9 @@ use std::sync::Arc;
 
 use atoll_core::format::keys::raft;
 use atoll_core::format::raft::{StoredVote, decode_vote};
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::{GroupId, NodeRole};
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::{Durability, Family, StoreError};
 use atoll_runtime::supervision::{Activity, Failure};
@@ -99,9 +99,7 @@ impl ReplicaDropper {
                 to_leave.push(report.group);
             }
         }
-        if mutation::is_on(Mutation::DropReplicaUnconfirmed) {
-            to_leave = surplus.into_iter().collect();
-        }
+        inject_bug!(DropReplicaUnconfirmed, to_leave = surplus.into_iter().collect());
         for group in to_leave.into_iter().take(DROPS_PER_PASS_MAX) {
             self.departures
                 .update(group, |departure| departure.is_leaving = true);
@@ -125,10 +123,10 @@ impl ReplicaDropper {
     /// Confirms with the group's leader that the local replica can be dropped, and returns that
     /// leader's Raft vote. Returns `None` if the replica is still needed or no leader responds.
     async fn confirm_drop(&self, group: GroupId) -> Option<StoredVote> {
-        if mutation::is_on(Mutation::DropReplicaUnconfirmed) {
+        inject_bug!(DropReplicaUnconfirmed, {
             let vote = self.database.store.get(Family::Raft, &raft::vote(group));
             return decode_vote(&vote.ok()??).ok();
-        }
+        });
         if self.departures.update(group, |departure| departure.is_outdated)? {
             return Some(self.outdated.superseding(group).await?.vote);
         }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::raft::Term;
 use atoll_core::model::consensus::recovery::LogPosition;
 use atoll_core::model::consensus::votes::lease_holds;
 use atoll_core::model::consensus::{
     Candidacy, ClosedTimestamp, GroupId, GroupMembers, LeaderEpoch, MemberId, Members, MembershipPlan, Voters,
 };
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::time::hlc::Hlc;
 use atoll_core::model::time::tick::Tick;
 
@@ -208,10 +208,15 @@ impl GroupState {
             self.change.voters = None;
         }
         self.voters = match &self.change.voters {
-            Some(next) if mutation::is_on(Mutation::IgnoreOldVoters) => Voters::new(next.clone()),
             Some(next) => current.joint_with(next),
             None => current.clone(),
         };
+        inject_bug!(
+            IgnoreOldVoters,
+            if let Some(next) = &self.change.voters {
+                self.voters = Voters::new(next.clone());
+            }
+        );
     }
 
     /// Returns whether this node leads the group and is not transferring leadership.

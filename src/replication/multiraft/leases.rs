@@ -5,10 +5,10 @@ use std::sync::{Arc, Weak};
 
 use atoll_cluster::state::group_table::{GroupLiveness, SuspectedFailures};
 use atoll_cluster::state::node_table::NodeTable;
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::GroupId;
 use atoll_core::model::consensus::raft::Term;
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::time::hlc::Hlc;
 use atoll_core::model::time::tick::Tick;
 
@@ -30,8 +30,13 @@ impl Leases {
         let now = self.consensus.now();
         let state = self.consensus.lock();
         let group_state = state.group_of(partition);
-        let skips_lease_check = mutation::is_on(Mutation::ReadWithoutLease) && group_state.leading.is_some();
-        skips_lease_check || self.has_lease(group_state, now)
+        inject_bug!(
+            ReadWithoutLease,
+            if group_state.leading.is_some() {
+                return true;
+            }
+        );
+        self.has_lease(group_state, now)
     }
 
     /// Like [`Self::holds_lease`], but returns `false` if the group has been split.

@@ -10,11 +10,11 @@ use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::node_table::NodeTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::format::keys::{meta, raft};
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::{
     ChangeNodeError, GroupMembers, MemberId, Members, NodeChange, NodeRole, REGION_GROUP,
 };
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_runtime::wait::RetryPolicy;
@@ -303,8 +303,8 @@ impl NodeMembership {
     }
 
     fn update_removal_status(&self, members: &Members) {
-        let is_member = members.contains_key(&self.consensus.local_id) && !self.fenced.contains_local();
-        let is_removed = !is_member && !mutation::is_on(Mutation::ServeRemoved);
+        let mut is_removed = !members.contains_key(&self.consensus.local_id) || self.fenced.contains_local();
+        inject_bug!(ServeRemoved, is_removed = false);
         let was_removed = self.groups.expelled().is_some();
         self.groups.set_expelled(is_removed);
         self.persist_removal_status(is_removed);

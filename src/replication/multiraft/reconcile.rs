@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::{GroupId, MemberId, MembershipStep, REGION_GROUP};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_storage::Database;
 use atoll_storage::pack_catalog::PackCatalog;
 
@@ -58,7 +58,8 @@ impl Reconciler {
                 continue;
             }
             let step = plan.next_step(self.consensus.local_id, &members, |member| {
-                mutation::is_on(Mutation::PromoteBeforeCatchUp) || raft.is_caught_up(member)
+                inject_bug!(PromoteBeforeCatchUp, return true);
+                raft.is_caught_up(member)
             });
             if self.try_start(group, &step) {
                 pending.push((raft, step));

@@ -8,13 +8,13 @@ use std::time::Duration;
 use atoll_cluster::state::continuity::Continuity;
 use atoll_cluster::state::node_table::NodeTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse, NodeRaftReport};
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::raft::RaftIndex;
 use atoll_core::model::consensus::recovery::{
     REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, RecoverySurvey, Rejoin, ReplicaReport, TORN_LOG_TIMEOUT_MS,
 };
 use atoll_core::model::consensus::{GroupId, MemberId};
 use atoll_core::model::ids::{Incarnation, NodeId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::supervision::{Activity, Failure};
 use atoll_runtime::wait::RetryPolicy;
@@ -178,18 +178,20 @@ impl RecoverySurveyor {
         let Some(raft) = self.running.get(group) else {
             return false;
         };
-        // Recovery would repair the loss that these two bugs cause, and hide them from the
+        // Recovery would repair the loss that the last two bugs cause, and hide them from the
         // checkers.
-        let skipping = [
-            Mutation::SkipRecovery,
-            Mutation::ForgetVote,
-            Mutation::AppendBeforeSync,
-        ];
-        if skipping.into_iter().any(mutation::is_on) {
+        inject_bug!(SkipRecovery | ForgetVote | AppendBeforeSync, {
             rejoin.required_log = None;
-        } else if !raft.raise_vote(rejoin.vote).await {
+            return self.finish_rejoin(group, &rejoin);
+        });
+        if !raft.raise_vote(rejoin.vote).await {
             return false;
         }
+        self.finish_rejoin(group, &rejoin)
+    }
+
+    /// Marks the group as recovered. Returns false if the group no longer exists.
+    fn finish_rejoin(&self, group: GroupId, rejoin: &Rejoin) -> bool {
         let mut state = self.consensus.lock();
         let Some(group) = state.group_mut(group) else {
             return false;

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::{
     ClosedTimestampFloor, GroupId, Layout, LeaderEpoch, Liveness, MemberId, MembershipPlan, NodeRole,
     REGION_GROUP, SplitLevel, VoterLeases, Voters,
 };
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::time::hlc::Hlc;
 use atoll_core::model::time::tick::Tick;
 
@@ -83,15 +83,15 @@ impl State {
                 self.groups.push(parent);
                 continue;
             }
-            if !mutation::is_on(Mutation::SplitForgetsLeases) {
-                self.voter_leases.split(parent.id(), &children);
-            }
             self.liveness.split(parent.id(), &children);
             self.groups
-                .extend(children.into_iter().map(|child| parent.child(child)));
+                .extend(children.iter().map(|&child| parent.child(child)));
+            inject_bug!(SplitForgetsLeases, continue);
+            self.voter_leases.split(parent.id(), &children);
         }
+        self.split_at = Some(now);
         // The grace period outlasts the leases, so it would hide their loss from the checkers.
-        self.split_at = (!mutation::is_on(Mutation::SplitForgetsLeases)).then_some(now);
+        inject_bug!(SplitForgetsLeases, self.split_at = None);
         self.set_plan(now, plan);
     }
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use atoll_core::format::raft::StoredVote;
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::recovery::LogPosition;
 use atoll_core::model::consensus::{GroupId, LeaderEpoch};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::time::hlc::Hlc;
 
 use crate::multiraft::consensus::Consensus;
@@ -55,9 +55,7 @@ impl VotePolicy for Voting {
     }
 
     fn on_voter_floor(&self, group: GroupId, candidate: LeaderEpoch, floor: Hlc) {
-        if mutation::is_on(Mutation::IgnoreVoterFloors) {
-            return;
-        }
+        inject_bug!(IgnoreVoterFloors, return);
         self.consensus.lock().update(group, |group| {
             group.voter_floors.retain(|(epoch, _)| *epoch >= candidate);
             group.voter_floors.push((candidate, floor));

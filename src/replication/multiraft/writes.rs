@@ -14,13 +14,13 @@ use atoll_cluster::rpc::error::HandlerError;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse};
+use atoll_core::inject_bug;
 use atoll_core::model::causality::vector::VersionVector;
 use atoll_core::model::consensus::LeaderEpoch;
 use atoll_core::model::consensus::raft::Term;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, NodeId, PartitionId};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::records::idempotency::WriteResult;
 use atoll_core::model::request::Transaction;
@@ -133,10 +133,14 @@ impl LeaderWrites {
     /// Checks that this region is the namespace's home region. The check reflects every
     /// configuration change committed before the call.
     async fn confirm_home(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), RequestError> {
-        if !mutation::is_on(Mutation::CheckHomeLocally) {
-            let configuration = self.homes.setting_partition(namespace);
-            self.reads.catch_up_with_leader(configuration).await?;
-        }
+        inject_bug!(CheckHomeLocally, return self.check_home_locally(namespace, scope));
+        let configuration = self.homes.setting_partition(namespace);
+        self.reads.catch_up_with_leader(configuration).await?;
+        self.check_home_locally(namespace, scope)
+    }
+
+    /// Checks that this region is the home region, according to this node's rows.
+    fn check_home_locally(&self, namespace: &Namespace, scope: PartitionScope) -> Result<(), RequestError> {
         self.homes
             .check(namespace, scope)
             .and_then(|()| self.homes.check_verified(scope))
@@ -227,9 +231,7 @@ impl LeaderWrites {
             .serving_epoch(partition)
             .ok_or_else(|| self.not_leader(partition))?;
         let vector = || self.table.read(partition, |view| view.vector.clone());
-        if mutation::is_on(Mutation::HandOverWithoutDrain) {
-            return Ok(vector());
-        }
+        inject_bug!(HandOverWithoutDrain, return Ok(vector()));
         self.homes.wait_for_writes(partition, epoch).await;
         // Also wait for writes whose clients have disconnected, and for replicated writes that
         // failed on the local disk.

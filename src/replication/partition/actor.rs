@@ -8,9 +8,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::restart_budget::{RestartBudget, RestartDecision};
 use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::env::error_chain;
@@ -48,11 +48,8 @@ pub async fn start(
         budget: Mutex::default(),
         writer: Arc::default(),
     };
-    let delay = if mutation::is_on(Mutation::RestartWithoutDrain) {
-        Duration::ZERO
-    } else {
-        Duration::from_millis(limits::PARTITION_RESTART_DELAY_MS)
-    };
+    let mut delay = Duration::from_millis(limits::PARTITION_RESTART_DELAY_MS);
+    inject_bug!(RestartWithoutDrain, delay = Duration::ZERO);
     let spec = Spec::new("partition")
         .key(partition)
         .backoff(Backoff::new(delay, delay));
@@ -111,7 +108,9 @@ impl Actor for PartitionActor {
         }
         // Lock before flushing, so that the flush covers every write of the failed instance.
         let writer = Arc::clone(&self.writer).lock_owned().await;
-        if is_restart && !mutation::is_on(Mutation::RestartWithoutDrain) {
+        let mut needs_flush = is_restart;
+        inject_bug!(RestartWithoutDrain, needs_flush = false);
+        if needs_flush {
             let mut retrier = RetryPolicy::STORE.start();
             while let Err(error) = services.database.flush().await {
                 let error = error_chain(&error);

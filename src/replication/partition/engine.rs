@@ -11,13 +11,14 @@ use std::sync::Arc;
 
 use atoll_core::format::agreement;
 use atoll_core::format::messages::RewindReason;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::vector::Dot;
 use atoll_core::model::cluster::region_list::Epoch;
 use atoll_core::model::consensus::raft::Term;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{PartitionId, RegionId, ReplicaId};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
+use atoll_core::model::mutation;
 use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
 use atoll_core::model::partitions::entry::ResyncStep;
 use atoll_core::model::partitions::partition::PartitionState;
@@ -279,7 +280,9 @@ impl PartitionEngine {
         built: BuiltEntry,
         digest: Option<DigestTree>,
     ) -> Result<BuiltEntry, EntryError> {
-        if let Some(mut digest) = digest.filter(|_| !mutation::is_on(Mutation::PurgeOneReplica)) {
+        // This assertion would detect the bug before the checkers do.
+        inject_bug!(PurgeOneReplica, return Ok(built));
+        if let Some(mut digest) = digest {
             let store = self.services.database.store.as_ref();
             let partition = self.partition;
             let rows = StoredRows { store, partition };
@@ -478,12 +481,12 @@ impl PartitionEngine {
         {
             trace.start(self.services.clock.now());
         }
-        if mutation::is_on(Mutation::RespondBeforeSync) {
+        inject_bug!(RespondBeforeSync, {
             send_results(
                 std::mem::take(&mut waiters.writes),
                 std::mem::take(&mut built.results),
             );
-        }
+        });
         match self.replication.replicate(InFlight::new(built, waiters)) {
             ControlFlow::Continue(entry) => self.write(entry),
             ControlFlow::Break(propose) => propose,

@@ -11,11 +11,11 @@ use atoll_core::format::keys::log::LogKey;
 use atoll_core::format::keys::row::{KeyRange, RowKey};
 use atoll_core::format::log_requests::{LogFilter, LogPage, LogRequest};
 use atoll_core::format::values;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::vector::{Dot, VersionVector};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{LogIndex, Seq};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::objects::object::{is_version, owning_version};
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
@@ -129,11 +129,18 @@ impl PageBuilder<'_> {
         position.intersect(&self.state.vector);
         match self.tail.next_entry(&position)? {
             NextEntry::End => {}
-            NextEntry::At(_) if mutation::is_on(Mutation::ResumeWithoutRewind) => {}
-            NextEntry::At(index) if index > self.state.unlogged.resynced_after => {
-                position.intersect(&self.tail.position_before(index)?);
+            NextEntry::At(index) => {
+                inject_bug!(ResumeWithoutRewind, {
+                    self.page.position = position;
+                    return Ok(());
+                });
+                if index > self.state.unlogged.resynced_after {
+                    position.intersect(&self.tail.position_before(index)?);
+                } else {
+                    self.page.has_gap = true;
+                }
             }
-            NextEntry::At(_) | NextEntry::Gap => self.page.has_gap = true,
+            NextEntry::Gap => self.page.has_gap = true,
         }
         self.page.position = position;
         Ok(())
@@ -224,11 +231,11 @@ impl PageBuilder<'_> {
         let mut resolutions = Vec::new();
         if commit.changes.iter().any(|change| filter.selects(&change.record)) {
             match self.tail.resolutions(commit)? {
-                Some(found) if !mutation::is_on(Mutation::FeedIgnoresConflicts) => resolutions = found,
-                Some(_) => {}
+                Some(found) => resolutions = found,
                 None => return Ok(after),
             }
         }
+        inject_bug!(FeedIgnoresConflicts, resolutions.clear());
         for (index, seq) in (commit.first_seq..=commit.last_seq())
             .enumerate()
             .filter(|(_, seq)| *seq > after)

@@ -7,10 +7,10 @@ use atoll_core::format::group::decode_entry;
 use atoll_core::format::keys::raft;
 use atoll_core::format::messages::RewindReason;
 use atoll_core::format::raft::decode_applied;
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::entry::Entry;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::Family;
@@ -114,10 +114,10 @@ impl PartitionEngine {
             self.services.hybrid_clock.observe(leadership.floor);
         }
         let command = self.member().set_leadership(leadership);
-        if mutation::is_on(Mutation::SkipBarrier) {
+        inject_bug!(SkipBarrier, {
             self.member().barrier = None;
             self.serve();
-        }
+        });
         command
     }
 

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_core::model::replication::inbox::Inbox;
@@ -89,10 +89,9 @@ impl PartitionEngine {
         // Do this before publishing the state. Waiters use the configuration immediately, and
         // closed timestamps start after the published timestamps.
         services.catalogs.on_loaded(partition, loaded.usage)?;
-        if !mutation::is_on(Mutation::ForgetLastTimestamp) {
-            services.hybrid_clock.observe(loaded.state.last_hlc);
-        }
-        (self.state, self.digest) = (loaded.state, loaded.digest);
+        self.state = loaded.state;
+        self.digest = loaded.digest;
+        self.resume_clock();
         self.replication.on_state_reloaded(replica.applied);
         self.services.partitions.watchers.mark_all(self.partition);
         self.publish_state();
@@ -108,6 +107,12 @@ impl PartitionEngine {
         // references.
         services.chunks.new_references.request_rescan();
         Ok(())
+    }
+
+    /// Ensures that new timestamps exceed every timestamp in the loaded state.
+    fn resume_clock(&self) {
+        inject_bug!(ForgetLastTimestamp, return);
+        self.services.hybrid_clock.observe(self.state.last_hlc);
     }
 
     /// Reloads all state from the store.

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use atoll_core::format::messages::RewindReason;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::vector::{Dot, VersionVector};
 use atoll_core::model::cluster::region_list::RegionList;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::partition::{CommitRejection, PartitionState};
 use atoll_core::model::records::change::EncodedCommit;
 use atoll_core::model::replication::inbox::{MissingRange, OfferOutcome};
@@ -43,12 +43,14 @@ impl PartitionEngine {
             let detail = format!("this node does not lead partition {}", self.partition);
             return self.reject_commit(origin, RewindReason::NotLeader, &detail);
         }
-        let last = |offered: &EncodedCommit| Dot {
-            replica: offered.commit.origin,
-            seq: offered.commit.last_seq(),
-        };
-        let arrived = mutation::is_on(Mutation::AcknowledgeOnArrival)
-            .then(|| commits.iter().map(last).collect::<VersionVector>());
+        let mut arrived: Option<VersionVector> = None;
+        inject_bug!(AcknowledgeOnArrival, {
+            let last = |offered: &EncodedCommit| Dot {
+                replica: offered.commit.origin,
+                seq: offered.commit.last_seq(),
+            };
+            arrived = Some(commits.iter().map(last).collect());
+        });
         let mut has_duplicate = false;
         for offered in commits {
             match self.buffer_commit(offered, origin.region, now, tick) {
@@ -56,12 +58,15 @@ impl PartitionEngine {
                 Err((reason, detail)) => return self.reject_commit(origin, reason, &detail),
             }
         }
-        if let Some(receipts) = &origin.receipts {
-            let applied = has_duplicate.then(|| self.state.vector.clone());
-            for vector in applied.into_iter().chain(arrived) {
-                receipts.applied(self.partition, vector);
-            }
+        if has_duplicate && let Some(receipts) = &origin.receipts {
+            receipts.applied(self.partition, self.state.vector.clone());
         }
+        inject_bug!(
+            AcknowledgeOnArrival,
+            if let (Some(receipts), Some(arrived)) = (&origin.receipts, arrived) {
+                receipts.applied(self.partition, arrived);
+            }
+        );
         self.publish_buffered_count();
     }
 
@@ -298,13 +303,13 @@ impl PartitionEngine {
 
 /// Returns whether commits that `source` delivers must be rejected.
 fn is_fenced(list: &RegionList, source: RegionId) -> bool {
-    list.is_fenced(&source) && !mutation::is_on(Mutation::AcceptEvictedWrites)
+    inject_bug!(AcceptEvictedWrites, return false);
+    list.is_fenced(&source)
 }
 
 /// Returns the range `missing` if none of its changes have been applied. Otherwise returns `None`,
 /// and any remaining changes will be fetched again.
 pub(super) fn still_missing(missing: Option<MissingRange>, state: &PartitionState) -> Option<MissingRange> {
-    missing.filter(|missing| {
-        state.vector.get(&missing.replica) < missing.first_seq || mutation::is_on(Mutation::KeepMissing)
-    })
+    inject_bug!(KeepMissing, return missing);
+    missing.filter(|missing| state.vector.get(&missing.replica) < missing.first_seq)
 }

@@ -32,10 +32,10 @@ use atoll_core::format::raft::{
     StoredEntry, StoredLogId, StoredMembers, StoredPayload, decode_entry, decode_log_id, decode_vote,
     encode_entry, encode_log_id, encode_timestamp, encode_vote,
 };
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
 use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId, NodeRole};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::time::hlc::Hlc;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::store::{Committer, Durability, Family, Store, StoreError, WriteSet};
@@ -391,11 +391,10 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
             self.reader.candidacy.changes.fetch_add(1, Ordering::Release);
         }
         let mut set = WriteSet::new();
-        set.mark_admitted();
         let value = encode_vote(&vote.into_stored());
-        if !mutation::is_on(Mutation::ForgetVote) {
-            set.put(Family::Raft, &raft::vote(self.reader.group), &value);
-        }
+        set.put(Family::Raft, &raft::vote(self.reader.group), &value);
+        inject_bug!(ForgetVote, set = WriteSet::new());
+        set.mark_admitted();
         let adopted = self.before_save_vote(vote, &mut set);
         let written = self.write(set, Durability::Synced).await;
         self.after_save_vote(vote, adopted, written.is_ok());
@@ -436,11 +435,8 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
             callback.log_io_completed(result.clone().map_err(std::io::Error::other));
             drop(done.send(result));
         });
-        let durability = if mutation::is_on(Mutation::AppendBeforeSync) {
-            Durability::Deferred
-        } else {
-            Durability::Synced
-        };
+        let mut durability = Durability::Synced;
+        inject_bug!(AppendBeforeSync, durability = Durability::Deferred);
         self.committer.submit(set, durability, on_written);
         outcome(written).await.map_err(write_logs)?;
         self.reader.recent.extend(entries);

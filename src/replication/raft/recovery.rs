@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use atoll_core::format::group::PartitionPosition;
 use atoll_core::format::raft::{StoredLogId, StoredVote};
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::LeaderEpoch;
 use atoll_core::model::consensus::raft::{RaftNodeId, Term};
 use atoll_core::model::consensus::recovery::{LogPosition, ReplicaReport, are_on_different_branches};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_storage::partition::{
     ReadError, SnapshotError, highest_log_id, read_applied, read_checkpoint, read_position,
 };
@@ -138,7 +138,8 @@ impl Group {
         // of the leader's incarnation, that entry is checked against every partition below.
         let applied = self.raft.data_metrics().borrow().last_applied;
         let incarnation = applied.map(|id| position(id).0.incarnation());
-        if incarnation == Some(leader.term.incarnation()) || mutation::is_on(Mutation::IgnoreDivergence) {
+        inject_bug!(IgnoreDivergence, return Ok(()));
+        if incarnation == Some(leader.term.incarnation()) {
             return Ok(());
         }
         // Read the store before the vote, so that a deposed leader is never compared with entries

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use atoll_core::format::group::{Appended, GroupRequest, GroupResponse, GroupSnapshot, PartitionPosition};
 use atoll_core::format::raft::{StoredLogId, StoredVote};
+use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_storage::partition::read_position;
 use openraft::Snapshot;
 
@@ -111,9 +111,12 @@ impl Group {
                 behind.insert(remote.partition);
             }
         }
-        if self.id.partition_count() > 1 && mutation::is_on(Mutation::SnapshotSkipsPartition) {
-            behind.remove(&self.id.last);
-        }
+        inject_bug!(
+            SnapshotSkipsPartition,
+            if self.id.partition_count() > 1 {
+                behind.remove(&self.id.last);
+            }
+        );
         Ok(behind)
     }
 

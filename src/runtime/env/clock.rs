@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use atoll_core::inject_bug;
 use atoll_core::model::health::{clock_offset_ms, median_ms};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::time::hlc::WallTime;
 use atoll_core::model::time::steady_time::{
     STEP_MAX, SteadyTime, SteadyTimeCheckpoint, Support, is_far_future,
@@ -197,8 +197,8 @@ impl ClusterClock {
         let cluster_ms = median_ms(regions_ms.iter().copied().chain([region_ms])).unwrap_or(local_ms);
         let ahead_ms = local_ms.saturating_sub(cluster_ms);
         // Inclusive: at exactly the tolerance, two nodes are still within the allowed drift.
-        let is_within_tolerance =
-            ahead_ms.unsigned_abs() <= self.tolerance_ms || mutation::is_on(Mutation::TrustLocalClock);
+        let mut is_within_tolerance = ahead_ms.unsigned_abs() <= self.tolerance_ms;
+        inject_bug!(TrustLocalClock, is_within_tolerance = true);
         let offset_micros = if is_within_tolerance {
             time.as_micros().cast_signed() - tick.as_micros().cast_signed()
         } else {

@@ -13,10 +13,10 @@ use atoll_cluster::state::feature_levels::{FeatureLevels, LevelError, Release};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::region_table::RegionTable;
 use atoll_coordinator::cluster::membership::RegionListManager;
+use atoll_core::inject_bug;
 use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use atoll_runtime::wait::{RetryPolicy, Subscription};
@@ -160,8 +160,8 @@ impl Upgrades {
             if let (Some(state), Some(release)) = (state, &release) {
                 survey.state = survey.state.merge(state);
                 survey.target = survey.target.max(release.supported);
-            } else if mutation::is_on(Mutation::FinalizeWithoutUnreachable) {
-                continue;
+            } else {
+                inject_bug!(FinalizeWithoutUnreachable, continue);
             }
             survey.nodes.push(NodeLevel { id, release, state });
         }

@@ -22,10 +22,10 @@ use atoll_core::format::raft::{
     encode_vote,
 };
 use atoll_core::format::snapshot::Section;
+use atoll_core::inject_bug;
 use atoll_core::model::consensus::GroupId;
 use atoll_core::model::consensus::raft::RaftIndex;
 use atoll_core::model::ids::{PartitionCount, PartitionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::records::rows::chunks_of;
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 
@@ -172,11 +172,11 @@ impl ReplicaDrop {
         set.mark_essential();
         let state = raft::group_range(group);
         set.delete_range(Family::Raft, &state.from, &state.to);
-        if mutation::is_on(Mutation::VoteAfterDropping) {
+        set.put(Family::Raft, &raft::vote(group), &encode_vote(&vote));
+        inject_bug!(VoteAfterDropping, {
+            set.delete(Family::Raft, &raft::vote(group));
             last = None;
-        } else {
-            set.put(Family::Raft, &raft::vote(group), &encode_vote(&vote));
-        }
+        });
         let marker = StoredDrop {
             last,
             is_in_progress: true,

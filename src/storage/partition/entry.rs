@@ -12,12 +12,12 @@ use atoll_core::format::keys::conflict_log::ConflictLogKey;
 use atoll_core::format::keys::log::{LogKey, LogSeqKey, encode_log_index};
 use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::values::{self, ConflictLogEntry};
+use atoll_core::inject_bug;
 use atoll_core::model::causality::lineage::Lineage;
 use atoll_core::model::causality::releases::{BucketHash, Releases};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::ids::{Incarnation, Namespace, RegionId, ReplicaId};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::namespaces::usage::{NamespaceUsage, Quota, QuotaExceeded, Usage};
 use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::objects::pack::PackChange;
@@ -416,20 +416,20 @@ impl<'a> EntryBuilder<'a> {
             let rejection = WriteRejection::Pinned(*region);
             return Ok(Ok(Err(BatchRejection { position, rejection })));
         }
-        if !mutation::is_on(Mutation::SplitBatch) {
-            return self.execute_within_quotas(preparation, transaction);
-        }
-        let mut responses = Vec::new();
-        for (position, write) in transaction.record_writes().iter().enumerate() {
-            match preparation.execute(&mut self.workspace, write)? {
-                Ok(response) => responses.push(response),
-                Err(rejection) => return Ok(Ok(Err(BatchRejection { position, rejection }))),
+        inject_bug!(SplitBatch, {
+            let mut responses = Vec::new();
+            for (position, write) in transaction.record_writes().iter().enumerate() {
+                match preparation.execute(&mut self.workspace, write)? {
+                    Ok(response) => responses.push(response),
+                    Err(rejection) => return Ok(Ok(Err(BatchRejection { position, rejection }))),
+                }
+                let next = preparation.restart(&self.state.vector);
+                self.log_prepared(std::mem::replace(preparation, next))?;
+                *preparation = preparation.restart(&self.state.vector);
             }
-            let next = preparation.restart(&self.state.vector);
-            self.log_prepared(std::mem::replace(preparation, next))?;
-            *preparation = preparation.restart(&self.state.vector);
-        }
-        Ok(Ok(Ok(responses)))
+            return Ok(Ok(Ok(responses)));
+        });
+        self.execute_within_quotas(preparation, transaction)
     }
 
     /// Executes a transaction unless a quota forbids it, and updates the tracked usage.
@@ -718,9 +718,7 @@ impl<'a> EntryBuilder<'a> {
         let usage = rows.put_usage(usage);
         record_releases(&mut self.writes, &overlay);
         for losing_version in overlay.losing_versions {
-            if mutation::is_on(Mutation::SkipConflictLog) {
-                break;
-            }
+            inject_bug!(SkipConflictLog, break);
             let key = ConflictLogKey {
                 lost_at: now,
                 partition,
@@ -731,9 +729,10 @@ impl<'a> EntryBuilder<'a> {
             self.writes.put(Family::ConflictLog, &key.encode(), &entry);
         }
         self.entry.decided = self.outcomes.write_into(&mut self.writes);
-        let has_changed =
+        let mut has_changed =
             !self.writes.is_empty() || self.has_replayed || self.entry.lost_incarnation.is_some();
-        if has_changed && !mutation::is_on(Mutation::ForgetVector) {
+        inject_bug!(ForgetVector, has_changed = false);
+        if has_changed {
             put_state(&mut self.writes, &self.state, &self.stored_lineage);
             put_releases(&mut self.writes, &self.state, &self.stored_releases);
         }

@@ -23,11 +23,11 @@ use atoll_core::format::snapshot::{
     decode_join, encode_join,
 };
 use atoll_core::format::values;
+use atoll_core::inject_bug;
 use atoll_core::model::causality::lineage::Lineage;
 use atoll_core::model::causality::vector::VersionVector;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::digest::RowHasher;
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_core::model::partitions::repair::{EncodedRows, RowsByHash};
@@ -229,9 +229,7 @@ fn join_staged(
     join_outcomes(&rows)?;
     let mut pairs = RowPairs::open(store, partition)?;
     let source = pairs.source.clone();
-    if mutation::is_on(Mutation::VectorBeforeRows) {
-        state.join(&source);
-    }
+    inject_bug!(VectorBeforeRows, state.join(&source));
     let target = state.vector.clone();
     let recovered = source
         .vector

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use atoll_core::format::idempotency as stored;
 use atoll_core::format::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
+use atoll_core::inject_bug;
 use atoll_core::model::ids::{Namespace, PartitionId};
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::entry::{AgedOutcome, DecidedOutcome};
 use atoll_core::model::records::idempotency::{self, IdempotencyRecord, IdempotencyScope, IdempotencyTally};
 use atoll_core::model::time::hlc::WallTime;
@@ -105,9 +105,7 @@ impl<'a> Outcomes<'a> {
         scope: IdempotencyScope,
         record: IdempotencyRecord,
     ) -> Result<(), ReadError> {
-        if mutation::is_on(Mutation::ForgetIdempotency) {
-            return Ok(());
-        }
+        inject_bug!(ForgetIdempotency, return Ok(()));
         self.decided.push((scope.clone(), record.clone()));
         self.add(scope, record)
     }

@@ -6,8 +6,8 @@ use atoll_core::format::keys::exposure::Unconfirmed;
 use atoll_core::format::keys::references::{ReferenceKey, Referrer};
 use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::values;
+use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::objects::object::{ChunkId, is_storage_sub_key, owning_version};
 use atoll_core::model::records::overlay::{Overlay, RowSource as _};
 use atoll_core::model::records::record::{RecordType, RowId};
@@ -54,9 +54,7 @@ pub(super) fn update_references(
         set.delete(Family::References, &reference_key(*chunk, Referrer::Unreferenced));
     }
     let new: Vec<ChunkId> = after.difference(&before).copied().collect();
-    if mutation::is_on(Mutation::ForgetReferences) {
-        return new;
-    }
+    inject_bug!(ForgetReferences, return new);
     for chunk in &new {
         set.put(Family::References, &ReferenceKey::for_row(chunk, row_key), &[]);
     }

@@ -22,11 +22,11 @@ use atoll_core::format::snapshot::{
     push_record,
 };
 use atoll_core::format::values::{decode_partition_state, encode_partition_state};
+use atoll_core::inject_bug;
 use atoll_core::model::causality::vector::VersionVector;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::partitions::digest::{DigestSum, LeafId, RowHasher};
 use atoll_core::model::partitions::repair::RowSelection;
 use atoll_core::model::records::record::RecordId;
@@ -308,14 +308,17 @@ impl SnapshotSource {
 
     fn push_all(&mut self, section: Section, page: &[(Bytes, Bytes)]) -> Result<(), DecodeError> {
         for (key, value) in page {
-            match section {
-                Section::ConflictLog if ConflictLogKey::decode(key)?.partition != self.partition => continue,
-                Section::State if mutation::is_on(Mutation::SnapshotWithoutVector) => {
+            inject_bug!(
+                SnapshotWithoutVector,
+                if matches!(section, Section::State) {
                     let mut state = decode_partition_state(value)?;
                     state.vector = VersionVector::default();
                     self.push(section, key, &encode_partition_state(&state));
                     continue;
                 }
+            );
+            match section {
+                Section::ConflictLog if ConflictLogKey::decode(key)?.partition != self.partition => continue,
                 Section::Digest => {
                     let leaf = DigestKey::decode(key)?.leaf;
                     if !self.is_wanted(|| leaf) {

@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::causality::vector::{Dot, VersionVector};
 use crate::model::ids::ReplicaId;
-use crate::model::mutation::{self, Mutation};
 use crate::model::records::change::Commit;
 
 /// The predecessors of each incarnation that has written to a partition. Replicas with equal version
@@ -99,7 +99,8 @@ impl Lineage {
     /// have applied the commit's dependencies.
     #[must_use]
     pub fn context_of<'a>(&self, commit: &'a Commit) -> Cow<'a, VersionVector> {
-        if self.is_empty() || mutation::is_on(Mutation::PruneLiveEntries) {
+        inject_bug!(PruneLiveEntries, return Cow::Borrowed(&commit.deps));
+        if self.is_empty() {
             return Cow::Borrowed(&commit.deps);
         }
         let pruned = commit.deps.iter().chain([commit.change_meta(0).dot]).collect();

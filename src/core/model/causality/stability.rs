@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::inject_bug;
 use crate::model::causality::vector::VersionVector;
 use crate::model::ids::{RegionId, ReplicaId};
-use crate::model::mutation::{self, Mutation};
 
 /// A member region and the version vector that it has durably applied, or `None` if the region is
 /// unreachable.
@@ -52,8 +52,11 @@ impl Reports {
             self.applied = VersionVector::new();
         }
         self.pending.take_if(|pending| !report.covers_all(pending));
-        if local.covers_all(&report) || mutation::is_on(Mutation::StabilityFromReports) {
-            (self.applied, self.pending) = (report, None);
+        let mut is_applied = local.covers_all(&report);
+        inject_bug!(StabilityFromReports, is_applied = true);
+        if is_applied {
+            self.applied = report;
+            self.pending = None;
             return;
         }
         if let Some(pending) = self.pending.take_if(|pending| local.covers_all(pending)) {
@@ -94,8 +97,10 @@ impl Stability {
             let is_reachable = report.is_some();
             match report {
                 Some(report) => known.record(report, local),
-                None if mutation::is_on(Mutation::StabilityWithoutUnreachable) => continue,
-                None => *known = Reports::default(),
+                None => {
+                    inject_bug!(StabilityWithoutUnreachable, continue);
+                    *known = Reports::default();
+                }
             }
             if !is_reachable || (known.applied == before && !before.covers_all(&self.local)) {
                 stable.blocked_by.push(region);

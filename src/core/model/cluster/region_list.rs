@@ -17,11 +17,11 @@ use std::collections::BTreeSet;
 use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::cluster::placement::{CopyId, PlacementError, PlacementRecord};
 use crate::model::errors::RequestError;
 use crate::model::ids::{NodeId, RegionId};
 use crate::model::limits;
-use crate::model::mutation::{self, Mutation};
 
 pub use departure::{Departure, FinalChanges, RegionVectors};
 pub use role::{RoleError, Secondary, TAKEOVER_AFTER_MS};
@@ -299,8 +299,14 @@ impl RegionList {
     /// Explains why `region` may not connect, or returns `None` if it may.
     #[must_use]
     pub fn exclusion(&self, region: &RegionId) -> Option<String> {
+        inject_bug!(
+            AcceptEvictedWrites,
+            if self.state(region).is_some() {
+                return None;
+            }
+        );
         match self.state(region) {
-            Some(state) if state.is_linked() || mutation::is_on(Mutation::AcceptEvictedWrites) => None,
+            Some(state) if state.is_linked() => None,
             Some(_) => Some(format!(
                 "region {region} was removed from the cluster: shut down its nodes, or run `atoll \
                  region readmit {region}`"
@@ -440,9 +446,7 @@ impl RegionList {
     }
 
     fn require_idle(&self) -> Result<(), RegionListError> {
-        if mutation::is_on(Mutation::ConcurrentRegionChanges) {
-            return Ok(());
-        }
+        inject_bug!(ConcurrentRegionChanges, return Ok(()));
         self.changing().next().map_or(Ok(()), |entry| {
             Err(RegionListError::InProgress {
                 region: entry.id,

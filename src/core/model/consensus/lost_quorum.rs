@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::consensus::bootstrap_error::comma_separated;
 use crate::model::consensus::layout::{GroupId, Layout, REGION_GROUP};
 use crate::model::consensus::member::MemberId;
@@ -20,7 +21,6 @@ use crate::model::consensus::raft::{RaftIndex, Term};
 use crate::model::consensus::recovery::{ReplicaReport, are_on_different_branches};
 use crate::model::consensus::{LeaderEpoch, ReplicationFactor};
 use crate::model::ids::{Incarnation, NodeId, Zone};
-use crate::model::mutation::{self, Mutation};
 
 /// Reason that a recovery was rejected or did not finish. Each message includes the corrective
 /// action.
@@ -308,7 +308,8 @@ impl RegionSurvey {
         let Some(last @ (_, _, last_index)) = source.last_log else {
             return RaftIndex::default();
         };
-        if !self.has_other_regions || mutation::is_on(Mutation::RebuildCommitsWholeLog) {
+        inject_bug!(RebuildCommitsWholeLog, return last_index);
+        if !self.has_other_regions {
             return last_index;
         }
         let committed = replicas.values().filter_map(|replica| replica.committed);

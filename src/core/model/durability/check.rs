@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::inject_bug;
 use crate::model::durability::redundancy::{Elsewhere, Redundancy, quantity};
 use crate::model::health::Subject;
 use crate::model::ids::NodeId;
-use crate::model::mutation::{self, Mutation};
 
 /// The operation that an operator plans.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,9 +85,12 @@ impl Check {
     }
 
     pub fn add(&mut self, data: &Redundancy) {
-        if mutation::is_on(Mutation::CheckOnlyRows) && data.subject != Subject::Rows {
-            return;
-        }
+        inject_bug!(
+            CheckOnlyRows,
+            if data.subject != Subject::Rows {
+                return;
+            }
+        );
         if let Some(hazard) = self.hazard(data) {
             *self.hazards.entry((hazard, data.subject)).or_default() += 1;
         }

@@ -8,12 +8,12 @@
 
 use std::collections::BTreeMap;
 
+use crate::inject_bug;
 use crate::model::health::findings::{Findings, Signals};
 use crate::model::health::inputs::{HealthInputs, PeerInput};
 use crate::model::health::state::RegionState;
 use crate::model::health::thresholds::HealthThresholds;
 use crate::model::ids::RegionId;
-use crate::model::mutation::{self, Mutation};
 use crate::model::time::tick::Tick;
 
 /// A change of health state.
@@ -258,9 +258,9 @@ impl HealthMachine {
     }
 
     fn is_stable(&self, now: Tick, last_problem_at: Option<Tick>) -> bool {
+        inject_bug!(FlapHealth, return true);
         // `>=`: the stabilization period has elapsed.
         last_problem_at.is_none_or(|at| now.millis_since(at) >= self.thresholds.stabilization_ms)
-            || mutation::is_on(Mutation::FlapHealth)
     }
 
     /// Determines the catch-up status. The region can only catch up with reachable peers, but waits

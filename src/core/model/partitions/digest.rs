@@ -15,8 +15,8 @@ use std::thread::LocalKey;
 use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::limits::DIGEST_LEAF_BITS;
-use crate::model::mutation::{self, Mutation};
 
 const ROW_CONTEXT: &str = "atoll 2026 digest of a row v1";
 const LEAF_CONTEXT: &str = "atoll 2026 digest leaf of a row key v1";
@@ -142,10 +142,8 @@ impl DigestTree {
     /// Applies a row update, and returns the row's leaf and that leaf's new sum.
     pub fn update(&mut self, hasher: &RowHasher, row: &DigestUpdate<'_>) -> (LeafId, DigestSum) {
         let leaf = hasher.leaf(row.key);
-        let before = row
-            .before
-            .filter(|_| !mutation::is_on(Mutation::DigestKeepsOldRow));
-        let removed = before.map_or(0, |bytes| hasher.row(row.key, bytes).0);
+        let mut removed = row.before.map_or(0, |bytes| hasher.row(row.key, bytes).0);
+        inject_bug!(DigestKeepsOldRow, removed = 0);
         let added = row.after.map_or(0, |bytes| hasher.row(row.key, bytes).0);
         let slot = &mut self.leaves[usize::from(leaf.0)];
         slot.0 = slot.0.wrapping_sub(removed).wrapping_add(added);

@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::causality::lineage::Lineage;
 use crate::model::causality::releases::Releases;
 use crate::model::causality::vector::{Dot, VersionVector};
 use crate::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, RegionId, ReplicaId, Seq};
-use crate::model::mutation::{self, Mutation};
 use crate::model::objects::search::SearchIndexes;
 use crate::model::partitions::partitioning::partition_of;
 use crate::model::records::change::{Change, Commit, CommitTrailer};
@@ -191,14 +191,20 @@ impl PartitionState {
         let origin = commit.origin;
         let first = commit.change_meta(0).dot;
         let applied = self.vector.get(&origin);
-        if first.seq > applied + 1 && !mutation::is_on(Mutation::SkipGap) {
+        let mut has_gap = first.seq > applied + 1;
+        inject_bug!(SkipGap, has_gap = false);
+        if has_gap {
             return Err(CommitRejection::Gap { first, applied });
         }
         // `<=`: the first sequence number has already been applied.
-        if first.seq <= applied && !mutation::is_on(Mutation::ApplyTwice) {
+        let mut overlaps = first.seq <= applied;
+        inject_bug!(ApplyTwice, overlaps = false);
+        if overlaps {
             return Err(CommitRejection::overlap(&self.vector, commit));
         }
-        if !self.vector.covers_all(&commit.deps) && !mutation::is_on(Mutation::SkipDependencies) {
+        let mut is_covered = self.vector.covers_all(&commit.deps);
+        inject_bug!(SkipDependencies, is_covered = true);
+        if !is_covered {
             return Err(CommitRejection::MissingDependencies { first });
         }
         self.vector.advance(origin, commit.last_seq().max(applied));
@@ -245,16 +251,16 @@ pub fn delivery(vector: &VersionVector, commit: &Commit) -> CommitOrder {
     let applied = vector.get(&commit.origin);
     // `<=`: all of the commit's sequence numbers have been applied.
     if commit.last_seq() <= applied {
-        if mutation::is_on(Mutation::ApplyTwice) {
-            return CommitOrder::Next;
-        }
+        inject_bug!(ApplyTwice, return CommitOrder::Next);
         return CommitOrder::Duplicate;
     }
     if commit.first_seq <= applied {
         return CommitOrder::Overlapping;
     }
-    let follows = commit.first_seq == applied + 1 || mutation::is_on(Mutation::SkipGap);
-    let is_covered = vector.covers_all(&commit.deps) || mutation::is_on(Mutation::SkipDependencies);
+    let mut follows = commit.first_seq == applied + 1;
+    inject_bug!(SkipGap, follows = true);
+    let mut is_covered = vector.covers_all(&commit.deps);
+    inject_bug!(SkipDependencies, is_covered = true);
     if follows && is_covered {
         CommitOrder::Next
     } else {

@@ -13,9 +13,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::inject_bug;
 use crate::model::causality::lineage::Lineage;
 use crate::model::ids::{Seq, SubKey};
-use crate::model::mutation::{self, Mutation};
 use crate::model::namespaces::usage::Growth;
 use crate::model::objects::object::ObjectVersion;
 use crate::model::records::change::{Change, ChangeMeta, Commit, ConflictPolicy, Delta};
@@ -179,18 +179,22 @@ impl<'a, S: RowSource> Workspace<'a, S> {
 
     /// Applies a commit to a partition that has the given lineage.
     pub fn apply(&mut self, commit: &Commit, lineage: &Lineage) -> Result<(), ApplyError<S::Error>> {
-        if mutation::is_on(Mutation::PurgeOneReplica) && commit.is_purge() {
-            return Ok(());
-        }
+        inject_bug!(
+            PurgeOneReplica,
+            if commit.is_purge() {
+                return Ok(());
+            }
+        );
         let deps = &lineage.context_of(commit);
         for (position, change) in commit.changes.iter().enumerate() {
             let mut change_context = ChangeMeta {
                 deps,
                 ..commit.change_meta(position)
             };
-            if mutation::is_on(Mutation::RestampOnMerge) {
-                change_context.hlc = change_context.hlc.plus(1 << 20);
-            }
+            inject_bug!(RestampOnMerge, {
+                const RESTAMP_OFFSET: u64 = 1 << 20;
+                change_context.hlc = change_context.hlc.plus(RESTAMP_OFFSET);
+            });
             self.apply_change(change, &change_context)?;
         }
         Ok(())

@@ -9,9 +9,9 @@
 //! collide with earlier ones. This costs one version vector entry and keeps writes from blocking on
 //! an unreachable region. A false report can at worst cause a new incarnation.
 
+use crate::inject_bug;
 use crate::model::ids::{Incarnation, RegionId, ReplicaId, Seq};
 use crate::model::limits;
-use crate::model::mutation::{self, Mutation};
 use crate::model::replication::resync::PeerReport;
 
 /// Whether to keep the current replica ID.
@@ -88,10 +88,12 @@ pub fn decide(local: ReplicaId, partitions: &[LocalProgress], waited_ms: u64) ->
     match unresponsive {
         None => IncarnationDecision::Keep,
         Some(_) if waited_ms < limits::INCARNATION_CHECK_TIMEOUT_MS => IncarnationDecision::Wait,
-        Some(_) if mutation::is_on(Mutation::TrustDiskWithoutPeers) => IncarnationDecision::Keep,
-        Some(region) => start_new(format!(
-            "{region} did not report whether it has changes from {local} that this disk has lost"
-        )),
+        Some(region) => {
+            inject_bug!(TrustDiskWithoutPeers, return IncarnationDecision::Keep);
+            start_new(format!(
+                "{region} did not report whether it has changes from {local} that this disk has lost"
+            ))
+        }
     }
 }
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::causality::vector::{Dot, VersionVector};
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId, Seq};
-use crate::model::mutation::{self, Mutation};
 use crate::model::time::hlc::Hlc;
 use crate::model::time::tick::Tick;
 
@@ -158,9 +158,7 @@ impl TruncationPlanner {
         // Without peers, every applied entry can be truncated.
         let mut covered = applied.clone();
         for watermark in watermarks {
-            if mutation::is_on(Mutation::TruncateLogEarly) {
-                continue;
-            }
+            inject_bug!(TruncateLogEarly, continue);
             covered.intersect(watermark);
         }
         Self {

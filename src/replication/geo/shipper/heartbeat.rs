@@ -2,8 +2,8 @@
 
 use atoll_cluster::state::link::Link;
 use atoll_core::format::messages::{Heartbeat, Message, Ping};
+use atoll_core::inject_bug;
 use atoll_core::model::cluster::hubs::routes::Announcement;
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::replication::leadership::LeadershipClaim;
 use atoll_core::model::replication::vector_stream::{HEARTBEATS_PER_FULL, VectorStream};
 use atoll_core::model::time::hlc::Hlc;
@@ -80,10 +80,10 @@ impl HeartbeatSender {
         // Read the highest local timestamp before the partition states, so that any timestamp
         // issued afterward is greater.
         let mut through = shared.partitions.max_local_timestamp();
-        if mutation::is_on(Mutation::CloseTimestampEarly) {
-            let now = shared.clock.now();
-            through = shared.hybrid_clock.reserve(now, 1);
-        }
+        inject_bug!(
+            CloseTimestampEarly,
+            through = shared.hybrid_clock.reserve(shared.clock.now(), 1)
+        );
         let ids = shared.identity.partitions.ids();
         let claims = leading::leader_claims(&shared.groups, ids, through);
         self.count = self.count.wrapping_add(1);
@@ -101,8 +101,8 @@ impl HeartbeatSender {
                     vectors.push((partition, view.vector.clone()));
                     sums.push((partition, view.digest_root.short()));
                 }
-                let has_unknown_timestamps =
-                    view.has_pending_timestamps && !mutation::is_on(Mutation::CloseTimestampEarly);
+                let mut has_unknown_timestamps = view.has_pending_timestamps;
+                inject_bug!(CloseTimestampEarly, has_unknown_timestamps = false);
                 if has_unknown_timestamps || claims.except.contains(&partition) {
                     busy.push(partition);
                 }

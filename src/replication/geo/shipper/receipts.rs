@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use atoll_cluster::state::link::{Link, QUARANTINE};
 use atoll_core::format::messages::{PartitionVector, Rewind, RewindReason};
+use atoll_core::inject_bug;
 use atoll_core::model::causality::vector::{Dot, VersionVector};
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::mutation::{self, Mutation};
 use atoll_core::model::replication::outbox::{LaneKind, Outbox, ShippingPause};
 use atoll_runtime::env::clock::Clock as _;
 
@@ -138,10 +138,10 @@ impl ReceiptHandler {
             }
         };
         outbox.rewind(partition, Some(hold));
-        if mutation::is_on(Mutation::RewindAcknowledges) {
+        inject_bug!(RewindAcknowledges, {
             let everything = self.shared.partitions.view(partition).vector;
             outbox.acknowledge(partition, &everything);
             self.link.set_watermark(partition, outbox.watermark(partition));
-        }
+        });
     }
 }

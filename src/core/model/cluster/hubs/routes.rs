@@ -8,9 +8,9 @@ use std::sync::Arc;
 use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::cluster::hubs::{HubLayout, ROUTE_HUBS_MAX};
 use crate::model::ids::{NodeId, RegionId};
-use crate::model::mutation::{self, Mutation};
 
 /// A node of another region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display, Serialize, Deserialize)]
@@ -56,9 +56,13 @@ impl RouteTable {
             hubs.position(|other| *other == hub.region).unwrap_or(0)
         };
         let may_relay = |hub: &PeerNode| {
-            hub.region != local
-                && layout.is_hub(hub.region)
-                && !(mutation::is_on(Mutation::IgnoreFallbackHubs) && preference(local, hub) > 0)
+            inject_bug!(
+                IgnoreFallbackHubs,
+                if preference(local, hub) > 0 {
+                    return false;
+                }
+            );
+            hub.region != local && layout.is_hub(hub.region)
         };
         let hubs: Vec<_> = neighbors.iter().filter(|(hub, _)| may_relay(hub)).collect();
         let best = |target: PeerNode| {

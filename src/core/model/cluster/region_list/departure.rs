@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Epoch, MemberState, RegionEntry, RegionList, RegionListError};
+use crate::inject_bug;
 use crate::model::causality::session::SessionToken;
 use crate::model::causality::vector::{Dot, VersionVector};
 use crate::model::ids::{Incarnation, PartitionId, RegionId, ReplicaId, Seq};
-use crate::model::mutation::{self, Mutation};
 use crate::model::namespaces::namespace::NamespaceConfiguration;
 
 /// The version vectors of one region, by partition. Empty version vectors may be omitted.
@@ -284,9 +284,8 @@ impl RegionList {
                 .keys()
                 .next_back()
                 .is_some_and(|last| incarnation <= *last);
-        is_former
-            && change.seq > changes.last_seq(incarnation, partition)
-            && !mutation::is_on(Mutation::AcceptEvictedWrites)
+        inject_bug!(AcceptEvictedWrites, return false);
+        is_former && change.seq > changes.last_seq(incarnation, partition)
     }
 
     /// Returns whether `vector` covers the final changes of all removed regions in `partition`.

@@ -7,10 +7,10 @@ use std::borrow::Cow;
 use std::iter::once;
 use std::sync::Arc;
 
+use crate::inject_bug;
 use crate::model::causality::stability::are_predecessors_stable;
 use crate::model::causality::vector::VersionVector;
 use crate::model::ids::{ReplicaId, SubKey};
-use crate::model::mutation::{self, Mutation};
 use crate::model::namespaces::usage::{Growth, QuotaExceeded};
 use crate::model::objects::lock::{Lock, LockChange, LockRejection};
 use crate::model::objects::object::{
@@ -152,11 +152,13 @@ impl Preparation {
 
     /// Rolls back the batch and truncates the commit to its first `changes` changes.
     fn roll_back<S: RowSource>(&mut self, workspace: &mut Workspace<'_, S>, changes: usize) {
-        if !mutation::is_on(Mutation::KeepRejectedBatch) {
-            workspace.roll_back();
-            self.commit.changes.truncate(changes);
-            self.commit.notifications.retain(|(index, _)| *index < changes);
-        }
+        inject_bug!(KeepRejectedBatch, {
+            workspace.undo = None;
+            return;
+        });
+        workspace.roll_back();
+        self.commit.changes.truncate(changes);
+        self.commit.notifications.retain(|(index, _)| *index < changes);
         workspace.undo = None;
     }
 
@@ -506,21 +508,19 @@ impl Preparation {
         };
         if let Operation::PutObject { .. } = request.operation {
             let record = request.record();
-            let current = if mutation::is_on(Mutation::StalePrecondition) {
-                match workspace.source.summary(&record)? {
-                    Some(Summary::Object(current)) => Some(current),
+            let version_rejection =
+                |current: Option<ObjectSummary>| match current.filter(|current| !current.is_delete_marker) {
+                    Some(current) if request.precondition == Precondition::CurrentIs(current.version) => None,
+                    current => rejection(current.map(|current| current.etag)),
+                };
+            inject_bug!(StalePrecondition, {
+                let stored = match workspace.source.summary(&record)? {
+                    Some(Summary::Object(stored)) => Some(stored),
                     _ => None,
-                }
-            } else {
-                workspace.current_version(&record)?
-            };
-            let current = current.filter(|current| !current.is_delete_marker);
-            let is_unchanged =
-                |current: &ObjectSummary| request.precondition == Precondition::CurrentIs(current.version);
-            if current.as_ref().is_some_and(is_unchanged) {
-                return Ok(None);
-            }
-            return Ok(rejection(current.map(|current| current.etag)));
+                };
+                return Ok(version_rejection(stored));
+            });
+            return Ok(version_rejection(workspace.current_version(&record)?));
         }
         let mut id = request
             .row()
@@ -531,11 +531,11 @@ impl Preparation {
         {
             id.sub_key = upload_part(upload, 0);
         }
-        let row = if mutation::is_on(Mutation::StalePrecondition) {
-            workspace.source.row(&id)?.map(Cow::Owned)
-        } else {
-            workspace.visible_row(&id, self.now)?
-        };
+        inject_bug!(StalePrecondition, {
+            let stored = workspace.source.row(&id)?;
+            return Ok(rejection(stored.and_then(|row| row.entity_tag(self.now))));
+        });
+        let row = workspace.visible_row(&id, self.now)?;
         Ok(rejection(row.and_then(|row| row.entity_tag(self.now))))
     }
 

@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::causality::vector::Dot;
 use crate::model::ids::{RegionId, ReplicaId, Seq};
-use crate::model::mutation::{self, Mutation};
 use crate::model::records::change::{ChangeMeta, DOT_BYTES};
 use crate::model::records::record::Version;
 use crate::model::records::rows::{Delta, JoinedVectors, LosingVersion, Operation, Row, RowRules, Summary};
@@ -179,9 +179,7 @@ impl Ledger {
     /// incarnations only once it has absorbed their accounts.
     #[must_use]
     pub fn usable(&self, replica: ReplicaId) -> i128 {
-        if mutation::is_on(Mutation::SpendForeignRights) {
-            return self.remaining();
-        }
+        inject_bug!(SpendForeignRights, return self.remaining());
         let mut usable = self.held_by(|holder| holder.region == replica.region);
         let is_retired = |owner: ReplicaId| owner.region == replica.region && owner != replica;
         if self.owners().any(is_retired) {

@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::causality::vector::{Dot, VersionVector};
 use crate::model::ids::{RegionId, ReplicaId};
-use crate::model::mutation::{self, Mutation};
 use crate::model::records::change::{ChangeMeta, has_expired};
 use crate::model::records::record::{RowId, Version};
 use crate::model::records::rows::{
@@ -167,9 +167,9 @@ impl CounterRow {
 
     /// Returns the contribution of `replica` if it is the one that `change` has observed.
     fn observed_mut(&mut self, replica: ReplicaId, change: &ChangeMeta<'_>) -> Option<&mut Contribution> {
-        let is_observed = |first: &Dot| change.has_seen(first) || mutation::is_on(Mutation::ResetUnseen);
+        inject_bug!(ResetUnseen, return self.contribution_mut(replica));
         self.contribution_mut(replica)
-            .filter(|found| is_observed(&found.first))
+            .filter(|found| change.has_seen(&found.first))
     }
 
     /// Returns whether the counter has no additions left, because none were made or all were reset.
@@ -236,9 +236,7 @@ impl CounterRow {
     /// Raises the totals of the existing contribution of `replica` to at least the given values.
     pub fn merge_totals(&mut self, replica: ReplicaId, increments: u64, decrements: u64) {
         if let Some(Contribution { totals, .. }) = self.contribution_mut(replica) {
-            if mutation::is_on(Mutation::AddTotals) {
-                totals.0 += increments;
-            }
+            inject_bug!(AddTotals, totals.0 += increments);
             *totals = (increments, decrements).max(*totals);
         }
     }
@@ -377,11 +375,8 @@ impl CounterRow {
     fn merge_floors(&mut self, floors: &[ReplicaTotals], change: &ChangeMeta<'_>) {
         for (replica, increments, decrements) in floors {
             if let Some(observed) = self.observed_mut(*replica, change) {
-                let floor = if mutation::is_on(Mutation::ResetUnseen) {
-                    observed.totals
-                } else {
-                    (*increments, *decrements)
-                };
+                let mut floor = (*increments, *decrements);
+                inject_bug!(ResetUnseen, floor = observed.totals);
                 observed.raise_floor(Some((floor, change.dot)));
             }
         }

@@ -10,9 +10,9 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::causality::vector::Dot;
 use crate::model::limits;
-use crate::model::mutation::{self, Mutation};
 use crate::model::records::change::ChangeMeta;
 use crate::model::records::record::Version;
 use crate::model::records::rows::{
@@ -165,9 +165,8 @@ impl<V: FieldValue> FieldRow<V> {
 
     /// Removes the values that the change has observed.
     pub fn remove(&mut self, change: &ChangeMeta<'_>) {
-        if !mutation::is_on(Mutation::KeepRemovedField) {
-            self.versions.retain(|version| !change.has_seen(&version.dot));
-        }
+        inject_bug!(KeepRemovedField, return);
+        self.versions.retain(|version| !change.has_seen(&version.dot));
     }
 
     /// Keeps only the value with the highest `rank`, and returns the other values.

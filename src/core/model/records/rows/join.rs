@@ -6,8 +6,8 @@
 //! the join takes their maximum. Conflicts are then resolved as after a commit, so the result is
 //! byte-identical to applying the missing commits.
 
+use crate::inject_bug;
 use crate::model::causality::vector::{Dot, VersionVector};
-use crate::model::mutation::{self, Mutation};
 use crate::model::records::record::RowId;
 use crate::model::records::rows::{LosingVersion, Row, TypeMismatch, object};
 
@@ -26,8 +26,14 @@ impl JoinedVectors<'_> {
         let dots = |versions: &[V]| versions.iter().map(&dot_of).collect::<Vec<Dot>>();
         let target_dots = dots(&target);
         let source_dots = dots(&source);
-        let is_unseen = |dot: &Dot| !self.source.covers(dot) && !mutation::is_on(Mutation::JoinUnseen);
-        let is_new = |dot: &Dot| !self.target.covers(dot) || mutation::is_on(Mutation::JoinRemoved);
+        let is_unseen = |dot: &Dot| {
+            inject_bug!(JoinUnseen, return false);
+            !self.source.covers(dot)
+        };
+        let is_new = |dot: &Dot| {
+            inject_bug!(JoinRemoved, return true);
+            !self.target.covers(dot)
+        };
         let should_retain = |dot: &Dot| source_dots.contains(dot) || is_unseen(dot);
         let should_add = |dot: &Dot| !target_dots.contains(dot) && is_new(dot);
         let retained = target

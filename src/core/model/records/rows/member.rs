@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::causality::vector::Dot;
-use crate::model::mutation::{self, Mutation};
 use crate::model::records::change::ChangeMeta;
 use crate::model::records::rows::{Delta, JoinedVectors, LosingVersion, Purge, Row, RowRules};
 use crate::model::time::hlc::WallTime;
@@ -28,9 +28,7 @@ impl MemberRow {
     /// has observed. A member therefore has at most one dot per concurrent writer.
     pub fn add(&mut self, change: &ChangeMeta<'_>, expires_at: Option<WallTime>) {
         self.remove(change);
-        if mutation::is_on(Mutation::DropDot) {
-            self.retain(|_| false);
-        }
+        inject_bug!(DropDot, self.retain(|_| false));
         let position = self.dots.partition_point(|dot| *dot < change.dot);
         self.dots.insert(position, change.dot);
         self.expirations.extend(expires_at.map(|at| (change.dot, at)));
@@ -51,8 +49,8 @@ impl MemberRow {
     /// Cancels the add operations that `change` has observed. Concurrent add operations remain and
     /// keep the member in the set.
     pub fn remove(&mut self, change: &ChangeMeta<'_>) {
-        let removes_all = mutation::is_on(Mutation::RemoveUnseen);
-        self.retain(|dot| !removes_all && !change.has_seen(dot));
+        self.retain(|dot| !change.has_seen(dot));
+        inject_bug!(RemoveUnseen, self.retain(|_| false));
     }
 
     /// Returns the unquoted entity tag, which lists the sorted dots, or `None` if the member is

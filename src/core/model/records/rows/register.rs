@@ -13,10 +13,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::inject_bug;
 use crate::model::causality::vector::Dot;
 use crate::model::ids::ReplicaId;
 use crate::model::limits;
-use crate::model::mutation::{self, Mutation};
 use crate::model::records::change::{ChangeMeta, ConflictPolicy, Content, Replaces, outlives};
 use crate::model::records::record::Version;
 use crate::model::records::rows::{
@@ -82,12 +82,13 @@ impl RegisterRow {
     /// dropped unless it has the highest timestamp in the row. `incoming` is the write just merged,
     /// or `None` after a join.
     fn resolve(&mut self, incoming: Option<&ChangeMeta<'_>>) -> Vec<LosingVersion> {
-        let winner = match incoming {
-            Some(incoming) if mutation::is_on(Mutation::LastArrivalWins) => {
-                self.versions.iter().find(|version| version.dot == incoming.dot)
+        let mut winner = self.versions.last();
+        inject_bug!(
+            LastArrivalWins,
+            if let Some(incoming) = incoming {
+                winner = self.versions.iter().find(|version| version.dot == incoming.dot);
             }
-            _ => self.versions.last(),
-        };
+        );
         let Some(winner) = winner else {
             return Vec::new();
         };
@@ -183,9 +184,10 @@ impl RowRules for RegisterRow {
             .partition_point(|version| version.rank() < incoming.rank());
         self.versions.insert(position, incoming);
         let losing_versions = self.resolve(Some(change));
-        if mutation::is_on(Mutation::CollectTombstoneEarly) {
-            self.versions.retain(|version| version.content.is_some());
-        }
+        inject_bug!(
+            CollectTombstoneEarly,
+            self.versions.retain(|version| version.content.is_some())
+        );
         Some(losing_versions)
     }
 
@@ -330,7 +332,9 @@ fn is_replaced(version: &RegisterVersion, replaces: &Replaces, change: &ChangeMe
         // The version must be both listed and observed. A client can list a sibling that it read in
         // another region and that the origin had not applied. That sibling survives wherever it
         // arrives after this write, so it must survive everywhere.
-        Replaces::Exactly(_) if mutation::is_on(Mutation::ReplaceUnseenSiblings) => true,
-        Replaces::Exactly(dots) => dots.contains(&version.dot) && change.has_seen(&version.dot),
+        Replaces::Exactly(dots) => {
+            inject_bug!(ReplaceUnseenSiblings, return true);
+            dots.contains(&version.dot) && change.has_seen(&version.dot)
+        }
     }
 }

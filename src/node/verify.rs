@@ -358,7 +358,7 @@ impl RowScan<'_> {
             return Ok(());
         };
         self.report.records += u64::from(open.summary.is_some());
-        let growth = Growth::for_record(false, open.summary.is_some());
+        let growth = Growth::for_record(None, open.summary.as_ref());
         self.usage.record(&open.id.namespace, growth);
         // An entry under any other key is caught later by the entry count.
         let index_key = match &open.summary {

@@ -148,7 +148,7 @@ impl PackCatalog<'_> {
             if !discarded.contains(key)
                 && let Ok(pack) = decode::<Pack>(value)
             {
-                totals.count(&pack, 1);
+                totals.add_pack(&pack);
             }
             Ok(ControlFlow::Continue(()))
         })?;
@@ -196,8 +196,8 @@ impl PackCatalog<'_> {
             cold_packs: 0,
             shards: [].into(),
         });
-        before.iter().for_each(|pack| totals.count(pack, -1));
-        after.iter().for_each(|pack| totals.count(pack, 1));
+        before.iter().for_each(|pack| totals.remove_pack(pack));
+        after.iter().for_each(|pack| totals.add_pack(pack));
         set.put(Family::Packs, &keys::TOTALS, &encode(&totals));
         // Packing, retiring and deleting all lead to free space.
         set.mark_essential();

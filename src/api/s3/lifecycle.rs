@@ -47,7 +47,8 @@ pub(super) fn expiration_header(
     // The limit is inclusive.
     let document = Some(document).filter(|document| document.len() <= EXPIRATION_HEADER_RULES_BYTES_MAX)?;
     let rules = rules(document)?;
-    let (end, rule) = earliest_expiration(&rules, object, written)?;
+    let (key, size, tags) = object;
+    let (end, rule) = earliest_expiration(&rules, key, size, tags, written)?;
     let date = http_date(&time(end))?;
     let id = utf8_percent_encode(&rule.id, NAME_ENCODE_SET);
     Some(format!("expiry-date=\"{date}\", rule-id=\"{id}\""))

@@ -222,13 +222,14 @@ fn protocol_of(url: &str) -> Result<SinkProtocol, &'static str> {
         .ok()
         .filter(Url::has_host)
         .ok_or(EXPECTED)?;
-    match (url.scheme(), url.path().len() > 1) {
-        _ if !url.username().is_empty() || url.password().is_some() => {
-            Err("the URL must not contain credentials: use username and secret_file")
-        }
-        ("http" | "https", _) => Ok(SinkProtocol::Webhook),
-        ("nats" | "nats+tls", true) => Ok(SinkProtocol::Nats),
-        ("kafka" | "kafka+tls", true) => Ok(SinkProtocol::Kafka),
+    if !url.username().is_empty() || url.password().is_some() {
+        return Err("the URL must not contain credentials: use username and secret_file");
+    }
+    let has_path = url.path().len() > 1;
+    match url.scheme() {
+        "http" | "https" => Ok(SinkProtocol::Webhook),
+        "nats" | "nats+tls" if has_path => Ok(SinkProtocol::Nats),
+        "kafka" | "kafka+tls" if has_path => Ok(SinkProtocol::Kafka),
         _ => Err(EXPECTED),
     }
 }

@@ -112,8 +112,8 @@ impl DnsConfig {
     /// Returns the global and regional base domains of virtual-hosted buckets.
     pub fn s3_domains(&self) -> impl Iterator<Item = String> {
         let zone = &self.zone;
-        let regions = self.regions.iter();
-        regions
+        self.regions
+            .iter()
             .map(move |region| format!("{S3_LABEL}.{}.{zone}", region.id))
             .chain([format!("{S3_LABEL}.{zone}")])
     }
@@ -247,12 +247,16 @@ impl Source<'_> {
         let is_routed = |label: &str| {
             ["", S3_LABEL].contains(&label) || known.iter().any(|region| region.id.as_str() == label)
         };
-        let problem = match (relative(&name, zone), raw.addresses.is_empty()) {
-            (Some(label), _) if label.contains('.') || is_routed(label) => {
+        let problem = match relative(&name, zone) {
+            Some(label) if label.contains('.') || is_routed(label) => {
                 Some("use a name outside the zone, or one unused label below the zone, such as ns1")
             }
-            (Some(_), true) => Some("the name is inside the zone: add the server's IP addresses"),
-            (None, false) => Some("the name is outside the zone: publish the addresses in its own zone"),
+            Some(_) if raw.addresses.is_empty() => {
+                Some("the name is inside the zone: add the server's IP addresses")
+            }
+            None if !raw.addresses.is_empty() => {
+                Some("the name is outside the zone: publish the addresses in its own zone")
+            }
             _ => None,
         };
         if let Some(reason) = problem {

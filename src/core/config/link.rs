@@ -12,6 +12,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ids::RegionId;
 
+/// A quantity is stored in thousandths of its unit.
+const SCALE: f64 = 1000.0;
+/// One hundred percent, in thousandths of a percent.
+const HUNDRED_PERCENT: u128 = 100_000;
+/// Transmission time of one byte at 1 kbit/s.
+const NANOS_PER_BYTE_AT_ONE_KBIT: u64 = 8_000_000;
+
 /// A direction of traffic, from one region to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 #[display("{from} to {to}")]
@@ -112,7 +119,7 @@ impl<const MAX: u32> TryFrom<f64> for Quantity<MAX> {
     /// Rejects values with more than three decimal places, because rounding would change them and
     /// could turn a nonzero value into 0.
     fn try_from(given: f64) -> Result<Self, QuantityError> {
-        let scaled = given * 1000.0;
+        let scaled = given * SCALE;
         // Decimal fractions are inexact in binary, so allow for rounding error.
         let is_whole = (scaled - scaled.round()).abs() < 1e-6;
         if (0.0..=f64::from(MAX)).contains(&given) && is_whole {
@@ -127,7 +134,7 @@ impl<const MAX: u32> TryFrom<f64> for Quantity<MAX> {
 
 impl<const MAX: u32> From<Quantity<MAX>> for f64 {
     fn from(quantity: Quantity<MAX>) -> Self {
-        quantity.0 as Self / 1000.0
+        quantity.0 as Self / SCALE
     }
 }
 
@@ -150,7 +157,7 @@ impl Percent {
     pub fn includes(self, sample: u64) -> bool {
         // The high bits of the product scale the sample to 0..100,000. The comparison is strict, so
         // 0% never matches and 100% always does.
-        let scaled = (u128::from(sample) * 100_000) >> 64;
+        let scaled = (u128::from(sample) * HUNDRED_PERCENT) >> u64::BITS;
         scaled < u128::from(self.0)
     }
 }
@@ -158,7 +165,10 @@ impl Percent {
 impl Bandwidth {
     /// Returns the time needed to transmit `size_bytes`, or zero if the bandwidth is unlimited.
     pub fn transmission_time(self, size_bytes: usize) -> Duration {
-        match (size_bytes as u64).saturating_mul(8_000_000).checked_div(self.0) {
+        match (size_bytes as u64)
+            .saturating_mul(NANOS_PER_BYTE_AT_ONE_KBIT)
+            .checked_div(self.0)
+        {
             Some(nanos) => Duration::from_nanos(nanos),
             None => Duration::ZERO,
         }

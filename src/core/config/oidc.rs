@@ -60,8 +60,9 @@ impl OidcConfig {
     /// Returns whether a token's claims prove multi-factor authentication.
     #[must_use]
     pub fn has_mfa(&self, claims: &Value) -> bool {
-        let mut accepted = self.admin_mfa.iter();
-        accepted.any(|(name, pattern)| matches_value(&claims[*name], pattern))
+        self.admin_mfa
+            .iter()
+            .any(|(name, pattern)| matches_value(&claims[*name], pattern))
     }
 }
 
@@ -209,8 +210,8 @@ impl Source<'_> {
             let reason = "list at least one claim, with at most one * in each value";
             return Err(invalid("oidc.rule.claims", reason));
         }
-        let role = Role::parse(raw.role.get_ref());
-        let role = role.ok_or_else(|| invalid("oidc.rule.role", "use admin, writer or reader"))?;
+        let role = Role::parse(raw.role.get_ref())
+            .ok_or_else(|| invalid("oidc.rule.role", "use admin, writer or reader"))?;
         let mut grant = Grant {
             tenant: self.optional("oidc.rule.tenant", raw.tenant.as_ref())?,
             ..Grant::for_role(role)

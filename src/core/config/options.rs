@@ -17,10 +17,14 @@ use crate::model::security::access::Role;
 use crate::model::security::network::IpNetwork;
 use crate::model::security::rate_limit::RateLimit;
 
-const MIB: u64 = 1024 * 1024;
-const GIB: u64 = 1024 * MIB;
+pub(super) const MIB: u64 = 1024 * 1024;
+pub(super) const GIB: u64 = 1024 * MIB;
 const TIB: u64 = 1024 * GIB;
-pub(super) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+pub(super) const MINUTE_MS: u64 = 60 * 1000;
+pub(super) const HOUR_MS: u64 = 60 * MINUTE_MS;
+pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
+pub(super) const ACCESS_LOG_INTERVAL_MS_DEFAULT: u64 = MINUTE_MS;
+pub(super) const ACCESS_LOG_BYTES_DEFAULT: u64 = MIB;
 pub(super) const TRANSITION_BYTES_MIN: u64 = 128 * 1024;
 
 /// `[replication]`: log shipping between regions.
@@ -68,7 +72,7 @@ impl ReplicationOptions {
             // Less than 64 MiB would not hold the data that can be in flight to one peer
             // (`UNACKED_BYTES_MAX`).
             log_retention_bytes,
-            feed_retention: table.milliseconds("feed_retention_ms", 0..=365 * DAY_MS, 3_600_000)?,
+            feed_retention: table.milliseconds("feed_retention_ms", 0..=365 * DAY_MS, HOUR_MS)?,
             consumer_retention_bytes: table.number(
                 "consumer_retention_bytes",
                 MIB..=log_retention_bytes,
@@ -97,7 +101,7 @@ pub struct ClockOptions {
 impl ClockOptions {
     pub(super) fn read(table: &mut Table<'_>) -> Result<Self, ConfigError> {
         Ok(Self {
-            max_clock_drift: table.milliseconds("max_clock_drift_ms", 1..=60_000, 500)?,
+            max_clock_drift: table.milliseconds("max_clock_drift_ms", 1..=MINUTE_MS, 500)?,
         })
     }
 }
@@ -152,24 +156,26 @@ impl StorageOptions {
             disk_reserve_bytes: table.number("disk_reserve_bytes", MIB..=1024 * TIB, 256 * MIB)?,
             block_cache_bytes: table.number("block_cache_bytes", MIB..=TIB, 64 * MIB)?,
             memtable_bytes: table.number("memtable_bytes", MIB..=16 * GIB, 64 * MIB)?,
-            scrub_interval: table.milliseconds("scrub_interval_ms", 1000..=30 * DAY_MS, 3_600_000)?,
+            scrub_interval: table.milliseconds("scrub_interval_ms", 1000..=30 * DAY_MS, HOUR_MS)?,
             cold_scrub_period: table.milliseconds(
                 "cold_scrub_period_ms",
                 1000..=3650 * DAY_MS,
                 30 * DAY_MS,
             )?,
             purge_interval: table.milliseconds("purge_interval_ms", 50..=DAY_MS, 5000)?,
-            conflict_log_retention: {
-                table.milliseconds("conflict_log_retention_ms", 1000..=3650 * DAY_MS, 30 * DAY_MS)?
-            },
+            conflict_log_retention: table.milliseconds(
+                "conflict_log_retention_ms",
+                1000..=3650 * DAY_MS,
+                30 * DAY_MS,
+            )?,
             idempotency_retention: {
                 let default_ms = limits::IDEMPOTENCY_SECONDS * 1000;
                 table.milliseconds("idempotency_retention_ms", 1000..=30 * DAY_MS, default_ms)?
             },
             compression_level: table.number("compression_level", 0..=19, 1)?,
-            pack_after: table.milliseconds("pack_after_ms", 0..=30 * DAY_MS, 600_000)?,
-            pack_interval: table.milliseconds("pack_interval_ms", 100..=DAY_MS, 60_000)?,
-            repair_after: table.milliseconds("repair_after_ms", 0..=30 * DAY_MS, 600_000)?,
+            pack_after: table.milliseconds("pack_after_ms", 0..=30 * DAY_MS, 10 * MINUTE_MS)?,
+            pack_interval: table.milliseconds("pack_interval_ms", 100..=DAY_MS, MINUTE_MS)?,
+            repair_after: table.milliseconds("repair_after_ms", 0..=30 * DAY_MS, 10 * MINUTE_MS)?,
             read_cache_bytes: table.number("read_cache_bytes", 0..=TIB, 64 * MIB)?,
         })
     }
@@ -221,9 +227,9 @@ impl HttpOptions {
     pub(super) fn read(table: &mut Table<'_>) -> Result<Self, ConfigError> {
         let connections = limits::ADMITTED_REQUESTS_MAX as u64;
         Ok(Self {
-            request_timeout: table.milliseconds("request_timeout_ms", 1..=600_000, 5000)?,
-            drain: table.milliseconds("drain_ms", 0..=600_000, 2000)?,
-            shutdown_grace: table.milliseconds("shutdown_grace_ms", 0..=600_000, 6000)?,
+            request_timeout: table.milliseconds("request_timeout_ms", 1..=10 * MINUTE_MS, 5000)?,
+            drain: table.milliseconds("drain_ms", 0..=10 * MINUTE_MS, 2000)?,
+            shutdown_grace: table.milliseconds("shutdown_grace_ms", 0..=10 * MINUTE_MS, 6000)?,
             max_staleness: table.milliseconds("max_staleness_ms", 0..=limits::STALENESS_MS_MAX, 0)?,
             // Probes, metrics and the CLI alone need several connections.
             max_connections: table.number("max_connections", 16..=1_000_000, connections)?,
@@ -231,7 +237,7 @@ impl HttpOptions {
                 let default_limit = connections / 4 * 3;
                 table.number("max_connections_per_address", 1..=1_000_000, default_limit)?
             },
-            idle_timeout: table.milliseconds("idle_timeout_ms", 1000..=3_600_000, 75_000)?,
+            idle_timeout: table.milliseconds("idle_timeout_ms", 1000..=HOUR_MS, 75_000)?,
         })
     }
 }
@@ -366,8 +372,8 @@ impl Default for ObjectsOptions {
             lifecycle_interval: Duration::from_millis(limits::LIFECYCLE_INTERVAL_MS),
             lifecycle_day: Duration::from_millis(DAY_MS),
             transition_min_bytes: TRANSITION_BYTES_MIN,
-            access_log_interval: Duration::from_secs(60),
-            access_log_bytes: 1 << 20,
+            access_log_interval: Duration::from_millis(ACCESS_LOG_INTERVAL_MS_DEFAULT),
+            access_log_bytes: ACCESS_LOG_BYTES_DEFAULT as usize,
         }
     }
 }
@@ -392,21 +398,21 @@ pub(super) fn read_health(table: &mut Table<'_>) -> Result<HealthThresholds, Con
     } = HealthThresholds::default();
     Ok(HealthThresholds {
         peer_phi: table.number("peer_phi", 1..=16, peer_phi)?,
-        quorum_lost_ms: table.number("quorum_lost_ms", 0..=3_600_000, quorum_lost_ms)?,
-        commit_slow_ms: table.number("commit_slow_ms", 1..=60_000, commit_slow_ms)?,
-        commit_stalled_ms: table.number("commit_stalled_ms", 10..=600_000, commit_stalled_ms)?,
-        lag_degraded_ms: table.number("lag_degraded_ms", 100..=3_600_000, lag_degraded_ms)?,
+        quorum_lost_ms: table.number("quorum_lost_ms", 0..=HOUR_MS, quorum_lost_ms)?,
+        commit_slow_ms: table.number("commit_slow_ms", 1..=MINUTE_MS, commit_slow_ms)?,
+        commit_stalled_ms: table.number("commit_stalled_ms", 10..=10 * MINUTE_MS, commit_stalled_ms)?,
+        lag_degraded_ms: table.number("lag_degraded_ms", 100..=HOUR_MS, lag_degraded_ms)?,
         log_degraded_percent: table.number("log_degraded_percent", 1..=100, log_degraded_percent)?,
-        clock_error_ms: table.number("clock_error_ms", 1..=60_000, clock_error_ms)?,
-        grace_period_ms: table.number("grace_period_ms", 0..=60_000, grace_period_ms)?,
-        stabilization_ms: table.number("stabilization_ms", 1000..=600_000, stabilization_ms)?,
-        recovering_lag_ms: table.number("recovering_lag_ms", 0..=600_000, recovering_lag_ms)?,
-        recovering_silence_ms: table.number("recovering_silence_ms", 0..=600_000, recovering_silence_ms)?,
-        recovering_stalled_ms: table.number(
-            "recovering_stalled_ms",
-            100..=3_600_000,
-            recovering_stalled_ms,
+        clock_error_ms: table.number("clock_error_ms", 1..=MINUTE_MS, clock_error_ms)?,
+        grace_period_ms: table.number("grace_period_ms", 0..=MINUTE_MS, grace_period_ms)?,
+        stabilization_ms: table.number("stabilization_ms", 1000..=10 * MINUTE_MS, stabilization_ms)?,
+        recovering_lag_ms: table.number("recovering_lag_ms", 0..=10 * MINUTE_MS, recovering_lag_ms)?,
+        recovering_silence_ms: table.number(
+            "recovering_silence_ms",
+            0..=10 * MINUTE_MS,
+            recovering_silence_ms,
         )?,
+        recovering_stalled_ms: table.number("recovering_stalled_ms", 100..=HOUR_MS, recovering_stalled_ms)?,
         staleness_percent: table.number("staleness_percent", 100..=10_000, staleness_percent)?,
     })
 }

@@ -15,8 +15,9 @@ use toml::Spanned;
 use super::error::{ConfigError, FieldError};
 use super::host_port::HostPort;
 use super::options::{
-    AUDIT_DAYS, AuditOptions, AuthOptions, ClockOptions, DAY_MS, HttpOptions, ObjectsOptions,
-    ReplicationOptions, StorageOptions, TRANSITION_BYTES_MIN, read_health,
+    ACCESS_LOG_BYTES_DEFAULT, ACCESS_LOG_INTERVAL_MS_DEFAULT, AUDIT_DAYS, AuditOptions, AuthOptions,
+    ClockOptions, DAY_MS, GIB, HOUR_MS, HttpOptions, MIB, MINUTE_MS, ObjectsOptions, ReplicationOptions,
+    StorageOptions, TRANSITION_BYTES_MIN, read_health,
 };
 use super::raw::{RawAudit, RawAuth, RawCluster, RawNode, RawObjects, RawRegion};
 use super::source::Source;
@@ -136,7 +137,10 @@ impl Source<'_> {
         };
         let rate = number("auth.anonymous_rate", raw.anonymous_rate.as_ref())?;
         let burst = number("auth.anonymous_burst", raw.anonymous_burst.as_ref())?;
-        if let Some(raw) = raw.anonymous_burst.as_ref().filter(|_| rate == 0 && burst > 0) {
+        if let Some(raw) = raw.anonymous_burst.as_ref()
+            && rate == 0
+            && burst > 0
+        {
             let reason = "a burst has no effect without a rate: add anonymous_rate".to_owned();
             return Err(self.field_error("auth.anonymous_burst", raw.span(), FieldError::Schema(reason)));
         }
@@ -162,34 +166,42 @@ impl Source<'_> {
             let invalid = || FieldError::Domain(raw.get_ref().clone());
             domain.ok_or_else(|| self.field_error("objects.domain", raw.span(), invalid()))
         });
-        let interval = raw.lifecycle_interval_ms.as_ref();
         let lifecycle_ms = self.number(
             "objects.lifecycle_interval_ms",
-            interval,
+            raw.lifecycle_interval_ms.as_ref(),
             1000..=DAY_MS,
             limits::LIFECYCLE_INTERVAL_MS,
         )?;
-        let day = raw.lifecycle_day_ms.as_ref();
-        let size = raw.transition_min_bytes.as_ref();
-        let day_ms = self.number("objects.lifecycle_day_ms", day, 1000..=DAY_MS, DAY_MS)?;
-        let size = self.number(
+        let day_ms = self.number(
+            "objects.lifecycle_day_ms",
+            raw.lifecycle_day_ms.as_ref(),
+            1000..=DAY_MS,
+            DAY_MS,
+        )?;
+        let transition_min_bytes = self.number(
             "objects.transition_min_bytes",
-            size,
-            0..=1 << 30,
+            raw.transition_min_bytes.as_ref(),
+            0..=GIB,
             TRANSITION_BYTES_MIN,
         )?;
-        let grace = raw.garbage_grace_ms.as_ref();
-        let range = day_ms.min(600_000)..=30 * DAY_MS;
-        let grace_ms = self.number("objects.garbage_grace_ms", grace, range, DAY_MS)?;
-        let interval = raw.access_log_interval_ms.as_ref();
-        let bytes = raw.access_log_bytes.as_ref();
-        let interval_ms = self.number(
-            "objects.access_log_interval_ms",
-            interval,
-            100..=3_600_000,
-            60_000,
+        let grace_ms = self.number(
+            "objects.garbage_grace_ms",
+            raw.garbage_grace_ms.as_ref(),
+            day_ms.min(10 * MINUTE_MS)..=30 * DAY_MS,
+            DAY_MS,
         )?;
-        let bytes = self.number("objects.access_log_bytes", bytes, 1024..=4 << 20, 1 << 20)?;
+        let access_log_interval_ms = self.number(
+            "objects.access_log_interval_ms",
+            raw.access_log_interval_ms.as_ref(),
+            100..=HOUR_MS,
+            ACCESS_LOG_INTERVAL_MS_DEFAULT,
+        )?;
+        let access_log_bytes = self.number(
+            "objects.access_log_bytes",
+            raw.access_log_bytes.as_ref(),
+            1024..=4 * MIB,
+            ACCESS_LOG_BYTES_DEFAULT,
+        )?;
         Ok(ObjectsOptions {
             domain: domain.transpose()?,
             global_names: raw.global_names,
@@ -198,9 +210,9 @@ impl Source<'_> {
             quarantine: Duration::from_millis(grace_ms.max(day_ms * u64::from(QUARANTINE_DAYS))),
             lifecycle_interval: Duration::from_millis(lifecycle_ms),
             lifecycle_day: Duration::from_millis(day_ms),
-            transition_min_bytes: size,
-            access_log_interval: Duration::from_millis(interval_ms),
-            access_log_bytes: bytes as usize,
+            transition_min_bytes,
+            access_log_interval: Duration::from_millis(access_log_interval_ms),
+            access_log_bytes: access_log_bytes as usize,
         })
     }
 

@@ -40,8 +40,10 @@ impl Source<'_> {
         };
         let options = read(&mut table)?;
         let known = table.known;
-        let mut fields = given.keys();
-        let Some(unknown) = fields.find(|field| !known.contains(&field.get_ref().as_str())) else {
+        let Some(unknown) = given
+            .keys()
+            .find(|field| !known.contains(&field.get_ref().as_str()))
+        else {
             return Ok(options);
         };
         let any = if known.len() > 1 { "one of " } else { "" };

@@ -149,7 +149,8 @@ impl ClusterConfig {
 
     /// Returns a node's S3 URL, or `None` if the node is unknown or does not serve S3.
     pub fn s3_url(&self, id: &NodeId) -> Option<String> {
-        let address = self.node(id).ok()?.1.s3.as_ref()?;
+        let (_, node) = self.node(id).ok()?;
+        let address = node.s3.as_ref()?;
         Some(self.url(address))
     }
 
@@ -219,7 +220,8 @@ impl ClusterConfig {
         node: &NodeId,
         address: &HostPort,
     ) -> Result<(), ConfigError> {
-        if self.node(node)?.0.id == *local_region {
+        let (region, _) = self.node(node)?;
+        if region.id == *local_region {
             return Err(ConfigError::LocalRegion(*local_region));
         }
         let mut nodes = self.regions.iter_mut().flat_map(|region| &mut region.nodes);

@@ -72,17 +72,23 @@ pub struct RecordHeader {
 
 impl RecordHeader {
     /// Encoded size.
-    pub const BYTES: usize = CHECKSUM_BYTES + ChunkId::BYTES + 8 + 4 + 4 + 1;
+    pub const BYTES: usize = Self::HAS_DATA_OFFSET + 1;
+
+    const ID_OFFSET: usize = CHECKSUM_BYTES;
+    const PUT_AT_OFFSET: usize = Self::ID_OFFSET + ChunkId::BYTES;
+    const LEN_OFFSET: usize = Self::PUT_AT_OFFSET + size_of::<u64>();
+    const STORED_LEN_OFFSET: usize = Self::LEN_OFFSET + size_of::<u32>();
+    const HAS_DATA_OFFSET: usize = Self::STORED_LEN_OFFSET + size_of::<u32>();
 
     #[must_use]
     pub fn encode(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
-        bytes[8..56].copy_from_slice(&self.id.to_bytes());
-        bytes[56..64].copy_from_slice(&self.put_at.as_micros().to_le_bytes());
+        bytes[Self::ID_OFFSET..Self::PUT_AT_OFFSET].copy_from_slice(&self.id.to_bytes());
+        bytes[Self::PUT_AT_OFFSET..Self::LEN_OFFSET].copy_from_slice(&self.put_at.as_micros().to_le_bytes());
         let size = self.size.unwrap_or_default();
-        bytes[64..68].copy_from_slice(&size.len.to_le_bytes());
-        bytes[68..72].copy_from_slice(&size.stored_len.to_le_bytes());
-        bytes[72] = u8::from(self.size.is_some());
+        bytes[Self::LEN_OFFSET..Self::STORED_LEN_OFFSET].copy_from_slice(&size.len.to_le_bytes());
+        bytes[Self::STORED_LEN_OFFSET..Self::HAS_DATA_OFFSET].copy_from_slice(&size.stored_len.to_le_bytes());
+        bytes[Self::HAS_DATA_OFFSET] = u8::from(self.size.is_some());
         let check = checksum(&bytes[CHECKSUM_BYTES..]);
         bytes[..CHECKSUM_BYTES].copy_from_slice(&check);
         bytes
@@ -97,14 +103,19 @@ impl RecordHeader {
             return Err(DecodeError::new("a chunk header", "checksum mismatch"));
         }
         let mut id = [0; ChunkId::BYTES];
-        id.copy_from_slice(&bytes[8..56]);
-        let put_at = u64::from_le_bytes(bytes[56..64].try_into().expect("the slice has eight bytes"));
-        let [len, stored_len] =
-            [64, 68].map(|at| u32::from_le_bytes(*bytes[at..].first_chunk().expect("four bytes follow")));
+        id.copy_from_slice(&bytes[Self::ID_OFFSET..Self::PUT_AT_OFFSET]);
+        let put_at = u64::from_le_bytes(
+            bytes[Self::PUT_AT_OFFSET..Self::LEN_OFFSET]
+                .try_into()
+                .expect("the slice has eight bytes"),
+        );
+        let read_u32 = |at: usize| u32::from_le_bytes(*bytes[at..].first_chunk().expect("four bytes follow"));
+        let len = read_u32(Self::LEN_OFFSET);
+        let stored_len = read_u32(Self::STORED_LEN_OFFSET);
         Ok(Self {
             id: ChunkId::from_bytes(id),
             put_at: WallTime::from_micros(put_at),
-            size: (bytes[72] != 0).then_some(ChunkSize { len, stored_len }),
+            size: (bytes[Self::HAS_DATA_OFFSET] != 0).then_some(ChunkSize { len, stored_len }),
         })
     }
 

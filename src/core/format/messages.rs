@@ -473,7 +473,8 @@ fn newer_introduction(frame: &[u8]) -> Option<DecodeError> {
     let [FRAME_FORMAT, HELLO_TAG | WELCOME_TAG, fields @ ..] = frame else {
         return None;
     };
-    let required = FeatureLevel::from_protocol_version(codec::decode_prefix("a frame", fields).ok()?.0);
+    let (version, _) = codec::decode_prefix("a frame", fields).ok()?;
+    let required = FeatureLevel::from_protocol_version(version);
     let detail = format!("it requires feature level {required}: upgrade the node that reports this error");
     (required > FeatureLevel::LATEST).then(|| DecodeError::new("the peer's handshake", detail))
 }

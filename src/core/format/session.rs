@@ -24,6 +24,11 @@ use crate::model::ids::{ClusterName, PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::time::hlc::Hlc;
 
+/// Number of value bits in each byte of a variable-length number.
+const DIGIT_BITS: usize = 7;
+/// Marks every byte of a variable-length number except the last.
+const CONTINUATION_BIT: u8 = 0x80;
+
 const VERSION: u8 = 2;
 /// Size in bytes of the truncated hashes in a token: the cluster tag and the checksum.
 const TAG_BYTES: usize = 4;
@@ -129,7 +134,8 @@ impl TokenCodec {
             for region in token.footprint.regions() {
                 let mut name = format!("{region}@").into_bytes();
                 let mut bounds = Vec::new();
-                for ((_, partition), bound) in token.footprint.iter().filter(|(access, _)| access.0 == region)
+                for ((_, partition), bound) in
+                    token.footprint.iter().filter(|((other, _), _)| *other == region)
                 {
                     match partition {
                         Some(partition) => bounds.push((bound, partition)),
@@ -183,7 +189,7 @@ impl TokenCodec {
 /// Returns the lowest bound, or `None` if there are no partitions.
 fn pack_bounds(bounds: &mut [(Hlc, PartitionId)], bytes: &mut Vec<u8>) -> Option<Hlc> {
     bounds.sort_unstable();
-    let lowest = bounds.first()?.0;
+    let &(lowest, _) = bounds.first()?;
     let mut previous = lowest;
     for (bound, partition) in &*bounds {
         push_number(bytes, u64::from(partition.0));
@@ -210,9 +216,9 @@ fn unpack_bounds(mut bytes: &[u8], region: RegionId, lowest: Hlc, target: &mut F
 /// Appends `number + 1` in LEB128, which never produces the zero byte that ends a name.
 fn push_number(bytes: &mut Vec<u8>, number: u64) {
     let mut rest = u128::from(number) + 1;
-    while rest >= 0x80 {
-        bytes.push(rest.to_le_bytes()[0] | 0x80);
-        rest >>= 7;
+    while rest >= u128::from(CONTINUATION_BIT) {
+        bytes.push(rest.to_le_bytes()[0] | CONTINUATION_BIT);
+        rest >>= DIGIT_BITS;
     }
     bytes.push(rest.to_le_bytes()[0]);
 }
@@ -220,11 +226,11 @@ fn push_number(bytes: &mut Vec<u8>, number: u64) {
 /// Removes the output of [`push_number`] from the start of `bytes`.
 fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0_u128;
-    for shift in (0..u64::BITS).step_by(7) {
+    for shift in (0..u64::BITS).step_by(DIGIT_BITS) {
         let (byte, rest) = bytes.split_first()?;
         *bytes = rest;
-        number |= u128::from(*byte & 0x7f) << shift;
-        if *byte < 0x80 {
+        number |= u128::from(*byte & !CONTINUATION_BIT) << shift;
+        if *byte < CONTINUATION_BIT {
             return u64::try_from(number.checked_sub(1)?).ok();
         }
     }

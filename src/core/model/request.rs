@@ -112,8 +112,10 @@ impl Request {
         let Action::Write(transaction) = &self.action else {
             return false;
         };
-        let mut writes = transaction.writes.iter();
-        writes.any(|write| write.namespace.is_system() || write.operation.record_type().has_chunks())
+        transaction
+            .writes
+            .iter()
+            .any(|write| write.namespace.is_system() || write.operation.record_type().has_chunks())
     }
 
     /// Returns whether the request is a write for which [`Transaction::moves_rights`] holds.

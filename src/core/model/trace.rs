@@ -7,6 +7,13 @@ use std::str::FromStr;
 use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
+// Positions of the dashes that follow the fields of a `traceparent` header.
+const VERSION_END: usize = 2;
+const TRACE_END: usize = 35;
+const SPAN_END: usize = 52;
+
+const INVALID_VERSION: u128 = 0xff;
+
 /// Identifies a trace. Never 0.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[display("{_0:032x}")]
@@ -59,17 +66,17 @@ impl FromStr for TraceContext {
     type Err = TraceContextError;
 
     fn from_str(text: &str) -> Result<Self, TraceContextError> {
-        let version = hex(text.get(..2))?;
+        let version = hex(text.get(..VERSION_END))?;
         let (head, rest) = text.split_at_checked(LEN).ok_or(TraceContextError)?;
         let has_valid_suffix = rest.is_empty() || (version > 0 && rest.starts_with('-'));
-        let dashes = [2, 35, 52].map(|index| head.as_bytes()[index]);
+        let dashes = [VERSION_END, TRACE_END, SPAN_END].map(|index| head.as_bytes()[index]);
         // The specification forbids version ff.
-        if version == 0xff || !has_valid_suffix || dashes != [b'-'; 3] {
+        if version == INVALID_VERSION || !has_valid_suffix || dashes != [b'-'; 3] {
             return Err(TraceContextError);
         }
-        let trace = hex(head.get(3..35))?;
-        let span = hex(head.get(36..52))?;
-        let flags = hex(head.get(53..))?;
+        let trace = hex(head.get(VERSION_END + 1..TRACE_END))?;
+        let span = hex(head.get(TRACE_END + 1..SPAN_END))?;
+        let flags = hex(head.get(SPAN_END + 1..))?;
         if trace == 0 || span == 0 {
             return Err(TraceContextError);
         }

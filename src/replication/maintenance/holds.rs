@@ -71,7 +71,7 @@ impl Holds {
     ) -> Result<Vec<ConsumerHold>, ReadError> {
         let erasures = &self.counters.erasures;
         let limit = self.options.consumer_retention_bytes;
-        let hold = |from, limit| ConsumerHold::new(from, (view.log_bytes, total_bytes), limit, self.count);
+        let hold = |from, limit| ConsumerHold::new(from, view.log_bytes, total_bytes, limit, self.count);
         let younger_than = |age: Duration| {
             let age = age.min(self.options.feed_retention);
             self.ages

@@ -117,7 +117,7 @@ impl SearchMeter {
             .collect();
         let is_complete = held.iter().all(|&partition| {
             self.partitions
-                .read(partition, |view| view.search_indexes.is_settled(bucket, true))
+                .read(partition, |view| view.search_indexes.is_ready(bucket))
         });
         Measurement {
             usage: is_complete.then_some(usage),

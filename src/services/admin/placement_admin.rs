@@ -145,8 +145,7 @@ impl PlacementAdmin {
         if self.get(name)?.deleting.is_none() {
             self.require_unused(name, deadline).await?;
         }
-        self.change(deadline, &|list| list.set_deleting(name, true))
-            .await?;
+        self.change(deadline, &|list| list.start_deletion(name)).await?;
         let unfinished =
             |error: RequestError| error.after_commit("the deletion of the placement has started");
         let list = self.membership.latest_list(deadline).await.map_err(unfinished)?;
@@ -156,7 +155,7 @@ impl PlacementAdmin {
             .deleting;
         let started = started.ok_or(RegionListError::Superseded)?;
         if let Err(error) = self.require_unused(name, deadline).await {
-            self.change(deadline, &|list| list.set_deleting(name, false))
+            self.change(deadline, &|list| list.abort_deletion(name))
                 .await
                 .map_err(unfinished)?;
             return Err(error);

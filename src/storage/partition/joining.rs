@@ -184,7 +184,11 @@ pub fn join_rows(
     join: &PendingRowMerge,
 ) -> Result<(), SnapshotError> {
     let mut set = WriteSet::new();
-    set.put(Family::Staging, &staging::joining(partition), &encode_join(join));
+    set.put(
+        Family::Staging,
+        &staging::join_marker(partition),
+        &encode_join(join),
+    );
     // No fsync is needed: a crash preserves a prefix of the writes, so no joined row survives
     // without this marker.
     store.write(&[set], Durability::Deferred)?;
@@ -206,7 +210,7 @@ pub fn check_join_space(store: &dyn Store, partition: PartitionId) -> Result<(),
 
 /// Restarts a join that was interrupted by a crash.
 pub(super) fn finish_join(store: &dyn Store, partition: PartitionId) -> Result<(), SnapshotError> {
-    let marker_key = staging::joining(partition);
+    let marker_key = staging::join_marker(partition);
     let Some(join) = read_value(store, Family::Staging, &marker_key, decode_join)? else {
         return Ok(());
     };

@@ -134,7 +134,7 @@ impl<'a> RowWriter<'a> {
             if before == after {
                 continue;
             }
-            let growth = Growth::for_record(before.is_some(), after.is_some());
+            let growth = Growth::for_record(before.as_ref(), after.as_ref());
             self.usage.record(&record.namespace, growth);
             let is_overwritten = |before: &Summary| {
                 let has_same_key = |after: &Summary| after.is_hidden() == before.is_hidden();

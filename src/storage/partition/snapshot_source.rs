@@ -142,7 +142,7 @@ impl SnapshotSource {
         id: SnapshotId,
     ) -> Result<Option<Self>, ReadError> {
         let source = Self::open(store, partition, id)?;
-        let keys = [staging::joining(partition), staging::progress(partition)].map(Vec::from);
+        let keys = [staging::join_marker(partition), staging::progress(partition)].map(Vec::from);
         let is_stable = match source.view.get_all(Family::Staging, keys.into())?.as_slice() {
             [None, None] => true,
             [None, Some(progress)] => !decode_progress(progress)?.is_installing,

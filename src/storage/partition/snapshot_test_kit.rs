@@ -400,7 +400,13 @@ pub(super) fn scan_usage(store: &dyn Store) -> NamespaceUsage {
             }
             Family::Names => {
                 let NameKey(id) = NameKey::decode(&key).unwrap();
-                found.record(&id.namespace, Growth::for_record(false, true));
+                found.record(
+                    &id.namespace,
+                    Growth {
+                        records: 1,
+                        ..Growth::default()
+                    },
+                );
             }
             _ => {}
         }

@@ -76,9 +76,13 @@ impl AccessLogTarget {
     /// Returns whether the bucket's policy accepts the logs of `source`.
     pub(super) fn accepts(&self, api: &S3Api, source: &Source) -> bool {
         api.namespaces.policy(&self.bucket).is_some_and(|policy| {
-            let source = (&source.bucket, &*source.owner);
-            let target = (&self.bucket, &*self.prefix);
-            policy.allows_log_delivery(source, target, api.clock.now())
+            policy.allows_log_delivery(
+                &source.bucket,
+                &source.owner,
+                &self.bucket,
+                &self.prefix,
+                api.clock.now(),
+            )
         })
     }
 }

@@ -88,7 +88,7 @@ struct Copier {
 impl Copier {
     fn new() -> Self {
         Self {
-            sent_vectors: VectorStream::new(true),
+            sent_vectors: VectorStream::incremental(),
             ..Self::default()
         }
     }

@@ -7,14 +7,17 @@
 use crate::format::keys::{KeyReader, chunks, purge, search};
 use crate::model::records::rows::Collection;
 
+/// Size of the partition ID that starts a row key.
+const PARTITION_BYTES: usize = size_of::<u16>();
+
 /// Length of the part of a chunk address that precedes the content hash.
 const CHUNK_SCOPE_BYTES: usize = 16;
 
 /// Locates the set member or field name in a row key.
 #[must_use]
 pub fn in_row(key: &[u8]) -> Option<usize> {
-    let namespace_len = usize::from(*key.get(2)?);
-    let mut reader = KeyReader::new("a row key", key.get(3 + namespace_len..)?);
+    let namespace_len = usize::from(*key.get(PARTITION_BYTES)?);
+    let mut reader = KeyReader::new("a row key", key.get(PARTITION_BYTES + 1 + namespace_len..)?);
     Collection::for_type(reader.record_type().ok()?)?;
     let key_len = reader.u16().ok()?;
     reader.bytes(key_len.into()).ok()?;

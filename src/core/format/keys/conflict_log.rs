@@ -7,6 +7,9 @@ use crate::format::keys::row::KeyRange;
 use crate::model::ids::PartitionId;
 use crate::model::time::hlc::WallTime;
 
+/// Size of a key: the time, the partition and the number.
+const KEY_BYTES: usize = size_of::<u64>() + size_of::<u16>() + size_of::<u64>();
+
 /// The key of a conflict log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConflictLogKey {
@@ -21,7 +24,7 @@ pub struct ConflictLogKey {
 impl ConflictLogKey {
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(18);
+        let mut bytes = Vec::with_capacity(KEY_BYTES);
         bytes.extend_from_slice(&self.lost_at.as_micros().to_be_bytes());
         bytes.extend_from_slice(&self.partition.0.to_be_bytes());
         bytes.extend_from_slice(&self.number.to_be_bytes());
@@ -34,7 +37,7 @@ impl ConflictLogKey {
         // No key has more than 18 bytes.
         KeyRange {
             from: Vec::new(),
-            to: vec![u8::MAX; 19],
+            to: vec![u8::MAX; KEY_BYTES + 1],
         }
     }
 

@@ -29,19 +29,24 @@ pub struct Listing<'a> {
     pub after: Option<&'a str>,
 }
 
-fn type_prefix(namespace: &Namespace, record_type: RecordType, is_hidden: bool) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(80);
-    push_namespace(&mut bytes, namespace);
-    bytes.push(if is_hidden {
+/// Returns the tag that follows the namespace in a key.
+fn type_tag(record_type: RecordType, is_hidden: bool) -> u8 {
+    if is_hidden {
         HIDDEN_OBJECT_TAG
     } else {
         record_type.tag()
-    });
+    }
+}
+
+fn type_prefix(namespace: &Namespace, tag: u8) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(80);
+    push_namespace(&mut bytes, namespace);
+    bytes.push(tag);
     bytes
 }
 
-fn encoded(record: &RecordId, is_hidden: bool) -> Vec<u8> {
-    let mut bytes = type_prefix(&record.namespace, record.record_type, is_hidden);
+fn encoded(record: &RecordId, tag: u8) -> Vec<u8> {
+    let mut bytes = type_prefix(&record.namespace, tag);
     bytes.extend_from_slice(record.key.as_str().as_bytes());
     bytes
 }
@@ -50,21 +55,21 @@ impl NameKey {
     /// Encodes the key of a visible record.
     #[must_use]
     pub fn encode(record: &RecordId) -> Vec<u8> {
-        encoded(record, false)
+        encoded(record, record.record_type.tag())
     }
 
     /// Encodes the listing key under which `summary` is stored. Objects hidden by an S3 delete
     /// marker use a different key than visible objects.
     #[must_use]
     pub fn encode_for(record: &RecordId, summary: &Summary) -> Vec<u8> {
-        encoded(record, summary.is_hidden())
+        encoded(record, type_tag(record.record_type, summary.is_hidden()))
     }
 
     /// Returns every key under which a record's summary may be stored. At most one of them exists.
     pub fn encode_all(record: &RecordId) -> impl Iterator<Item = Vec<u8>> {
         let hidden = (record.record_type == RecordType::Object).then_some(true);
         let variants = std::iter::once(false).chain(hidden);
-        variants.map(|is_hidden| encoded(record, is_hidden))
+        variants.map(|is_hidden| encoded(record, type_tag(record.record_type, is_hidden)))
     }
 
     /// Parses an encoded key.
@@ -88,7 +93,10 @@ impl NameKey {
     /// Returns the key range of a listing.
     #[must_use]
     pub fn range(listing: &Listing<'_>) -> KeyRange {
-        let base = type_prefix(listing.namespace, listing.record_type, listing.is_hidden);
+        let base = type_prefix(
+            listing.namespace,
+            type_tag(listing.record_type, listing.is_hidden),
+        );
         let mut prefix = base.clone();
         prefix.extend_from_slice(listing.prefix.as_bytes());
         let mut range = KeyRange::from_prefix(prefix);
@@ -110,7 +118,10 @@ impl NameKey {
     #[must_use]
     pub fn range_after_prefix(listing: &Listing<'_>, skipped_prefix: &str) -> KeyRange {
         let mut range = Self::range(listing);
-        let mut prefix = type_prefix(listing.namespace, listing.record_type, listing.is_hidden);
+        let mut prefix = type_prefix(
+            listing.namespace,
+            type_tag(listing.record_type, listing.is_hidden),
+        );
         prefix.extend_from_slice(skipped_prefix.as_bytes());
         range.from = range.from.max(end_of_prefix(&prefix));
         // Avoid an inverted range.
@@ -199,7 +210,10 @@ mod tests {
             let inside = keys.iter().filter(|key| range.from <= **key && **key < range.to);
             assert!(inside.eq([name_key]));
             let rest = NameKey::range_after_prefix(&listing, "a");
-            assert!(*name_key < rest.from && rest.from <= encoded(&object("b"), is_hidden));
+            assert!(
+                *name_key < rest.from
+                    && rest.from <= encoded(&object("b"), type_tag(RecordType::Object, is_hidden))
+            );
         }
         assert_eq!(keys[0], NameKey::encode(&object("a")));
         assert_eq!(NameKey::encode_all(&record("shop", "a")).count(), 1);

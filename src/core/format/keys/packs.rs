@@ -8,6 +8,9 @@ use crate::model::objects::pack::{CatalogTotals, Extent, Pack, PackContents, Pac
 /// The chunk index has the same key layout as the index of replicas.
 pub use super::chunks::{chunk, chunks_after, decode_chunk};
 
+/// Size of the key of a deletion list: the tag and the first two bytes of the pack ID.
+const DELETIONS_KEY_BYTES: usize = 3;
+
 const DELETIONS_TAG: u8 = 0x00;
 const CONTENTS_TAG: u8 = 0x02;
 const PACK_TAG: u8 = 0x03;
@@ -28,7 +31,7 @@ pub fn contents(id: PackId) -> Vec<u8> {
 /// Returns the key of the deletion records of all packs whose IDs start with the same two bytes.
 #[must_use]
 pub fn deletions(id: PackId) -> Vec<u8> {
-    tagged(DELETIONS_TAG, id)[..3].to_vec()
+    tagged(DELETIONS_TAG, id)[..DELETIONS_KEY_BYTES].to_vec()
 }
 
 /// Returns the key of a pack's record.

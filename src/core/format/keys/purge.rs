@@ -11,6 +11,9 @@ use crate::model::ids::{PartitionId, RegionId};
 use crate::model::records::rows::PurgeTrigger;
 use crate::model::time::hlc::WallTime;
 
+/// Size of the tag and the partition ID that start each key.
+const PREFIX_BYTES: usize = 1 + size_of::<u16>();
+
 const SUBJECT: &str = "a purge index entry";
 
 fn prefix(tag: u8, partition: PartitionId) -> Vec<u8> {
@@ -58,15 +61,15 @@ pub fn decode_row_key(bytes: &[u8]) -> Result<RowKey, DecodeError> {
 
 /// Returns the encoded row key at the end of the key of an entry, or `None` for any other key.
 pub(super) fn row_key(bytes: &[u8]) -> Option<&[u8]> {
-    let region_bytes = || Some(1 + usize::from(*bytes.get(3)?));
+    let region_bytes = || Some(1 + usize::from(*bytes.get(PREFIX_BYTES)?));
     let trigger_bytes = match *bytes.first()? {
         DROP_TAG => 0,
-        EXPIRATION_TAG => 8,
+        EXPIRATION_TAG => size_of::<u64>(),
         FOLD_TAG => region_bytes()?,
-        TOMBSTONE_TAG => region_bytes()? + 12,
+        TOMBSTONE_TAG => region_bytes()? + size_of::<u32>() + size_of::<u64>(),
         _ => return None,
     };
-    bytes.get(3 + trigger_bytes..)
+    bytes.get(PREFIX_BYTES + trigger_bytes..)
 }
 
 /// Encodes the value of an entry, which is the approximate stored size of the row.

@@ -26,6 +26,11 @@ const DOCUMENT_TAG: u8 = 2;
 pub(super) const POSTING_TAG: u8 = 3;
 const DOCUMENT_FORMAT: u8 = 1;
 
+// The stored states of an index.
+const STATE_BUILDING: u8 = 1;
+const STATE_READY: u8 = 2;
+const STATE_REMOVING: u8 = 3;
+
 /// The only term of an object whose postings would exceed their size limit. Such an object is a
 /// candidate in every search.
 pub const OVERSIZED_TERM: &[u8] = &[0, 0];
@@ -55,9 +60,9 @@ pub fn state_range(partition: PartitionId) -> KeyRange {
 #[must_use]
 pub fn encode_state(state: &IndexState) -> [u8; 1] {
     match state {
-        IndexState::Building { .. } => [1],
-        IndexState::Ready { .. } => [2],
-        IndexState::Removing { .. } => [3],
+        IndexState::Building { .. } => [STATE_BUILDING],
+        IndexState::Ready { .. } => [STATE_READY],
+        IndexState::Removing { .. } => [STATE_REMOVING],
     }
 }
 
@@ -70,11 +75,11 @@ pub fn decode_state(key: &[u8], value: &[u8]) -> Result<(Namespace, IndexState),
     reader.tag(STATE_TAG)?;
     reader.u16()?;
     let state = match value {
-        [1] => IndexState::Building { from: Vec::new() },
-        [2] => IndexState::Ready {
+        [STATE_BUILDING] => IndexState::Building { from: Vec::new() },
+        [STATE_READY] => IndexState::Ready {
             since: WallTime::default(),
         },
-        [3] => IndexState::Removing { from: Vec::new() },
+        [STATE_REMOVING] => IndexState::Removing { from: Vec::new() },
         _ => return Err(reader.error("its state is unknown")),
     };
     Ok((reader.namespace()?, state))

@@ -36,7 +36,7 @@ pub fn progress(partition: PartitionId) -> [u8; 3] {
 
 /// Returns the key of the marker that exists while staged rows are being joined.
 #[must_use]
-pub fn joining(partition: PartitionId) -> [u8; 3] {
+pub fn join_marker(partition: PartitionId) -> [u8; 3] {
     key_prefix(partition, JOINING_TAG)
 }
 
@@ -122,13 +122,13 @@ mod tests {
     fn snapshot_and_row_ranges_are_disjoint() {
         let partition = PartitionId(255);
         assert_eq!(
-            (progress(partition)[2], joining(partition)[2]),
+            (progress(partition)[2], join_marker(partition)[2]),
             (1, 4),
             "tags must never change"
         );
         for (staged, marker, other) in [
             (Staged::Snapshot, progress(partition), Staged::Rows),
-            (Staged::Rows, joining(partition), Staged::Snapshot),
+            (Staged::Rows, join_marker(partition), Staged::Snapshot),
         ] {
             let whole = staged_range(partition, staged);
             let chunks = ChunkKey::range(partition, staged);

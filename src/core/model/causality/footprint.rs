@@ -58,9 +58,9 @@ impl Footprint {
             .filter(|((region, partition), _)| partition.is_some() && is_selected(*region))
             .collect();
         selected.sort_by_key(|(_, timestamp)| *timestamp);
-        for (access, timestamp) in selected.into_iter().rev().skip(count) {
-            self.0.remove(&access);
-            self.observe((access.0, None), timestamp);
+        for ((region, partition), timestamp) in selected.into_iter().rev().skip(count) {
+            self.0.remove(&(region, partition));
+            self.observe((region, None), timestamp);
         }
     }
 

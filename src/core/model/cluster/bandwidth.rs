@@ -9,6 +9,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+/// A sender counts as limited once it uses this many tenths of its limit.
+const LIMITED_TENTHS: u64 = 9;
+/// Maximum debt, in quarters of the bytes available per second.
+const DEBT_QUARTERS_MAX: u64 = 3;
+
 /// Bytes per second in one Mbit/s.
 pub const BYTES_PER_MBIT: u64 = 125_000;
 /// The highest cap, in Mbit/s. A larger number was probably meant in another unit.
@@ -50,7 +55,7 @@ impl BandwidthShare {
     ) -> u64 {
         let elapsed_ms = (elapsed.as_millis() as u64).max(1);
         let rate = sent_bytes.saturating_mul(1000) / elapsed_ms;
-        let is_limited = rate >= self.limit / 10 * 9;
+        let is_limited = rate >= self.limit / 10 * LIMITED_TENTHS;
         self.usage = LinkUsage { rate, is_limited };
 
         let mut total_rate = rate;
@@ -63,7 +68,7 @@ impl BandwidthShare {
         let bytes_at = |rate: u64| rate.saturating_mul(elapsed_ms) / 1000;
         let debt_bytes = (self.debt_bytes + bytes_at(total_rate)).saturating_sub(bytes_at(available));
         // The debt is repaid at its size per second. Its limit keeps a quarter of the cap usable.
-        self.debt_bytes = debt_bytes.min(available / 4 * 3);
+        self.debt_bytes = debt_bytes.min(available / 4 * DEBT_QUARTERS_MAX);
         self.limit = fair_share(available - self.debt_bytes, demands);
         self.limit
     }

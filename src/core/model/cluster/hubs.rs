@@ -130,8 +130,10 @@ impl HubLayout {
     #[must_use]
     pub fn dependent_on(&self, hub: RegionId, members: &[RegionId]) -> Option<RegionId> {
         members.iter().copied().find(|region| {
-            let hubs = self.hubs_of(*region).iter();
-            hubs.filter(|other| members.contains(other)).eq([&hub])
+            self.hubs_of(*region)
+                .iter()
+                .filter(|other| members.contains(other))
+                .eq([&hub])
         })
     }
 }

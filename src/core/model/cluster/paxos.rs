@@ -89,7 +89,8 @@ impl Acceptor {
             return Vote::Outranked(promised);
         }
         if let Some(value) = &proposal.value {
-            (self.promised, self.accepted) = (ballot, Some((ballot, value.clone())));
+            self.promised = ballot;
+            self.accepted = Some((ballot, value.clone()));
             return Vote::Granted(None);
         }
         let states = replicated.iter().chain([&*self]);

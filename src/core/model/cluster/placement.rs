@@ -114,8 +114,10 @@ impl PlacementRecord {
 
     /// Returns the active members. Joining and leaving members route requests like non-members.
     pub fn serving_regions(&self) -> impl Iterator<Item = RegionId> + Clone {
-        let members = self.members.iter();
-        let active = members.filter(|member| member.state == MemberState::Active);
+        let active = self
+            .members
+            .iter()
+            .filter(|member| member.state == MemberState::Active);
         active.map(|member| member.region)
     }
 
@@ -159,9 +161,11 @@ impl PlacementRecord {
         let separated = pairs.find(|&(from, to)| {
             !layout.are_neighbors(from, to) && !regions().any(|hub| layout.connects(hub, from, to))
         });
-        match separated.filter(|_| self.transit == Transit::Redirect) {
-            Some((from, to)) => Err(PlacementError::OutsideHub(self.id.name, from, to)),
-            None => Ok(()),
+        match separated {
+            Some((from, to)) if self.transit == Transit::Redirect => {
+                Err(PlacementError::OutsideHub(self.id.name, from, to))
+            }
+            _ => Ok(()),
         }
     }
 }

@@ -325,17 +325,28 @@ impl RegionList {
         let has_state = |entry: &RegionEntry| {
             remote.state(&entry.id) == Some(entry.state) && remote.secondary(&entry.id) == entry.secondary
         };
-        match (self.is_provisional(), remote.is_provisional()) {
-            (true, false) => RegionListComparison::Newer,
-            (false, true) => RegionListComparison::Known,
-            _ if self.founders != remote.founders => RegionListComparison::Conflicting,
-            _ if remote.epoch > self.epoch => RegionListComparison::Newer,
-            _ if remote.epoch < self.epoch => RegionListComparison::Known,
-            _ if self.placements != remote.placements => RegionListComparison::Conflicting,
-            _ if self.entries.len() == remote.entries.len() && self.entries.iter().all(has_state) => {
-                RegionListComparison::Known
-            }
-            _ => RegionListComparison::Conflicting,
+        if self.is_provisional() && !remote.is_provisional() {
+            return RegionListComparison::Newer;
+        }
+        if !self.is_provisional() && remote.is_provisional() {
+            return RegionListComparison::Known;
+        }
+        if self.founders != remote.founders {
+            return RegionListComparison::Conflicting;
+        }
+        if remote.epoch > self.epoch {
+            return RegionListComparison::Newer;
+        }
+        if remote.epoch < self.epoch {
+            return RegionListComparison::Known;
+        }
+        let is_same = self.placements == remote.placements
+            && self.entries.len() == remote.entries.len()
+            && self.entries.iter().all(has_state);
+        if is_same {
+            RegionListComparison::Known
+        } else {
+            RegionListComparison::Conflicting
         }
     }
 
@@ -419,7 +430,9 @@ impl RegionList {
                 .extend(Self::provisional([(region, Vec::new())]).entries);
         }
         let next = list.amend(region, |entry| {
-            (entry.state, entry.nodes, entry.joined) = (MemberState::Joining, nodes, self.epoch.next());
+            entry.state = MemberState::Joining;
+            entry.nodes = nodes;
+            entry.joined = self.epoch.next();
         })?;
         if next.is_within_limits() {
             Ok(next)

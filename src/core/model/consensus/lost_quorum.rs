@@ -232,9 +232,14 @@ impl RegionSurvey {
     /// Returns the first term of an incarnation that no node has used.
     fn new_term(&self) -> Term {
         let replicas = self.reports.values().flat_map(BTreeMap::values);
-        let used = replicas.map(|replica| replica.last_incarnation.max(replica.vote.0.incarnation()));
-        let used = used.max().unwrap_or(Incarnation::FIRST);
-        let used = used.skip_if_ahead_of(self.earliest, self.random);
+        let used = replicas
+            .map(|replica| {
+                let (term, _) = replica.vote;
+                replica.last_incarnation.max(term.incarnation())
+            })
+            .max()
+            .unwrap_or(Incarnation::FIRST)
+            .skip_if_ahead_of(self.earliest, self.random);
         Term::first_of(self.earliest.max(Incarnation(used.0.saturating_add(1))))
     }
 

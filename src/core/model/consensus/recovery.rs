@@ -71,7 +71,8 @@ impl ReplicaReport {
     /// Makes `atoll node recover` count this replica toward no quorum, by requiring a log that no
     /// candidate has. A diverged replica votes, but rejects all entries until it has been merged.
     pub fn exclude_from_quorum(&mut self) {
-        self.dropped_log = Some((Term(u64::MAX), self.vote.1, RaftIndex::default()));
+        let (_, leader) = self.vote;
+        self.dropped_log = Some((Term(u64::MAX), leader, RaftIndex::default()));
     }
 }
 
@@ -214,8 +215,10 @@ impl RecoverySurvey {
 /// log, so the entry from the later leader must also have the higher index.
 #[must_use]
 pub fn are_on_different_branches(one: LogPosition, other: LogPosition) -> bool {
-    let by_leader = (one.0, one.1).cmp(&(other.0, other.1));
-    by_leader.is_ne() && by_leader != one.2.cmp(&other.2)
+    let (term, leader, index) = one;
+    let (other_term, other_leader, other_index) = other;
+    let by_leader = (term, leader).cmp(&(other_term, other_leader));
+    by_leader.is_ne() && by_leader != index.cmp(&other_index)
 }
 
 #[cfg(test)]

@@ -167,8 +167,8 @@ impl Check {
     /// Describes the endangered data, worst first. Empty if the operation is safe.
     #[must_use]
     pub fn reasons(&self) -> Vec<String> {
-        let hazards = self.hazards.iter();
-        hazards
+        self.hazards
+            .iter()
             .map(|((hazard, subject), count)| format!("{} {hazard}", quantity(*subject, *count)))
             .collect()
     }

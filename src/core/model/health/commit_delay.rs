@@ -107,7 +107,8 @@ impl CommitDelays {
             *started_at = started_at.plus_millis(pause_ms).min(now);
         }
         // A poll since the process resumed may have counted the pause as a stall.
-        (self.last_stall, self.stalled_batches) = (None, 0);
+        self.last_stall = None;
+        self.stalled_batches = 0;
     }
 
     /// Returns the commit latency as of `now`. `batch` is the number of the batch that the
@@ -146,7 +147,9 @@ impl CommitDelays {
         if self.last_stall.is_none() {
             self.stalled_batches = 0;
         }
-        if let Some(number) = batch.filter(|_| delay.is_stalled()) {
+        if let Some(number) = batch
+            && delay.is_stalled()
+        {
             let is_known = self.last_stall.is_some_and(|(known, _)| known == number);
             self.stalled_batches += u64::from(!is_known);
             self.last_stall = Some((number, now));

@@ -64,15 +64,16 @@ impl Signals {
                 inputs.commit.oldest_ms
             ));
         }
-        if self
-            .object_disk
-            .observe(now, inputs.is_object_disk_stalled, thresholds.grace_period_ms)
-        {
+        let is_disk_stalled =
+            self.object_disk
+                .observe(now, inputs.is_object_disk_stalled, thresholds.grace_period_ms);
+        if is_disk_stalled {
             let reason = "uploads or downloads are waiting for the disk that stores object data";
             findings.blocking.push(reason.to_owned());
         }
         let mut ages_ms = Vec::new();
-        if self.lease.observe(now, inputs.is_lease_missing, ELECTION_MS_MAX) {
+        let is_lease_missing = self.lease.observe(now, inputs.is_lease_missing, ELECTION_MS_MAX);
+        if is_lease_missing {
             let reason = "this node cannot renew its leader leases";
             // Other regions ship their changes only to leaseholders.
             if inputs
@@ -143,38 +144,38 @@ impl Signals {
         let mut problems = Vec::new();
         let grace_period_ms = thresholds.grace_period_ms;
         let commit_ms = inputs.commit.mean_ms.max(inputs.commit.oldest_ms);
-        if self
-            .commit_slow
-            .measure(now, commit_ms, thresholds.commit_slow_ms, grace_period_ms)
-        {
+        let is_commit_slow =
+            self.commit_slow
+                .measure(now, commit_ms, thresholds.commit_slow_ms, grace_period_ms);
+        if is_commit_slow {
             problems.push(format!(
                 "group commits take {commit_ms} ms: the disk is slow or overloaded"
             ));
         }
         problems.extend(self.check_lag(now, thresholds, &inputs.peers));
         let log_percent = inputs.log_percent;
-        if self
-            .log
-            .measure(now, log_percent, thresholds.log_degraded_percent, grace_period_ms)
-        {
+        let is_log_large =
+            self.log
+                .measure(now, log_percent, thresholds.log_degraded_percent, grace_period_ms);
+        if is_log_large {
             problems.push(format!(
                 "the logs use {log_percent}% of log_retention_bytes: at 100%, disconnected peers \
                  will need a resync"
             ));
         }
         let clock_error_ms = inputs.clock_error_ms;
-        if self
-            .clock
-            .measure(now, clock_error_ms, thresholds.clock_error_ms, grace_period_ms)
-        {
+        let is_clock_skewed =
+            self.clock
+                .measure(now, clock_error_ms, thresholds.clock_error_ms, grace_period_ms);
+        if is_clock_skewed {
             problems.push(format!(
                 "this node's clock differs from the other regions by {clock_error_ms} ms: check NTP"
             ));
         }
-        if self
+        let is_leaderless = self
             .leaderless
-            .observe(now, inputs.leaderless.is_some(), ELECTION_MS_MAX)
-        {
+            .observe(now, inputs.leaderless.is_some(), ELECTION_MS_MAX);
+        if is_leaderless {
             problems.push(inputs.leaderless.clone().unwrap_or_default());
         }
         problems.extend(self.check_quorum(now, thresholds, &inputs.peers));

@@ -54,13 +54,15 @@ impl Namespace {
     /// Returns the generation of a stored name.
     #[must_use]
     pub fn generation(&self) -> Hlc {
-        split_generation(&self.0).1
+        let (_, generation) = split_generation(&self.0);
+        generation
     }
 
     /// Returns the text of the name without its generation.
     #[must_use]
     pub fn plain_name(&self) -> &str {
-        split_generation(&self.0).0
+        let (name, _) = split_generation(&self.0);
+        name
     }
 
     /// Returns the tenant that a whole-tenant name such as `acme/` refers to.

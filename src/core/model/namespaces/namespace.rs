@@ -264,7 +264,7 @@ impl Default for NamespaceConfiguration {
             home_region: None,
             writes_at_home: false,
             takeover: None,
-            default_consistency: "local_quorum".to_owned(),
+            default_consistency: Consistency::LocalQuorum.name().to_owned(),
             quota: Quota::default(),
             limit: None,
             bucket: None,

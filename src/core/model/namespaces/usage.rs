@@ -16,7 +16,10 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::Namespace;
 use crate::model::limits;
 use crate::model::records::record::RowId;
-use crate::model::records::rows::Row;
+use crate::model::records::rows::{Row, Summary};
+
+/// Slack for unreferenced chunks, as a multiple of the live bytes.
+const CHUNK_SLACK_FACTOR: u64 = 3;
 
 /// Storage used by a namespace in a set of partitions or in a region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -109,9 +112,9 @@ impl Growth {
 
     /// Returns the change in usage when a record is added to or removed from the listing index.
     #[must_use]
-    pub fn for_record(was_listed: bool, is_listed: bool) -> Self {
+    pub fn for_record(before: Option<&Summary>, after: Option<&Summary>) -> Self {
         Self {
-            records: i64::from(is_listed) - i64::from(was_listed),
+            records: i64::from(after.is_some()) - i64::from(before.is_some()),
             ..Self::default()
         }
     }
@@ -219,7 +222,10 @@ impl ChunkBudget {
     pub fn new(usage: Usage, quota_bytes: u64) -> Self {
         // Usage can exceed the quota, for example after the quota was lowered.
         let live = u64::try_from(usage.bytes).unwrap_or(u64::MAX).max(quota_bytes);
-        let spare = live.saturating_add(live.saturating_mul(3).min(limits::CHUNK_SLACK_BYTES_MAX));
+        let spare = live.saturating_add(
+            live.saturating_mul(CHUNK_SLACK_FACTOR)
+                .min(limits::CHUNK_SLACK_BYTES_MAX),
+        );
         let headroom = spare.saturating_add(limits::CHUNK_HEADROOM_BYTES);
         Self {
             collect_above: live.saturating_add(spare / 2),

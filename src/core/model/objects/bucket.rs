@@ -247,8 +247,11 @@ impl BucketChange {
         if !is_protected && (bucket.has_object_lock() || current.is_some_and(Bucket::has_object_lock)) {
             return Err(BucketRejection::ObjectLock);
         }
-        let documents = bucket.documents.iter();
-        let bytes: usize = documents.map(|(name, text)| name.len() + text.len()).sum();
+        let bytes: usize = bucket
+            .documents
+            .iter()
+            .map(|(name, text)| name.len() + text.len())
+            .sum();
         // `>`: the limit is inclusive.
         if bytes > limits::BUCKET_DOCUMENTS_BYTES_MAX {
             return Err(BucketRejection::TooLarge(bytes));

@@ -9,13 +9,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{Namespace, Tenant};
 
+const OWNER_BYTES: usize = 12;
+const GUEST_BYTES: usize = 4;
+/// Size of the scope that precedes the hash in a chunk ID.
+const SCOPE_BYTES: usize = OWNER_BYTES + GUEST_BYTES;
+
 const OWNER_CONTEXT: &str = "atoll 2026 chunk owner v1";
 const GUEST_CONTEXT: &str = "atoll 2026 chunk guest v1";
 
 /// Identifies the tenant or bucket whose storage usage includes a chunk. Buckets with neither a
 /// tenant nor a byte quota all share the default value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ChunkOwner(pub [u8; 12]);
+pub struct ChunkOwner(pub [u8; OWNER_BYTES]);
 
 impl ChunkOwner {
     /// Derives the owner from a bucket name or a whole-tenant name such as `acme/`.
@@ -33,7 +38,7 @@ pub struct ChunkScope {
     /// Identifies a writer from outside the bucket's tenant, or is zero for that tenant's own
     /// writes. Outside writers are deduplicated separately. Otherwise they could time their uploads
     /// to discover which content the owner stores.
-    guest: [u8; 4],
+    guest: [u8; GUEST_BYTES],
 }
 
 impl ChunkScope {
@@ -41,7 +46,10 @@ impl ChunkScope {
     #[must_use]
     pub fn new(owner: ChunkOwner, bucket: &Namespace, writer: Option<Tenant>) -> Self {
         if bucket.whole_tenant() == writer.map(Namespace::for_tenant) {
-            return Self { owner, guest: [0; 4] };
+            return Self {
+                owner,
+                guest: [0; GUEST_BYTES],
+            };
         }
         let name = writer.as_ref().map_or("", Tenant::as_str);
         let [a, b, c, d, ..] = blake3::derive_key(GUEST_CONTEXT, name.as_bytes());
@@ -55,19 +63,19 @@ impl ChunkScope {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ChunkId {
     scope: ChunkScope,
-    hash: [u8; 32],
+    hash: [u8; blake3::OUT_LEN],
 }
 
 impl ChunkId {
     /// Length of an encoded address.
-    pub const BYTES: usize = 48;
+    pub const BYTES: usize = SCOPE_BYTES + blake3::OUT_LEN;
 
     /// Computes the address of `bytes` in `scope`.
     #[must_use]
     pub fn new(scope: ChunkScope, bytes: &[u8]) -> Self {
-        let mut key = [0; 32];
-        key[..12].copy_from_slice(&scope.owner.0);
-        key[12..16].copy_from_slice(&scope.guest);
+        let mut key = [0; blake3::KEY_LEN];
+        key[..OWNER_BYTES].copy_from_slice(&scope.owner.0);
+        key[OWNER_BYTES..SCOPE_BYTES].copy_from_slice(&scope.guest);
         let hash = *blake3::keyed_hash(&key, bytes).as_bytes();
         Self { scope, hash }
     }
@@ -82,15 +90,21 @@ impl ChunkId {
     /// Returns the lowest possible address for a chunk of `owner`.
     #[must_use]
     pub fn lower_bound(owner: ChunkOwner) -> Self {
-        let scope = ChunkScope { owner, guest: [0; 4] };
-        Self { scope, hash: [0; 32] }
+        let scope = ChunkScope {
+            owner,
+            guest: [0; GUEST_BYTES],
+        };
+        Self {
+            scope,
+            hash: [0; blake3::OUT_LEN],
+        }
     }
 
     /// Returns the highest possible address for a chunk of `owner`.
     #[must_use]
     pub fn upper_bound(owner: ChunkOwner) -> Self {
-        let guest = [u8::MAX; 4];
-        let hash = [u8::MAX; 32];
+        let guest = [u8::MAX; GUEST_BYTES];
+        let hash = [u8::MAX; blake3::OUT_LEN];
         let scope = ChunkScope { owner, guest };
         Self { scope, hash }
     }
@@ -106,7 +120,7 @@ impl ChunkId {
     }
 
     #[must_use]
-    pub fn hash(&self) -> [u8; 32] {
+    pub fn hash(&self) -> [u8; blake3::OUT_LEN] {
         self.hash
     }
 
@@ -120,9 +134,9 @@ impl ChunkId {
     #[must_use]
     pub fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
         let mut id = Self::lower_bound(ChunkOwner::default());
-        id.scope.owner.0.copy_from_slice(&bytes[..12]);
-        id.scope.guest.copy_from_slice(&bytes[12..16]);
-        id.hash.copy_from_slice(&bytes[16..]);
+        id.scope.owner.0.copy_from_slice(&bytes[..OWNER_BYTES]);
+        id.scope.guest.copy_from_slice(&bytes[OWNER_BYTES..SCOPE_BYTES]);
+        id.hash.copy_from_slice(&bytes[SCOPE_BYTES..]);
         id
     }
 
@@ -130,9 +144,9 @@ impl ChunkId {
     #[must_use]
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
-        bytes[..12].copy_from_slice(&self.scope.owner.0);
-        bytes[12..16].copy_from_slice(&self.scope.guest);
-        bytes[16..].copy_from_slice(&self.hash);
+        bytes[..OWNER_BYTES].copy_from_slice(&self.scope.owner.0);
+        bytes[OWNER_BYTES..SCOPE_BYTES].copy_from_slice(&self.scope.guest);
+        bytes[SCOPE_BYTES..].copy_from_slice(&self.hash);
         bytes
     }
 }

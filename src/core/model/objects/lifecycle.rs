@@ -285,7 +285,9 @@ impl ExpirationRule {
 #[must_use]
 pub fn earliest_expiration<'a>(
     rules: &'a [ExpirationRule],
-    (key, size, tags): (&str, u64, &[(String, String)]),
+    key: &str,
+    size: u64,
+    tags: &[(String, String)],
     written: WallTime,
 ) -> Option<(WallTime, &'a ExpirationRule)> {
     let rules = rules
@@ -473,7 +475,7 @@ mod tests {
         };
         let rules = [ExpirationRule::default(), rule("a", "a", 9), rule("b", "a/b", 3)];
         for (key, expires_at) in [("b", None), ("a/c", Some((20, "a"))), ("a/b", Some((14, "b")))] {
-            let found = earliest_expiration(&rules, (key, 5, &[]), at(10, 15))
+            let found = earliest_expiration(&rules, key, 5, &[], at(10, 15))
                 .map(|(expires_at, rule)| (expires_at.as_micros() / DAY_MICROS, rule.id.as_str()));
             assert_eq!(found, expires_at, "{key}");
         }

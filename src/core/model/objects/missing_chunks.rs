@@ -12,6 +12,9 @@ use crate::model::objects::object::ChunkId;
 use crate::model::time::backoff::Backoff;
 use crate::model::time::tick::Tick;
 
+/// Number of two-byte hash prefixes, which measure the progress of a scan.
+const HASH_PREFIXES: u64 = 1 << u16::BITS;
+
 /// Initial backoff after a failed pull, doubled on each failure. Short because another node in the
 /// region may be pulling the chunk already.
 const BACKOFF_MS: u64 = 250;
@@ -141,7 +144,7 @@ impl MissingChunks {
         let [first, second, ..] = cursor.hash();
         // Scanned fraction of the scope, in units of 1/65,536.
         let scanned = u64::from(u16::from_be_bytes([first, second])) + 1;
-        known + found.saturating_mul(65_536 - scanned) / scanned
+        known + found.saturating_mul(HASH_PREFIXES - scanned) / scanned
     }
 
     /// Returns how long the oldest chunk has been missing, or 0 if no chunk is missing.
@@ -247,8 +250,10 @@ impl MissingChunks {
     fn make_room(&mut self, count: usize) {
         let excess = (self.chunks.len() + count).saturating_sub(limits::MISSING_CHUNKS_MAX);
         let order = self.order.iter().rev().map(|(_, id)| *id);
-        let failed = order.filter(|id| self.chunks[id].failures > 0);
-        let failed: Vec<ChunkId> = failed.take(excess).collect();
+        let failed: Vec<ChunkId> = order
+            .filter(|id| self.chunks[id].failures > 0)
+            .take(excess)
+            .collect();
         failed.iter().for_each(|id| self.remove(id));
         self.evicted += failed.len() as u64;
     }

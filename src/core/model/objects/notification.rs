@@ -10,6 +10,9 @@ use crate::model::ids::{Key, SinkName};
 use crate::model::objects::bucket::{self, Bucket};
 use crate::model::request::Operation;
 
+/// Estimated encoded size of a notification without its strings.
+const FIXED_BYTES: usize = 64;
+
 /// An S3 event type, named as in the `eventName` field of an event message.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::EnumIter, strum::IntoStaticStr,
@@ -184,6 +187,6 @@ impl Notification {
             source_ip,
             request_id,
         ];
-        64 + texts.iter().map(|text| text.len()).sum::<usize>()
+        FIXED_BYTES + texts.iter().map(|text| text.len()).sum::<usize>()
     }
 }

@@ -30,6 +30,13 @@ use crate::model::objects::storage_class::{CLASS_HEADER, RESTORE_HEADER};
 use crate::model::records::record::Version;
 use crate::model::time::hlc::Hlc;
 
+/// Estimated encoded size of the fixed-length fields of an object value.
+const FIXED_BYTES: usize = 64;
+/// Maximum encoded size of a part's length.
+const PART_SIZE_BYTES: usize = 9;
+/// Position of the bucket ID in an upload ID, after the time and the random number.
+const UPLOAD_BUCKET_DIGITS: std::ops::Range<usize> = 28..44;
+
 /// Version ID of objects in an unversioned bucket.
 pub const NULL_VERSION: &str = "null";
 
@@ -220,10 +227,10 @@ impl ObjectVersion {
         };
         self.text_bytes()
             + pair_bytes(&self.checksums)
-            + self.part_sizes.len() * 9
+            + self.part_sizes.len() * PART_SIZE_BYTES
             + bytes
             + self.envelope_bytes()
-            + 64
+            + FIXED_BYTES
     }
 
     fn envelope_bytes(&self) -> usize {
@@ -273,8 +280,10 @@ impl ObjectVersion {
 /// Returns the approximate encoded size of name-value pairs.
 #[must_use]
 pub fn pair_bytes(pairs: &[(String, String)]) -> usize {
-    let pairs = pairs.iter();
-    pairs.map(|(name, value)| name.len() + value.len() + 2).sum()
+    pairs
+        .iter()
+        .map(|(name, value)| name.len() + value.len() + 2)
+        .sum()
 }
 
 /// Tags, an [`ACL`] or a storage class set after a version was written.
@@ -314,8 +323,8 @@ impl ObjectValue {
     pub fn size_bytes(&self) -> usize {
         match self {
             Self::Version(version) => version.size_bytes(),
-            Self::Tags(tags) => pair_bytes(&tags.tags) + 64,
-            Self::Tombstone { .. } => 64,
+            Self::Tags(tags) => pair_bytes(&tags.tags) + FIXED_BYTES,
+            Self::Tombstone { .. } => FIXED_BYTES,
         }
     }
 }
@@ -341,8 +350,10 @@ pub fn version_from_id(id: &SubKey) -> Option<Version> {
 pub fn delete_marker_id(version: Version) -> SubKey {
     // A write in any region can have the next timestamp. The highest possible region name loses
     // that tie, and does not collide with the ID of the write.
-    let region = "z".repeat(limits::LABEL_BYTES_MAX).parse();
-    let region = region.expect("the name has valid characters and a valid length");
+    let region = "z"
+        .repeat(limits::LABEL_BYTES_MAX)
+        .parse()
+        .expect("the name has valid characters and a valid length");
     let hlc = version.hlc.plus(1);
     version_id(Version { hlc, region })
 }
@@ -432,14 +443,15 @@ pub fn upload_id(now_ms: u64, random: u64, bucket: u64, region: RegionId) -> Str
 /// Returns the ID of the bucket in which an upload was created.
 #[must_use]
 pub fn upload_bucket(upload: &str) -> Option<u64> {
-    u64::from_str_radix(upload.get(28..44)?, 16).ok()
+    u64::from_str_radix(upload.get(UPLOAD_BUCKET_DIGITS)?, 16).ok()
 }
 
 /// Returns the region that initiated an upload and manages its records. The region name follows the
 /// first `-` in the upload ID.
 #[must_use]
 pub fn upload_region(upload: &str) -> Option<RegionId> {
-    upload.split_once('-')?.1.parse().ok()
+    let (_, region) = upload.split_once('-')?;
+    region.parse().ok()
 }
 
 /// Returns a sub-key that sorts after all rows of a multipart upload. It ends in `~`, which sorts

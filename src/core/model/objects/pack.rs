@@ -186,7 +186,7 @@ impl Pack {
             || self
                 .shards()
                 .iter()
-                .any(|shard| (shard.id, shard.node) == (id, node))
+                .any(|shard| shard.id == id && shard.node == node)
     }
 }
 
@@ -299,8 +299,18 @@ pub struct CatalogTotals {
 }
 
 impl CatalogTotals {
+    /// Adds a pack to the totals.
+    pub fn add_pack(&mut self, pack: &Pack) {
+        self.adjust(pack, 1);
+    }
+
+    /// Removes a pack from the totals.
+    pub fn remove_pack(&mut self, pack: &Pack) {
+        self.adjust(pack, -1);
+    }
+
     /// Adds `sign` times the counts of a pack.
-    pub fn count(&mut self, pack: &Pack, sign: i64) {
+    fn adjust(&mut self, pack: &Pack, sign: i64) {
         if !pack.is_active() {
             return;
         }

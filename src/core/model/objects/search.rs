@@ -157,7 +157,7 @@ impl FoundObject {
             .tags
             .iter()
             .chain(&self.metadata)
-            .map(|(name, value)| name.len() + value.len() + 48)
+            .map(|(name, value)| name.len() + value.len() + 2 * size_of::<String>())
             .sum();
         pairs + self.key.as_str().len() + self.content_type.len() + self.acl.as_ref().map_or(0, String::len)
     }
@@ -182,7 +182,8 @@ impl SearchPage {
     pub fn merge(mut self, other: Self, limit: usize) -> Self {
         // The merged page is complete only up to the lower cursor.
         if other.next.is_some() && (self.next.is_none() || other.next < self.next) {
-            (self.next, self.next_object) = (other.next, other.next_object);
+            self.next = other.next;
+            self.next_object = other.next_object;
         }
         self.is_indexed &= other.is_indexed;
         self.objects.extend(other.objects);
@@ -192,7 +193,8 @@ impl SearchPage {
         }
         if self.objects.len() > limit {
             self.objects.truncate(limit);
-            (self.next, self.next_object) = (self.objects.last().map(|last| last.key.clone()), None);
+            self.next = self.objects.last().map(|last| last.key.clone());
+            self.next_object = None;
         }
         self
     }
@@ -250,7 +252,16 @@ impl SearchIndexes {
     /// Returns whether a bucket's index is complete if it is enabled, or absent if it is not.
     #[must_use]
     pub fn is_settled(&self, bucket: &Namespace, is_enabled: bool) -> bool {
-        self.get(bucket)
-            .map_or(!is_enabled, |state| is_enabled && state.is_ready())
+        if is_enabled {
+            self.is_ready(bucket)
+        } else {
+            self.get(bucket).is_none()
+        }
+    }
+
+    /// Returns whether the index of `bucket` is completely built.
+    #[must_use]
+    pub fn is_ready(&self, bucket: &Namespace) -> bool {
+        self.get(bucket).is_some_and(IndexState::is_ready)
     }
 }

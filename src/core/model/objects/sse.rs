@@ -9,6 +9,15 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::KmsKeyName;
 use crate::model::time::hlc::WallTime;
 
+/// Estimated encoded size of a segment in an envelope.
+const SEGMENT_BYTES: usize = 15;
+/// Estimated encoded size of the fixed-length fields of an envelope.
+const ENVELOPE_FIXED_BYTES: usize = 64;
+/// Number of hexadecimal digits of the creation time in a KMS key ID.
+const KEY_ID_TIME_DIGITS: usize = 12;
+/// The resource of an ARN follows the partition, service, region and account.
+const ARN_RESOURCE_INDEX: usize = 4;
+
 /// Plaintext bytes per frame. Tags add 0.02%, and a range read decrypts at most two partial frames.
 pub const FRAME_BYTES: u64 = 64 * 1024;
 /// Length of the authentication tag that ends each frame.
@@ -58,7 +67,10 @@ impl Envelope {
     /// Returns the approximate encoded size in a row.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
-        self.wrapped_key.len() + self.segments.len() * 15 + self.checksums.len() + 64
+        self.wrapped_key.len()
+            + self.segments.len() * SEGMENT_BYTES
+            + self.checksums.len()
+            + ENVELOPE_FIXED_BYTES
     }
 }
 
@@ -104,7 +116,7 @@ impl KmsKeyId {
     /// Parses the result of `to_string`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let (millis, random) = text.split_at_checked(12)?;
+        let (millis, random) = text.split_at_checked(KEY_ID_TIME_DIGITS)?;
         Some(Self {
             millis: u64::from_str_radix(millis, 16).ok()?,
             random: u64::from_str_radix(random, 16).ok()?,
@@ -122,7 +134,7 @@ impl KmsKeyId {
 pub fn key_name(key_id: &str) -> &str {
     let resource = key_id
         .strip_prefix("arn:")
-        .and_then(|arn| arn.splitn(5, ':').nth(4))
+        .and_then(|arn| arn.splitn(ARN_RESOURCE_INDEX + 1, ':').nth(ARN_RESOURCE_INDEX))
         .unwrap_or(key_id);
     let name = resource
         .strip_prefix("key/")

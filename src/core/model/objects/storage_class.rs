@@ -204,10 +204,12 @@ impl Demand {
     #[must_use]
     pub fn target(&self, now: WallTime, day: Duration) -> Option<Tier> {
         let has_idled = |days| self.accessed_at.plus(day * days) <= now;
-        let by_access = match (has_idled(WARM_AFTER_DAYS), has_idled(COLD_AFTER_DAYS)) {
-            (false, _) => Tier::Hot,
-            (true, false) => Tier::Warm,
-            (true, true) => Tier::Cold,
+        let by_access = if !has_idled(WARM_AFTER_DAYS) {
+            Tier::Hot
+        } else if !has_idled(COLD_AFTER_DAYS) {
+            Tier::Warm
+        } else {
+            Tier::Cold
         };
         let by_access = self.is_intelligent.then_some(by_access);
         self.tier.into_iter().chain(by_access).min()

@@ -75,19 +75,33 @@ impl Scheme {
     }
 }
 
+/// The order in which nodes are chosen for the shards of a stripe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NodeOrder {
+    ByScore,
+    /// Nodes that already hold a shard come first, which minimizes moves.
+    HoldersFirst,
+}
+
 /// Counts the shards in each zone.
-struct ZoneLimit(usize, BTreeMap<Zone, usize>);
+struct ZoneLimit {
+    shards_max: usize,
+    shards: BTreeMap<Zone, usize>,
+}
 
 impl ZoneLimit {
     fn new(scheme: Scheme) -> Self {
-        Self(scheme.shards_per_zone_max(), BTreeMap::new())
+        Self {
+            shards_max: scheme.shards_per_zone_max(),
+            shards: BTreeMap::new(),
+        }
     }
 
     fn admit(&mut self, zone: Option<Zone>) -> bool {
         zone.is_none_or(|zone| {
-            let count = self.1.entry(zone).or_default();
+            let count = self.shards.entry(zone).or_default();
             *count += 1;
-            *count <= self.0
+            *count <= self.shards_max
         })
     }
 }
@@ -184,7 +198,7 @@ impl StripeLayout {
     /// Returns the holders for a new stripe, or `None` if too few nodes have room.
     #[must_use]
     pub fn place(&self, pack: PackId, scheme: Scheme) -> Option<Vec<NodeId>> {
-        let nodes = self.select(pack, scheme, &[], false);
+        let nodes = self.choose_nodes(pack, scheme, &[], NodeOrder::ByScore);
         (nodes.len() == scheme.width()).then_some(nodes)
     }
 
@@ -206,9 +220,14 @@ impl StripeLayout {
             .filter(|index| !is_lost(**index))
             .map(|index| holder(*index))
             .collect();
-        let mut free = self.select(pack, stripe.scheme, &holders, !rebalances);
+        let order = if rebalances {
+            NodeOrder::ByScore
+        } else {
+            NodeOrder::HoldersFirst
+        };
+        let mut free = self.choose_nodes(pack, stripe.scheme, &holders, order);
         if free.len() < stripe.shards.len() {
-            free = self.select(pack, stripe.scheme, &holders, true);
+            free = self.choose_nodes(pack, stripe.scheme, &holders, NodeOrder::HoldersFirst);
         }
         // A node that has adopted another node's disk can hold two shards of a stripe.
         let is_second =
@@ -220,16 +239,29 @@ impl StripeLayout {
     }
 
     /// Selects up to one node per shard, in order of rank.
-    fn select(&self, pack: PackId, scheme: Scheme, holders: &[NodeId], prefers_holders: bool) -> Vec<NodeId> {
-        let nodes = self.nodes.iter();
-        let eligible = nodes.filter(|node| node.has_room || holders.contains(&node.node));
+    fn choose_nodes(
+        &self,
+        pack: PackId,
+        scheme: Scheme,
+        holders: &[NodeId],
+        order: NodeOrder,
+    ) -> Vec<NodeId> {
+        let eligible = self
+            .nodes
+            .iter()
+            .filter(|node| node.has_room || holders.contains(&node.node));
         let mut ranked: Vec<_> = eligible
             .map(|node| {
                 let score = weighted_score(pack.0, node.node.as_str().as_bytes(), node.capacity_bytes);
-                (prefers_holders && holders.contains(&node.node), score, node)
+                let is_preferred = order == NodeOrder::HoldersFirst && holders.contains(&node.node);
+                (is_preferred, score, node)
             })
             .collect();
-        ranked.sort_by(|a, b| b.0.cmp(&a.0).then(b.1.total_cmp(&a.1)));
+        ranked.sort_by(|(is_preferred, score, _), (is_other_preferred, other_score, _)| {
+            is_other_preferred
+                .cmp(is_preferred)
+                .then(other_score.total_cmp(score))
+        });
         let mut zone_limit = ZoneLimit::new(scheme);
         let admitted = ranked.iter().filter(|(_, _, node)| zone_limit.admit(node.zone));
         admitted

@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use crate::model::time::tick::Tick;
 
+/// Growth of the window after a transfer that was faster than `DURATION_MIN`.
+const FAST_GROWTH: usize = 2;
+
 /// Initial size, and the minimum unless the link is very slow. Covers the round trip of a link of up to
 /// 50 Mbit/s.
 pub const SIZE_INITIAL: usize = 4;
@@ -61,9 +64,9 @@ impl TransferWindow {
     pub fn on_completed(&mut self, total: Duration, hops: u32) {
         let duration = total / hops;
         if total < DURATION_MIN {
-            self.size = (self.size + 2).min(SIZE_MAX * hops as usize);
+            self.size = (self.size + FAST_GROWTH).min(SIZE_MAX * hops as usize);
         } else if duration < DURATION_MIN {
-            self.size += SIZE_MAX.saturating_sub(self.size).min(2);
+            self.size += SIZE_MAX.saturating_sub(self.size).min(FAST_GROWTH);
         } else if duration <= DURATION_MAX {
             self.size += usize::from(self.size < SIZE_INITIAL);
         } else if duration < DURATION_SLOW {

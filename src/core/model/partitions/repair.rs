@@ -165,9 +165,10 @@ impl ScrubProgress {
 
     /// Records the number of leaves in a partition that are still corrupt.
     pub fn record_corrupt(&mut self, partition: PartitionId, leaves: usize) {
-        match leaves {
-            0 => drop(self.corrupt.remove(&partition)),
-            _ => drop(self.corrupt.insert(partition, leaves)),
+        if leaves == 0 {
+            self.corrupt.remove(&partition);
+        } else {
+            self.corrupt.insert(partition, leaves);
         }
     }
 

@@ -21,6 +21,11 @@ use crate::model::time::hlc::{Hlc, WallTime};
 
 pub use crate::model::records::rows::Delta;
 
+/// Estimated encoded size of a change without its delta and its names.
+const CHANGE_FIXED_BYTES: usize = 16;
+/// Estimated encoded size of a commit's origin, and of each of its dependencies.
+const DEPENDENCY_BYTES: usize = 32;
+
 /// Approximate encoded size of a dot in a change.
 pub const DOT_BYTES: usize = 40;
 
@@ -134,7 +139,7 @@ impl Change {
     #[must_use]
     pub fn size_bytes(&self) -> usize {
         let name = self.record.namespace.as_str().len() + self.record.key.as_str().len();
-        self.delta.size_bytes() + name + 16
+        self.delta.size_bytes() + name + CHANGE_FIXED_BYTES
     }
 }
 
@@ -207,8 +212,9 @@ impl Commit {
     /// Returns whether the commit consists only of purges.
     #[must_use]
     pub fn is_purge(&self) -> bool {
-        let mut changes = self.changes.iter();
-        changes.all(|change| matches!(change.delta, Delta::Purge(_)))
+        self.changes
+            .iter()
+            .all(|change| matches!(change.delta, Delta::Purge(_)))
     }
 
     /// Returns the approximate encoded size of the commit.
@@ -223,7 +229,7 @@ impl Commit {
             .map(Change::size_bytes)
             .chain(notifications)
             .sum::<usize>()
-            + 32 * (self.deps.len() + 1)
+            + DEPENDENCY_BYTES * (self.deps.len() + 1)
     }
 }
 

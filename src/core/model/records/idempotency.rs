@@ -15,6 +15,9 @@ use crate::model::records::record::Version;
 use crate::model::request::{Applied, BatchRejection, WriteRejection};
 use crate::model::time::hlc::WallTime;
 
+/// Number of hexadecimal digits of the request's fingerprint in an implicit key.
+const IMPLICIT_KEY_DIGITS: usize = 32;
+
 /// The `Idempotency-Key` of a request: visible ASCII and spaces, 1 to 128 bytes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String")]
@@ -45,7 +48,11 @@ impl IdempotencyKey {
     #[must_use]
     pub fn implicit(request: Fingerprint) -> Self {
         let hash = blake3::Hash::from_bytes(request.0).to_hex();
-        Self([IMPLICIT_PREFIX, &hash.as_str()[..32]].concat().into())
+        Self(
+            [IMPLICIT_PREFIX, &hash.as_str()[..IMPLICIT_KEY_DIGITS]]
+                .concat()
+                .into(),
+        )
     }
 
     #[must_use]

@@ -382,9 +382,12 @@ impl<'a, S: RowSource> Workspace<'a, S> {
             .map(|(id, before)| (id, before))
             .collect();
         for (id, before) in records {
-            let after = self.overlay.summaries.get(id);
-            let after = after.and_then(|summary| summary.after.as_ref());
-            growth += Growth::for_record(before.is_some(), after.is_some());
+            let after = self
+                .overlay
+                .summaries
+                .get(id)
+                .and_then(|summary| summary.after.as_ref());
+            growth += Growth::for_record(before.as_ref(), after);
         }
         growth
     }

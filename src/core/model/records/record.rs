@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
 use crate::model::time::hlc::Hlc;
 
+/// Number of hexadecimal digits of the timestamp in a version.
+const HLC_DIGITS: usize = 16;
+
 /// The type of a record. The type is part of the record ID, so regions can never disagree on a
 /// key's type.
 ///
@@ -168,7 +171,7 @@ impl std::str::FromStr for Version {
     fn from_str(text: &str) -> Result<Self, VersionError> {
         let error = || VersionError(text.to_owned());
         let (hlc, region) = text.split_once('-').ok_or_else(error)?;
-        if hlc.len() != 16
+        if hlc.len() != HLC_DIGITS
             || !hlc
                 .bytes()
                 .all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b))

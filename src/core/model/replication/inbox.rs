@@ -159,7 +159,7 @@ impl Inbox {
     /// Removes and returns the next commit that can be applied on top of `vector`, dropping
     /// duplicates along the way. A partially applied commit is returned as a rejection.
     pub fn take_next(&mut self, vector: &VersionVector) -> Option<Dequeued> {
-        let mut origin = self.buffered.keys().next()?.0;
+        let (mut origin, _) = *self.buffered.keys().next()?;
         loop {
             let first = self.first_position(origin)?;
             match delivery(vector, &self.buffered[&first].offered.commit) {
@@ -178,21 +178,24 @@ impl Inbox {
                 CommitOrder::Next | CommitOrder::Early => {
                     // An origin's first commit blocks its later commits, so try the next origin.
                     let later = self.buffered.range((origin, Seq::MAX)..);
-                    origin = later.map(|(key, _)| key.0).find(|other| *other != origin)?;
+                    origin = later
+                        .map(|((other, _), _)| *other)
+                        .find(|other| *other != origin)?;
                     continue;
                 }
             }
             // A duplicate was dropped. Continue with the same origin if it has more commits, or
             // else with the next origin.
-            origin = self.buffered.range((origin, 0)..).next()?.0.0;
+            let (&(next_origin, _), _) = self.buffered.range((origin, 0)..).next()?;
+            origin = next_origin;
         }
     }
 
     /// Iterates over the commits that are first in their origin's queue and wait for a frontier.
     pub fn blocked(&self) -> impl Iterator<Item = Blocked<'_>> {
-        let heads = std::iter::successors(self.buffered.first_key_value(), move |(position, _)| {
-            let mut later = self.buffered.range((position.0, Seq::MAX)..);
-            later.find(|(other, _)| other.0 != position.0)
+        let heads = std::iter::successors(self.buffered.first_key_value(), move |((origin, _), _)| {
+            let mut later = self.buffered.range((*origin, Seq::MAX)..);
+            later.find(|((other, _), _)| other != origin)
         });
         heads
             .filter(|(_, held)| held.is_blocked)
@@ -306,9 +309,9 @@ impl Inbox {
     pub fn discard(&mut self, is_unwanted: impl Fn(RegionId) -> bool) {
         let unwanted = self.buffered.iter().filter(|(_, held)| is_unwanted(held.source));
         let positions: Vec<_> = unwanted.map(|(position, _)| *position).collect();
-        for position in positions {
-            self.contiguous_seqs.remove(&position.0);
-            self.remove(position);
+        for (origin, seq) in positions {
+            self.contiguous_seqs.remove(&origin);
+            self.remove((origin, seq));
         }
     }
 

@@ -19,6 +19,10 @@ use crate::model::ids::{PartitionId, RegionId, ReplicaId, Seq};
 use crate::model::limits;
 use crate::model::time::tick::Tick;
 
+/// A partition that has sent its backlog returns to a regular lane with at most this many bytes in
+/// flight.
+const DRAINED_BYTES_MAX: usize = limits::BULK_BYTES_MIN / 4;
+
 /// Maximum bytes in flight that a partition resends to move to the express lane. A partition with more
 /// already has a large share of the bulk lane.
 const RESENT_BYTES_MAX: usize = limits::UNACKED_BYTES_MAX / 8;
@@ -241,7 +245,8 @@ impl Outbox {
             return false;
         }
         share.is_unrouted = !is_shipped;
-        (share.has_report, share.is_gap_confirmed) = (false, false);
+        share.has_report = false;
+        share.is_gap_confirmed = false;
         self.rewind(partition, None);
         true
     }
@@ -361,8 +366,11 @@ impl Outbox {
     /// Moves the backlogs whose precedence has expired to the bulk lane.
     pub fn expire_precedence(&mut self, now: Tick) {
         for share in &mut self.shares {
-            let has_expired = share.expedited_until.take_if(|until| *until <= now).is_some();
-            if has_expired && share.lane == LaneKind::Express {
+            if share.expedited_until.is_none_or(|until| until > now) {
+                continue;
+            }
+            share.expedited_until = None;
+            if share.lane == LaneKind::Express {
                 share.lane = LaneKind::Bulk;
             }
         }
@@ -371,7 +379,7 @@ impl Outbox {
     /// Records that a diverted partition has no pending changes. If little is in flight, the partition
     /// returns to its regular lane.
     pub fn on_backlog_sent(&mut self, partition: PartitionId) {
-        if self.share(partition).load.bytes <= limits::BULK_BYTES_MIN / 4 {
+        if self.share(partition).load.bytes <= DRAINED_BYTES_MAX {
             self.promote(partition, LaneKind::Regular);
         }
     }

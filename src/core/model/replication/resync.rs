@@ -137,7 +137,9 @@ impl ResyncProgress {
     /// Updates the number of partitions that need a resync. `is_new` indicates that some of them
     /// have no data at all.
     pub fn update(&mut self, missing: usize, partitions: usize, is_new: bool, now: Tick) {
-        (self.missing, self.partitions, self.is_new) = (missing, partitions, is_new);
+        self.missing = missing;
+        self.partitions = partitions;
+        self.is_new = is_new;
         if missing > 0 {
             self.current.get_or_insert(ResyncRun {
                 started_at: now,

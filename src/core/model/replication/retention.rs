@@ -78,7 +78,8 @@ impl ConsumerHold {
     #[must_use]
     pub fn new(
         from: LogIndex,
-        (log_bytes, total_bytes): (u64, u64),
+        log_bytes: u64,
+        total_bytes: u64,
         limit_bytes: u64,
         count: PartitionCount,
     ) -> Self {
@@ -119,8 +120,8 @@ impl LogAges {
         const RESOLUTION: u64 = 8;
         self.0.push_back((now, last_indexes));
         for middle in (1..self.0.len() - 1).rev() {
-            let older = self.0[middle - 1].0;
-            let newer = self.0[middle + 1].0;
+            let (older, _) = self.0[middle - 1];
+            let (newer, _) = self.0[middle + 1];
             if newer.millis_since(older) * RESOLUTION < now.millis_since(newer) {
                 self.0.remove(middle);
             }
@@ -241,7 +242,8 @@ mod tests {
         let hold = |log_bytes| {
             ConsumerHold::new(
                 LogIndex(1),
-                (log_bytes, 2000),
+                log_bytes,
+                2000,
                 1000,
                 PartitionCount::new(4).unwrap(),
             )

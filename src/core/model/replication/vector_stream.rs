@@ -25,12 +25,13 @@ pub struct VectorStream {
 }
 
 impl VectorStream {
-    /// Creates the sender's state. Receivers decode both kinds of stream.
+    /// Creates a sender that omits all unchanged entries. The default sender omits only unchanged
+    /// entries of retired incarnations. Receivers decode both kinds of stream.
     #[must_use]
-    pub fn new(is_incremental: bool) -> Self {
+    pub fn incremental() -> Self {
         Self {
             last: BTreeMap::new(),
-            is_incremental,
+            is_incremental: true,
         }
     }
 
@@ -92,7 +93,7 @@ mod tests {
 
     #[test]
     fn incremental_stream_omits_unchanged_regions() {
-        let mut sender = VectorStream::new(true);
+        let mut sender = VectorStream::incremental();
         let mut receiver = VectorStream::default();
         for (a, b, sent) in [(1, 1, 2), (1, 2, 1), (1, 2, 1), (1, 1, 2)] {
             let vectors = vec![(

@@ -20,6 +20,9 @@ use crate::model::records::rows::counter::CounterOverflow;
 use crate::model::security::policy::Permission;
 use crate::model::time::hlc::WallTime;
 
+/// Estimated bytes that each change needs in addition to its namespace, key and operation.
+const NAME_OVERHEAD_BYTES: usize = 64;
+
 /// Precondition for a write to a register, counter, set member, map field or object (RFC 9110,
 /// section 13.1).
 ///
@@ -182,7 +185,7 @@ impl WriteRequest {
     /// Estimates the size of the changes that the write can produce.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
-        let name = self.namespace.as_str().len() + self.key.as_str().len() + 64;
+        let name = self.namespace.as_str().len() + self.key.as_str().len() + NAME_OVERHEAD_BYTES;
         let notifications: usize = self.notifications.iter().map(Notification::size_bytes).sum();
         self.operation.size_bytes() + name * self.operation.changes_max() + notifications
     }
@@ -340,8 +343,9 @@ impl Transaction {
     /// Returns whether the transaction writes objects or multipart uploads.
     #[must_use]
     pub fn is_for_objects(&self) -> bool {
-        let mut writes = self.writes.iter();
-        writes.any(|write| write.operation.record_type().has_chunks())
+        self.writes
+            .iter()
+            .any(|write| write.operation.record_type().has_chunks())
     }
 
     /// Returns the maximum number of changes that the transaction can produce.

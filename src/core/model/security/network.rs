@@ -1,8 +1,13 @@
 //! IP networks in CIDR notation, for policy conditions, trusted proxies and DNS routing.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::Deserialize;
+
+/// Aligns an IPv4 address with the highest bits of a `u128`.
+const IPV4_SHIFT: u32 = Ipv6Addr::BITS - Ipv4Addr::BITS;
+/// Size of the interface identifier, which an IPv6 client can choose freely.
+const IPV6_HOST_BITS: u32 = 64;
 
 /// An IP address and a prefix length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -26,7 +31,11 @@ impl IpNetwork {
             None => (text, None),
         };
         let address: IpAddr = address.parse().ok()?;
-        let max_bits = if address.is_ipv4() { 32 } else { 128 };
+        let max_bits = if address.is_ipv4() {
+            Ipv4Addr::BITS
+        } else {
+            Ipv6Addr::BITS
+        };
         let prefix_bits = bits.map_or(Some(max_bits), |bits| bits.parse().ok())?;
         (prefix_bits <= max_bits).then_some(Self { address, prefix_bits })
     }
@@ -42,7 +51,11 @@ impl IpNetwork {
     /// Returns the network that contains only `address`.
     #[must_use]
     pub fn host(address: IpAddr) -> Self {
-        let prefix_bits = if address.is_ipv4() { 32 } else { 128 };
+        let prefix_bits = if address.is_ipv4() {
+            Ipv4Addr::BITS
+        } else {
+            Ipv6Addr::BITS
+        };
         Self { address, prefix_bits }
     }
 
@@ -51,7 +64,7 @@ impl IpNetwork {
     pub fn first_address(&self) -> IpAddr {
         let mask = !u128::MAX.unbounded_shr(self.prefix_bits);
         match self.address {
-            IpAddr::V4(address) => IpAddr::V4((address.to_bits() & (mask >> 96) as u32).into()),
+            IpAddr::V4(address) => IpAddr::V4((address.to_bits() & (mask >> IPV4_SHIFT) as u32).into()),
             IpAddr::V6(address) => IpAddr::V6((address.to_bits() & mask).into()),
         }
     }
@@ -62,7 +75,7 @@ impl IpNetwork {
     pub fn common_bits(&self, address: IpAddr) -> Option<u32> {
         let difference = match (address, self.address) {
             (IpAddr::V4(address), IpAddr::V4(network)) => {
-                u128::from(address.to_bits() ^ network.to_bits()) << 96
+                u128::from(address.to_bits() ^ network.to_bits()) << IPV4_SHIFT
             }
             (IpAddr::V6(address), IpAddr::V6(network)) => address.to_bits() ^ network.to_bits(),
             _ => return None,
@@ -76,7 +89,7 @@ impl IpNetwork {
 #[must_use]
 pub fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
-        IpAddr::V6(address) => IpAddr::V6((address.to_bits() & (u128::MAX << 64)).into()),
+        IpAddr::V6(address) => IpAddr::V6((address.to_bits() & (u128::MAX << IPV6_HOST_BITS)).into()),
         address => address,
     }
 }

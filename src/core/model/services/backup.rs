@@ -11,6 +11,10 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::PartitionId;
 use crate::model::time::hlc::{Hlc, WallTime};
 
+// Lengths of the two hexadecimal parts of a batch name.
+const NAME_TIME_DIGITS: usize = 12;
+const NAME_RANDOM_DIGITS: usize = 16;
+
 /// A random ID that names a batch or a page of the manifest. IDs sort by creation time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
 #[display("{:012x}-{random:016x}", created_at.as_millis())]
@@ -31,7 +35,7 @@ impl BatchId {
     pub fn is_name(name: &str) -> bool {
         name.split('-')
             .map(|part| u64::from_str_radix(part, 16).ok().map(|_| part.len()))
-            .eq([Some(12), Some(16)])
+            .eq([Some(NAME_TIME_DIGITS), Some(NAME_RANDOM_DIGITS)])
     }
 }
 
@@ -119,7 +123,10 @@ impl Timeline {
 
     /// Records that every partition has been archived through the timestamp `resolved`.
     pub fn resolve(&mut self, resolved: Hlc) {
-        if let Some(from) = self.next_from.take_if(|from| *from <= resolved) {
+        if let Some(from) = self.next_from
+            && from <= resolved
+        {
+            self.next_from = None;
             self.ranges.push((from, resolved));
         } else if let (None, Some((_, through))) = (self.next_from, self.ranges.last_mut()) {
             *through = resolved.max(*through);
@@ -167,7 +174,8 @@ pub fn expire(batches: &mut Vec<BackupBatch>, timeline: &mut Timeline, cutoff: H
     });
     if batches.len() < count {
         timeline.ranges.retain(|(_, through)| *through >= kept_from);
-        timeline.ranges[0].0 = kept_from;
+        let (from, _) = &mut timeline.ranges[0];
+        *from = kept_from;
     }
     batches.len() < count
 }

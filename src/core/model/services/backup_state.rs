@@ -69,9 +69,8 @@ impl BackupState {
         if tenure == Tenure::Confirmed {
             self.retention_ms = Some(configured.as_millis() as u64);
         }
-        configured.max(Duration::from_millis(
-            *self.retention_ms.get_or_insert(oldest_age_ms),
-        ))
+        let stored_ms = *self.retention_ms.get_or_insert(oldest_age_ms);
+        configured.max(Duration::from_millis(stored_ms))
     }
 
     pub fn add_checkpoint(&mut self, checkpoint: Checkpoint) {
@@ -119,13 +118,8 @@ impl BackupState {
     pub fn on_unlisted(&mut self, unlisted: &BTreeSet<String>, passed: WallTime, latest: WallTime) {
         self.released.retain(|name| unlisted.contains(name));
         for name in unlisted {
-            if self
-                .quarantined
-                .entry(name.clone())
-                .or_insert(latest)
-                .plus(QUARANTINE)
-                < passed
-            {
+            let since = *self.quarantined.entry(name.clone()).or_insert(latest);
+            if since.plus(QUARANTINE) < passed {
                 self.released.insert(name.clone());
             }
         }

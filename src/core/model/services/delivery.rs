@@ -104,10 +104,10 @@ impl<M> DeliveryQueue<M> {
             return None;
         }
         let mut keys = BTreeSet::new();
-        let mut due = self
-            .pending
-            .iter()
-            .filter(|(_, pending)| keys.insert(&pending.key) && !pending.is_in_flight && pending.due <= now);
+        let mut due = self.pending.iter().filter(|(_, pending)| {
+            let is_first_for_key = keys.insert(&pending.key);
+            is_first_for_key && !pending.is_in_flight && pending.due <= now
+        });
         // Probes rotate, because the failures may be caused by the messages.
         let (&number, _) = if is_probe {
             due.filter(|_| now >= self.probe_at)
@@ -137,13 +137,18 @@ impl<M> DeliveryQueue<M> {
     /// caller should store it as a dead letter and then call [`Self::remove`].
     pub fn on_failure(&mut self, number: u64, kind: FailureKind, now: Tick) -> Option<&M> {
         let pending = self.pending.get_mut(&number)?;
-        (pending.is_in_flight, self.in_flight) = (false, self.in_flight - 1);
+        pending.is_in_flight = false;
+        self.in_flight -= 1;
         pending.failures += 1;
         pending.due = now.plus(BACKOFF.delay(pending.failures));
-        let has_others_succeeded = kind == FailureKind::Ambiguous
-            && *pending.successes_seen.get_or_insert(self.successes) < self.successes;
+        let mut has_others_succeeded = false;
+        if kind == FailureKind::Ambiguous {
+            let successes_seen = *pending.successes_seen.get_or_insert(self.successes);
+            has_others_succeeded = successes_seen < self.successes;
+        }
         if kind == FailureKind::Rejected || has_others_succeeded {
-            (pending.rejections, pending.successes_seen) = (pending.rejections + 1, Some(self.successes));
+            pending.rejections += 1;
+            pending.successes_seen = Some(self.successes);
             self.consecutive_failures = 0;
             return (pending.rejections >= self.rejections_max).then_some(&pending.message);
         }

@@ -16,6 +16,11 @@ use crate::model::records::rows::{LosingVersion, Row};
 use crate::model::results::ObjectView;
 use crate::model::time::hlc::{Hlc, WallTime};
 
+/// Number of entries that a `BTreeMap` allocates per node.
+const BTREE_NODE_CAPACITY: usize = 11;
+/// Number of entries in a half-full `BTreeMap` node.
+const BTREE_NODE_FILL: usize = 6;
+
 /// The changes that a consumer has read, as one version vector per partition. A position is valid
 /// on every node of every region.
 pub type Position = Vec<VersionVector>;
@@ -24,8 +29,11 @@ pub type Position = Vec<VersionVector>;
 /// and are about half full.
 #[must_use]
 pub fn position_bytes(position: &[VersionVector]) -> usize {
-    let nodes: usize = position.iter().map(|vector| 1 + vector.len() / 6).sum();
-    size_of_val(position) + nodes * 11 * size_of::<Dot>()
+    let nodes: usize = position
+        .iter()
+        .map(|vector| 1 + vector.len() / BTREE_NODE_FILL)
+        .sum();
+    size_of_val(position) + nodes * BTREE_NODE_CAPACITY * size_of::<Dot>()
 }
 
 /// The state from which a consumer resumes.

@@ -264,11 +264,21 @@ impl PendingErasure {
     /// Adds a part to the state. Jobs and receipts are ignored.
     pub fn add(&mut self, part: ErasurePart) {
         match part {
-            ErasurePart::Cutoff(region, vectors) => drop(self.cutoffs.insert(region, vectors)),
-            ErasurePart::Deletions(node, deletions) => drop(self.deletions.insert(node, deletions)),
-            ErasurePart::Node(node, progress) => drop(self.nodes.insert(node, progress)),
-            ErasurePart::Region(region, progress) => drop(self.regions.insert(region, progress)),
-            ErasurePart::Placement(id, receipt) => drop(self.placements.insert(id, receipt)),
+            ErasurePart::Cutoff(region, vectors) => {
+                self.cutoffs.insert(region, vectors);
+            }
+            ErasurePart::Deletions(node, deletions) => {
+                self.deletions.insert(node, deletions);
+            }
+            ErasurePart::Node(node, progress) => {
+                self.nodes.insert(node, progress);
+            }
+            ErasurePart::Region(region, progress) => {
+                self.regions.insert(region, progress);
+            }
+            ErasurePart::Placement(id, receipt) => {
+                self.placements.insert(id, receipt);
+            }
             ErasurePart::Job(_) | ErasurePart::Receipt(_) => {}
         }
     }
@@ -435,7 +445,9 @@ impl PendingErasure {
             .unconfirmed()
             .map(|region| format!("waiting for region {region}"))
             .collect();
-        if let (true, Some(executor)) = (reasons.is_empty(), self.executor(members)) {
+        if reasons.is_empty()
+            && let Some(executor) = self.executor(members)
+        {
             reasons.push(format!("region {executor} is collecting and deleting the values"));
         }
         reasons

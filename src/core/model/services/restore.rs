@@ -9,6 +9,9 @@ use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::results::ObjectView;
 use crate::model::services::feed::{Event, Value};
 
+/// Maximum number of additions that restore a counter. Three cover a replica's 64-bit total.
+const ADDITIONS_MAX: usize = 3;
+
 /// Returns an object version with the tags and the ACL that were set after it was written.
 #[must_use]
 pub fn effective_version(object: &ObjectView) -> ObjectVersion {
@@ -117,7 +120,7 @@ pub fn transactions(namespace: &Namespace, Event { row, value, .. }: &Event) -> 
 fn amounts(mut value: i128) -> Vec<i64> {
     // Adding zero would not create the counter.
     let mut amounts = if value == 0 { vec![1, -1] } else { Vec::new() };
-    while value != 0 && amounts.len() < 3 {
+    while value != 0 && amounts.len() < ADDITIONS_MAX {
         let amount = value.clamp(i64::MIN.into(), i64::MAX.into());
         amounts.push(amount as i64);
         value -= amount;

@@ -17,6 +17,11 @@ use uhlc::NTP64;
 
 use crate::model::limits;
 
+const MICROS_PER_SECOND: u64 = 1_000_000;
+/// Number of bits of an HLC timestamp that hold the fraction of a second.
+const FRACTION_BITS: u32 = 32;
+const FRACTION_MASK: u64 = (1 << FRACTION_BITS) - 1;
+
 /// Physical time: microseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct WallTime(u64);
@@ -83,20 +88,20 @@ impl Hlc {
     /// Converts a physical time to a timestamp. The counter bits are unspecified.
     #[must_use]
     pub fn from_wall(time: WallTime) -> Self {
-        let seconds = time.0 / 1_000_000;
-        let micros = time.0 % 1_000_000;
-        Self((seconds << 32) | ((micros << 32) / 1_000_000))
+        let seconds = time.0 / MICROS_PER_SECOND;
+        let micros = time.0 % MICROS_PER_SECOND;
+        Self((seconds << FRACTION_BITS) | ((micros << FRACTION_BITS) / MICROS_PER_SECOND))
     }
 
     /// The physical part, in microseconds.
     #[must_use]
     pub fn wall(self) -> WallTime {
-        let seconds = self.0 >> 32;
-        let fraction = self.0 & 0xffff_ffff;
+        let seconds = self.0 >> FRACTION_BITS;
+        let fraction = self.0 & FRACTION_MASK;
         WallTime(
             seconds
-                .saturating_mul(1_000_000)
-                .saturating_add((fraction * 1_000_000) >> 32),
+                .saturating_mul(MICROS_PER_SECOND)
+                .saturating_add((fraction * MICROS_PER_SECOND) >> FRACTION_BITS),
         )
     }
 

@@ -27,7 +27,11 @@ impl ControlStream {
     pub(super) fn new(frames: mpsc::Sender<Bytes>, has_hubs: bool) -> Self {
         Self {
             frames,
-            sent_vectors: VectorStream::new(has_hubs),
+            sent_vectors: if has_hubs {
+                VectorStream::incremental()
+            } else {
+                VectorStream::default()
+            },
             sent_leads: None,
             sent_routes: None,
         }

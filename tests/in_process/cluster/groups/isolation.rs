@@ -100,7 +100,7 @@ async fn resyncing_partition_does_not_stall_its_group() {
     let (cluster, leader) = start().await;
     let stalls = [0, 1, 2].map(|index| {
         let stall = &cluster[index].disk.stall;
-        stall.block(Access::Put, Family::Staging, &staging::joining(FAULTY))
+        stall.block(Access::Put, Family::Staging, &staging::join_marker(FAULTY))
     });
     let submit = |step| {
         let (done, result) = oneshot::channel();

@@ -52,8 +52,11 @@ impl RouteTable {
         paused: BTreeSet<RegionId>,
     ) -> Self {
         let preference = |spoke, hub: &PeerNode| {
-            let mut hubs = layout.hubs_of(spoke).iter();
-            hubs.position(|other| *other == hub.region).unwrap_or(0)
+            layout
+                .hubs_of(spoke)
+                .iter()
+                .position(|other| *other == hub.region)
+                .unwrap_or(0)
         };
         let may_relay = |hub: &PeerNode| {
             inject_bug!(

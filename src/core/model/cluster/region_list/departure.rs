@@ -112,7 +112,8 @@ impl RegionList {
     pub fn cancel_decommission(&self, region: RegionId) -> Result<Self, RegionListError> {
         self.require(region, &[MemberState::Leaving], "reactivated")?;
         let mut next = self.amend(region, |entry| {
-            (entry.state, entry.departure) = (MemberState::Active, None);
+            entry.state = MemberState::Active;
+            entry.departure = None;
         })?;
         next.return_to_placements(region);
         Ok(next)
@@ -170,7 +171,8 @@ impl RegionList {
     pub fn remove(&self, region: RegionId, changes: &FinalChanges) -> Result<Self, RegionListError> {
         self.require(region, &[MemberState::Evicting], "removed")?;
         self.amend(region, |entry| {
-            (entry.state, entry.final_changes) = (MemberState::Removed, Some(changes.clone()));
+            entry.state = MemberState::Removed;
+            entry.final_changes = Some(changes.clone());
         })
     }
 
@@ -194,7 +196,8 @@ impl RegionList {
             lost_incarnation: Some(Incarnation(u32::MAX)),
         };
         let mut next = self.amend(region, |entry| {
-            (entry.state, entry.departure) = (state, Some(departure));
+            entry.state = state;
+            entry.departure = Some(departure);
         })?;
         next.require(successor, &[MemberState::Active], "the successor")?;
         next.withdraw_from_placements(region, state == MemberState::Evicting)?;
@@ -375,15 +378,17 @@ impl RegionList {
         let entry = list.entries.iter_mut().find(|entry| entry.id == *region);
         if let Some((entry, former)) = entry.zip(own.entry(region)) {
             list.epoch = Epoch(entry.joined.0.saturating_sub(1));
-            (entry.state, entry.joined) = (MemberState::Removed, former.joined);
+            entry.state = MemberState::Removed;
+            entry.joined = former.joined;
         }
         list
     }
 
     /// Iterates over the regions that have been removed at least once.
     fn departed(&self) -> impl Iterator<Item = (&RegionEntry, &FinalChanges)> {
-        let entries = self.entries.iter();
-        entries.filter_map(|entry| Some((entry, entry.final_changes.as_ref()?)))
+        self.entries
+            .iter()
+            .filter_map(|entry| Some((entry, entry.final_changes.as_ref()?)))
     }
 }
 

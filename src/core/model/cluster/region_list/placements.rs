@@ -109,7 +109,8 @@ impl RegionList {
                 return Err(PlacementError::Exists(name).into());
             }
             return self.amend_placement(name, |placement| {
-                (placement.transit, placement.deleting) = (transit, None);
+                placement.transit = transit;
+                placement.deleting = None;
                 Ok(())
             });
         }
@@ -150,7 +151,8 @@ impl RegionList {
                 Some(Evicting | Removed) => return Err(PlacementError::Departing(name, region)),
                 Some(Leaving) => reactivate(placement, region, member.joined),
                 None if placement.members.is_empty() => {
-                    (placement.id.created, placement.members) = (member.joined, vec![member]);
+                    placement.id.created = member.joined;
+                    placement.members = vec![member];
                 }
                 None => placement.members.push(PlacementMember {
                     state: Joining,
@@ -174,10 +176,18 @@ impl RegionList {
         })
     }
 
-    /// Starts or aborts the deletion of a placement.
-    pub fn set_deleting(&self, name: PlacementName, is_deleting: bool) -> Transition {
+    /// Starts the deletion of a placement, unless it has already started.
+    pub fn start_deletion(&self, name: PlacementName) -> Transition {
         self.amend_placement(name, |placement| {
-            placement.deleting = is_deleting.then_some(placement.deleting.unwrap_or(self.epoch.next()));
+            placement.deleting.get_or_insert(self.epoch.next());
+            Ok(())
+        })
+    }
+
+    /// Aborts the deletion of a placement.
+    pub fn abort_deletion(&self, name: PlacementName) -> Transition {
+        self.amend_placement(name, |placement| {
+            placement.deleting = None;
             Ok(())
         })
     }
@@ -367,7 +377,8 @@ fn withdraw(
     } else {
         Leaving
     };
-    if std::mem::replace(&mut member.state, state) != state {
+    if member.state != state {
+        member.state = state;
         placement.revision = epoch;
     }
     Ok(())
@@ -375,8 +386,9 @@ fn withdraw(
 
 fn reactivate(placement: &mut PlacementRecord, region: RegionId, epoch: Epoch) {
     for member in &mut placement.members {
-        if (member.region, member.state) == (region, Leaving) {
-            (member.state, placement.revision) = (Active, epoch);
+        if member.region == region && member.state == Leaving {
+            member.state = Active;
+            placement.revision = epoch;
         }
     }
 }

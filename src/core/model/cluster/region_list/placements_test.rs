@@ -72,11 +72,8 @@ fn invalid_changes_are_explained() {
         put(&list, &format!("p{n}"), &[a]).unwrap()
     });
     let joining = list.add_to_placement(name, b).unwrap();
-    let deleting = list.set_deleting(name, true).unwrap();
-    let restarted = put(&deleting, "eu", &[a])
-        .unwrap()
-        .set_deleting(name, true)
-        .unwrap();
+    let deleting = list.start_deletion(name).unwrap();
+    let restarted = put(&deleting, "eu", &[a]).unwrap().start_deletion(name).unwrap();
     for (result, text) in [
         (put(&list, "us", &[]), "no regions"),
         (put(&list, "us", &["x".parse().unwrap()]), "not an active region"),

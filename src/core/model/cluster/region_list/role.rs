@@ -73,8 +73,9 @@ impl RegionList {
     pub fn primaries_for(&self, region: RegionId) -> impl Iterator<Item = RegionId> + Clone {
         let secondary = self.secondary(&region);
         let preferred = secondary.and_then(|secondary| secondary.primary);
-        let entries = self.entries.iter();
-        let primaries = entries
+        let primaries = self
+            .entries
+            .iter()
             .filter(move |entry| secondary.is_some() && entry.is_active_primary())
             .map(|entry| entry.id);
         let others = primaries.clone().filter(move |id| Some(*id) != preferred);

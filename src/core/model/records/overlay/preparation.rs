@@ -178,25 +178,30 @@ impl Preparation {
         }
         match &request.operation {
             Operation::UpdateSet { add, remove } => {
-                let add = add.iter().cloned();
-                let remove = remove.iter().cloned();
-                let removals = remove.map(|member| Delta::MemberRemove { member });
-                let additions = add.map(|member| Delta::MemberAdd { member }.until(request.expires_at));
+                let removals = remove
+                    .iter()
+                    .cloned()
+                    .map(|member| Delta::MemberRemove { member });
+                let additions = add
+                    .iter()
+                    .cloned()
+                    .map(|member| Delta::MemberAdd { member }.until(request.expires_at));
                 self.write_parts(workspace, request, removals.chain(additions))
             }
             Operation::UpdateMap { set, remove } => {
-                let set = set.iter().cloned();
-                let remove = remove.iter().cloned();
-                let removals = remove.map(|field| Delta::FieldRemove { field });
-                let additions =
-                    set.map(|(field, value)| Delta::FieldPut { field, value }.until(request.expires_at));
+                let removals = remove.iter().cloned().map(|field| Delta::FieldRemove { field });
+                let additions = set
+                    .iter()
+                    .cloned()
+                    .map(|(field, value)| Delta::FieldPut { field, value }.until(request.expires_at));
                 self.write_parts(workspace, request, removals.chain(additions))
             }
             Operation::UpdateUpload { set, remove } => {
-                let set = set.iter().cloned();
-                let remove = remove.iter().cloned();
-                let removals = remove.map(|part| Delta::UploadRemove { part });
-                let additions = set.map(|(part, value)| Delta::UploadPut { part, value });
+                let removals = remove.iter().cloned().map(|part| Delta::UploadRemove { part });
+                let additions = set
+                    .iter()
+                    .cloned()
+                    .map(|(part, value)| Delta::UploadPut { part, value });
                 self.write_parts(workspace, request, removals.chain(additions))
             }
             Operation::PutObject {
@@ -218,45 +223,41 @@ impl Preparation {
                 timestamp,
                 is_current,
                 keeps_versions,
-            } => self.expire_version(workspace, request, (id, *timestamp, *is_current), *keeps_versions),
+            } => self.expire_version(workspace, request, id, *timestamp, *is_current, *keeps_versions),
             Operation::RestoreObject { id, hlc, version } => {
-                self.restore_version(workspace, request, (id, *hlc), version)
+                self.restore_version(workspace, request, id, *hlc, version)
             }
             Operation::Drop(collection) => self.write_if_stored(workspace, request, Delta::Drop(*collection)),
             Operation::Sweep(purge) => self.write_if_stored(workspace, request, Delta::Purge(purge.clone())),
             Operation::Erase { cutoff, .. } => self.erase(workspace, request, cutoff),
             Operation::LockObject { id, change } => self.lock_version(workspace, request, id, *change),
-            _ => self.write_attributes_or_row(workspace, request),
-        }
-    }
-
-    /// Applies an operation that replaces an attribute of an object version, or writes one row.
-    fn write_attributes_or_row<S: RowSource>(
-        &mut self,
-        workspace: &mut Workspace<'_, S>,
-        request: &WriteRequest,
-    ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
-        let (target, version, tags) = match &request.operation {
             Operation::TagObject { id, timestamp, tags } => {
-                ((id, tags_sub_key(id)), *timestamp, tags.clone())
+                let attribute = ObjectTags {
+                    version: *timestamp,
+                    tags: tags.clone(),
+                };
+                self.write_attribute(workspace, request, id, tags_sub_key(id), attribute)
             }
-            Operation::SetObjectAcl { id, timestamp, acl } => (
-                (id, acl_sub_key(id)),
-                *timestamp,
-                vec![(ACL.to_owned(), acl.clone())],
-            ),
+            Operation::SetObjectAcl { id, timestamp, acl } => {
+                let attribute = ObjectTags {
+                    version: *timestamp,
+                    tags: vec![(ACL.to_owned(), acl.clone())],
+                };
+                self.write_attribute(workspace, request, id, acl_sub_key(id), attribute)
+            }
             Operation::SetObjectStorage {
                 id,
                 timestamp,
                 storage,
-            } => (
-                (id, storage_sub_key(id)),
-                *timestamp,
-                storage.to_headers().collect(),
-            ),
-            _ => return self.write_row(workspace, request),
-        };
-        self.tag_version(workspace, request, target, ObjectTags { version, tags })
+            } => {
+                let attribute = ObjectTags {
+                    version: *timestamp,
+                    tags: storage.to_headers().collect(),
+                };
+                self.write_attribute(workspace, request, id, storage_sub_key(id), attribute)
+            }
+            _ => self.write_row(workspace, request),
+        }
     }
 
     /// Applies a delta to a set or map, unless the record has no rows.
@@ -271,12 +272,16 @@ impl Preparation {
             .summary(&record, |source| source.summary(&record))?
             .after
             .is_some();
-        let version = is_stored
-            .then(|| self.push(workspace, record, delta))
-            .transpose()?;
-        let tag = None;
-        let effect = WriteEffect::Written;
-        Ok(Ok(Applied { version, tag, effect }))
+        let version = if is_stored {
+            Some(self.push(workspace, record, delta)?)
+        } else {
+            None
+        };
+        Ok(Ok(Applied {
+            version,
+            tag: None,
+            effect: WriteEffect::Written,
+        }))
     }
 
     /// Adds a change that purges a row's expired values, and its tombstones that `stable` covers.
@@ -346,9 +351,11 @@ impl Preparation {
             }
             version = Some(self.push(workspace, id.record, delta)?);
         }
-        let tag = None;
-        let effect = WriteEffect::Written;
-        Ok(Ok(Applied { version, tag, effect }))
+        Ok(Ok(Applied {
+            version,
+            tag: None,
+            effect: WriteEffect::Written,
+        }))
     }
 
     /// Rewrites a version with a changed lock. The new value survives a concurrent removal.
@@ -385,11 +392,12 @@ impl Preparation {
     }
 
     /// Writes an attribute of a version to a separate row, if the version still exists.
-    fn tag_version<S: RowSource>(
+    fn write_attribute<S: RowSource>(
         &mut self,
         workspace: &mut Workspace<'_, S>,
         request: &WriteRequest,
-        (id, row): (&SubKey, Option<SubKey>),
+        id: &SubKey,
+        row: Option<SubKey>,
         tags: ObjectTags,
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let version = visible_version(workspace, request, id)?;
@@ -405,7 +413,8 @@ impl Preparation {
         &mut self,
         workspace: &mut Workspace<'_, S>,
         request: &WriteRequest,
-        (id, hlc): (&SubKey, Hlc),
+        id: &SubKey,
+        hlc: Hlc,
         version: &Arc<ObjectVersion>,
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let live = Lock::of_row(workspace.row(&request.record().sub_row(id.clone()))?);
@@ -465,7 +474,9 @@ impl Preparation {
         &mut self,
         workspace: &mut Workspace<'_, S>,
         request: &WriteRequest,
-        (id, timestamp, was_current): (&SubKey, Version, bool),
+        id: &SubKey,
+        timestamp: Version,
+        was_current: bool,
         keeps_versions: bool,
     ) -> Result<Result<Applied, WriteRejection>, ApplyError<S::Error>> {
         let record = request.record();

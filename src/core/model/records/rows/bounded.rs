@@ -20,6 +20,9 @@ use crate::model::records::rows::{Delta, JoinedVectors, LosingVersion, Operation
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
 use crate::model::time::hlc::{Hlc, WallTime};
 
+/// Size that a bounded counter counts toward quotas.
+const VALUE_BYTES: u64 = 16;
+
 /// An operation on a bounded counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BoundedOperation {
@@ -101,7 +104,7 @@ pub enum BoundedDelta {
 impl BoundedDelta {
     pub(super) fn size_bytes(&self) -> usize {
         match self {
-            Self::Create { .. } => 16,
+            Self::Create { .. } => size_of::<u64>() + size_of::<i64>(),
             Self::Update {
                 balances, absorbed, ..
             } => (balances.len() + absorbed.len() + 2) * DOT_BYTES,
@@ -398,12 +401,12 @@ impl RowRules for BoundedRow {
     }
 
     fn summary(&self) -> Option<Summary> {
-        (!self.is_empty()).then(|| Summary::single_row(false))
+        (!self.is_empty()).then_some(Summary::PERMANENT_ROW)
     }
 
     /// Returns a fixed size, so that a quota never prevents a decrement or a transfer.
     fn size_bytes(&self) -> Option<u64> {
-        Some(16)
+        Some(VALUE_BYTES)
     }
 
     fn prepare(&self, write: &WriteRequest, origin: ReplicaId) -> Result<Option<Delta>, WriteRejection> {

@@ -93,6 +93,8 @@ const UNFOLDED_MAX: usize = 3;
 const TAG_CONTEXT: &str = "atoll 2026 counter entity tag v1";
 /// Length of an entity tag in hexadecimal digits. 128 bits rule out accidental collisions.
 const TAG_DIGITS: usize = 32;
+/// Size that a counter counts toward quotas.
+const VALUE_BYTES: u64 = 8;
 
 /// An addition would overflow a replica's 64-bit increment or decrement total.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -112,9 +114,11 @@ impl Contribution {
     }
 
     fn value(&self) -> i128 {
-        let totals = self.totals;
         let floor = self.floor();
-        let own = i128::from(totals.0.saturating_sub(floor.0)) - i128::from(totals.1.saturating_sub(floor.1));
+        let (increments, decrements) = self.totals;
+        let (reset_increments, reset_decrements) = floor;
+        let own = i128::from(increments.saturating_sub(reset_increments))
+            - i128::from(decrements.saturating_sub(reset_decrements));
         let folded = self.folded.filter(|folded| floor < folded.totals);
         own.saturating_add(folded.map_or(0, |folded| folded.value))
     }
@@ -161,8 +165,9 @@ impl CounterRow {
     }
 
     fn contribution_mut(&mut self, replica: ReplicaId) -> Option<&mut Contribution> {
-        let mut contributions = self.contributions.iter_mut();
-        contributions.find(|contribution| contribution.first.replica == replica)
+        self.contributions
+            .iter_mut()
+            .find(|contribution| contribution.first.replica == replica)
     }
 
     /// Returns the contribution of `replica` if it is the one that `change` has observed.
@@ -190,18 +195,18 @@ impl CounterRow {
         let mut hasher = blake3::Hasher::new_derive_key(TAG_CONTEXT);
         for contribution in self.live() {
             let Dot { replica, seq } = contribution.first;
-            let totals = contribution.totals;
+            let (increments, decrements) = contribution.totals;
             let region = replica.region.as_str().as_bytes();
-            let floor = contribution.floor();
+            let (reset_increments, reset_decrements) = contribution.floor();
             hasher.update(&(region.len() as u64).to_le_bytes());
             hasher.update(region);
             for number in [
                 replica.incarnation.0.into(),
                 seq,
-                totals.0,
-                totals.1,
-                floor.0,
-                floor.1,
+                increments,
+                decrements,
+                reset_increments,
+                reset_decrements,
             ] {
                 hasher.update(&number.to_le_bytes());
             }
@@ -451,7 +456,7 @@ impl RowRules for CounterRow {
 
     /// Returns a fixed size, so adding to an existing counter consumes no quota.
     fn size_bytes(&self) -> Option<u64> {
-        (!self.is_reset()).then_some(8)
+        (!self.is_reset()).then_some(VALUE_BYTES)
     }
 
     fn expirations(&self) -> Vec<(Dot, WallTime)> {
@@ -467,7 +472,7 @@ impl RowRules for CounterRow {
             .iter()
             .filter(|contribution| contribution.is_reset());
         let mut dots: Vec<Dot> = reset
-            .filter_map(|contribution| Some(contribution.reset?.1))
+            .filter_map(|contribution| contribution.reset.map(|(_, dot)| dot))
             .collect();
         dots.sort_unstable();
         dots.dedup();

@@ -15,6 +15,13 @@ use crate::model::records::rows::counter::{CounterExpiration, CounterFold};
 use crate::model::records::rows::{Collection, Purge};
 use crate::model::time::hlc::{Hlc, WallTime};
 
+/// Estimated encoded size of a replica ID with its counter totals.
+const REPLICA_TOTALS_BYTES: usize = 48;
+/// Estimated encoded size of counter totals with an expiration time.
+const EXPIRING_TOTALS_BYTES: usize = 24;
+/// Estimated encoded size of a delta without a variable-length value.
+const SMALL_DELTA_BYTES: usize = 16;
+
 /// A change to one row of a record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Delta {
@@ -209,18 +216,18 @@ impl Delta {
                 let content = content.as_ref();
                 dots + content.map_or(0, |content| content.payload.len() + content.content_type.len())
             }
-            Self::CounterFloors { floors } => floors.len() * 48,
+            Self::CounterFloors { floors } => floors.len() * REPLICA_TOTALS_BYTES,
             Self::CounterTotals {
                 expiration: Some(expiration),
                 ..
-            } => 24 + expiration.others.len() * 48,
+            } => EXPIRING_TOTALS_BYTES + expiration.others.len() * REPLICA_TOTALS_BYTES,
             Self::FieldPut { value, .. } | Self::FieldPutUntil { value, .. } => value.len(),
             Self::ObjectPut { value, .. } | Self::ObjectRestore { value, .. } => value.size_bytes(),
             Self::UploadPut { value, .. } => value.size_bytes(),
             Self::Purge(purge) => (purge.expired.len() + purge.stable.len()) * DOT_BYTES,
             Self::CounterFold(fold) => (fold.sources.len() + 2) * DOT_BYTES,
             Self::Bounded(delta) => delta.size_bytes(),
-            _ => 16,
+            _ => SMALL_DELTA_BYTES,
         }
     }
 }

@@ -263,8 +263,10 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
     }
 
     fn size_bytes(&self) -> Option<u64> {
-        let versions = self.versions.iter();
-        let sizes = versions.filter_map(|version| version.value.counted_bytes());
+        let sizes = self
+            .versions
+            .iter()
+            .filter_map(|version| version.value.counted_bytes());
         // Saturate, because an object from another region can claim any size.
         sizes.reduce(u64::saturating_add)
     }
@@ -277,8 +279,8 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
     }
 
     fn expirations(&self) -> Vec<(Dot, WallTime)> {
-        let versions = self.versions.iter();
-        versions
+        self.versions
+            .iter()
             .filter_map(|version| Some((version.dot, version.expires_at?)))
             .collect()
     }
@@ -296,8 +298,8 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
     }
 
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {
-        let versions = self.versions.iter();
-        versions
+        self.versions
+            .iter()
             .map(|version| (version.version(), Some(version.value.to_lost_value())))
             .collect()
     }

@@ -166,9 +166,9 @@ impl Row {
 
     /// Returns the initial state of a record's row, which can be the drop marker of a set or map.
     fn empty_part(record_type: RecordType, part: Option<&SubKey>) -> Self {
-        match Collection::for_type(record_type).filter(|_| part.is_none()) {
-            Some(collection) => Self::Dropped(DropMarker::new(collection)),
-            None => Self::empty(record_type),
+        match Collection::for_type(record_type) {
+            Some(collection) if part.is_none() => Self::Dropped(DropMarker::new(collection)),
+            _ => Self::empty(record_type),
         }
     }
 

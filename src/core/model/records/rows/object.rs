@@ -38,11 +38,16 @@ pub(super) fn resolve_null_version(part: Option<&SubKey>, row: &mut Row) -> Opti
     let outranked = row.keep_highest(rank);
     let winner = row.visible()?;
     let losing_versions = outranked.into_iter().filter_map(|lost| {
-        let reason = match (lost.value.is_tombstone(), winner.value.is_tombstone()) {
-            (true, false) => LossReason::DeleteOverruled,
-            (false, true) => LossReason::ConcurrentDelete,
-            (false, false) if lost.value != winner.value => LossReason::ConcurrentField,
-            _ => return None,
+        let are_both_deletes = lost.value.is_tombstone() && winner.value.is_tombstone();
+        if are_both_deletes || lost.value == winner.value {
+            return None;
+        }
+        let reason = if lost.value.is_tombstone() {
+            LossReason::DeleteOverruled
+        } else if winner.value.is_tombstone() {
+            LossReason::ConcurrentDelete
+        } else {
+            LossReason::ConcurrentField
         };
         Some(LosingVersion {
             winner: winner.version(),

@@ -20,6 +20,16 @@ use crate::model::records::rows::bounded::BoundedOperation;
 use crate::model::records::rows::{Collection, Purge};
 use crate::model::time::hlc::Hlc;
 
+/// An object version has a main row, and a row each for its tags, ACL and storage class.
+const ROWS_PER_VERSION: usize = 4;
+
+// Estimated encoded sizes of changes, without their variable-length fields.
+const CHANGE_BYTES: usize = 16;
+const VERSION_CHANGE_BYTES: usize = 64;
+const TAGS_CHANGE_BYTES: usize = 96;
+const ACL_CHANGE_BYTES: usize = 112;
+const STORAGE_CHANGE_BYTES: usize = 192;
+
 /// An operation on one record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
@@ -260,7 +270,9 @@ impl Operation {
             Self::UpdateMap { set, remove } => set.len() + remove.len(),
             Self::UpdateUpload { set, remove } => set.len() + remove.len(),
             // The version, its tags, its ACL and its storage class.
-            Self::RemoveObjectVersion { .. } | Self::RestoreObject { .. } | Self::ExpireVersion { .. } => 4,
+            Self::RemoveObjectVersion { .. } | Self::RestoreObject { .. } | Self::ExpireVersion { .. } => {
+                ROWS_PER_VERSION
+            }
             Self::Release(_) => 0,
             _ => 1,
         }
@@ -269,42 +281,52 @@ impl Operation {
     /// Estimates the size of the changes that the operation can produce, excluding the record ID.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
-        let sizes = |keys: &[SubKey]| keys.iter().map(|key| key.as_str().len() + 16).sum::<usize>();
+        let sizes = |keys: &[SubKey]| {
+            keys.iter()
+                .map(|key| key.as_str().len() + CHANGE_BYTES)
+                .sum::<usize>()
+        };
         let dots = |context: &Option<Vec<Version>>| context.as_ref().map_or(0, Vec::len) * DOT_BYTES;
         match self {
             Self::PutRegister { content, context } => {
                 dots(context) + content.payload.len() + content.content_type.len()
             }
-            Self::DeleteRegister { context } => dots(context) + 16,
+            Self::DeleteRegister { context } => dots(context) + CHANGE_BYTES,
             Self::UpdateSet { add, remove } => sizes(add) + sizes(remove),
             Self::UpdateMap { set, remove } => {
                 set.iter()
-                    .map(|(field, value)| field.as_str().len() + value.len() + 16)
+                    .map(|(field, value)| field.as_str().len() + value.len() + CHANGE_BYTES)
                     .sum::<usize>()
                     + sizes(remove)
             }
-            Self::PutObject { version, .. } => version.size_bytes() + 64,
-            Self::RestoreObject { id, version, .. } => version.size_bytes() + 4 * id.as_str().len() + 64,
-            Self::RemoveObjectVersion { id } | Self::ExpireVersion { id, .. } => 4 * id.as_str().len() + 64,
+            Self::PutObject { version, .. } => version.size_bytes() + VERSION_CHANGE_BYTES,
+            Self::RestoreObject { id, version, .. } => {
+                version.size_bytes() + ROWS_PER_VERSION * id.as_str().len() + VERSION_CHANGE_BYTES
+            }
+            Self::RemoveObjectVersion { id } | Self::ExpireVersion { id, .. } => {
+                ROWS_PER_VERSION * id.as_str().len() + VERSION_CHANGE_BYTES
+            }
             // The change repeats the version. A version with 10,000 parts takes less than 1 MiB.
             Self::LockObject { .. } => limits::COMMIT_BYTES_MAX / 4,
-            Self::TagObject { id, tags, .. } => id.as_str().len() + pair_bytes(tags) + 96,
-            Self::SetObjectStorage { id, .. } => id.as_str().len() + 192,
-            Self::SetObjectAcl { id, acl, .. } => id.as_str().len() + acl.len() + 112,
+            Self::TagObject { id, tags, .. } => id.as_str().len() + pair_bytes(tags) + TAGS_CHANGE_BYTES,
+            Self::SetObjectStorage { id, .. } => id.as_str().len() + STORAGE_CHANGE_BYTES,
+            Self::SetObjectAcl { id, acl, .. } => id.as_str().len() + acl.len() + ACL_CHANGE_BYTES,
             Self::UpdateUpload { set, remove } => {
                 set.iter()
-                    .map(|(part, version)| part.as_str().len() + version.size_bytes() + 16)
+                    .map(|(part, version)| part.as_str().len() + version.size_bytes() + CHANGE_BYTES)
                     .sum::<usize>()
                     + sizes(remove)
             }
             Self::Sweep(purge) => {
                 purge.part.as_ref().map_or(0, |part| part.as_str().len()) + purge.expired.len() * DOT_BYTES
             }
-            Self::Erase { part, .. } => part.as_ref().map_or(0, |part| part.as_str().len()) + 64,
+            Self::Erase { part, .. } => {
+                part.as_ref().map_or(0, |part| part.as_str().len()) + VERSION_CHANGE_BYTES
+            }
             // The delta has up to one balance per region.
             Self::Bounded(_) => limits::REGIONS_MAX * DOT_BYTES,
             Self::Release(frontier) => frontier.size_bytes(),
-            _ => 16,
+            _ => CHANGE_BYTES,
         }
     }
 }

@@ -105,16 +105,16 @@ impl RegisterRow {
         lost.map(|version| LosingVersion {
             winner: winner_version,
             version: version.version(),
-            reason: match (&version.content, winner_deletes) {
-                (None, _) => LossReason::DeleteOverruled,
+            reason: match &version.content {
+                None => LossReason::DeleteOverruled,
                 // The write observed this version but did not list it as replaced. The write must
                 // be the winner: it outranks every version it observed, and any other higher-ranked
                 // version would already have removed this `lww` version.
-                (Some(_), _) if incoming.is_some_and(|write| write.has_seen(&version.dot)) => {
+                Some(_) if incoming.is_some_and(|write| write.has_seen(&version.dot)) => {
                     LossReason::Overruled
                 }
-                (Some(_), true) => LossReason::ConcurrentDelete,
-                (Some(_), false) => LossReason::ConcurrentWrite,
+                Some(_) if winner_deletes => LossReason::ConcurrentDelete,
+                Some(_) => LossReason::ConcurrentWrite,
             },
             value: version.content.map(LostValue::Register),
         })
@@ -236,8 +236,10 @@ impl RowRules for RegisterRow {
     }
 
     fn size_bytes(&self) -> Option<u64> {
-        let versions = self.versions.iter();
-        let contents = versions.filter_map(|version| version.content.as_ref());
+        let contents = self
+            .versions
+            .iter()
+            .filter_map(|version| version.content.as_ref());
         let sizes = contents.map(|content| content.payload.len() as u64);
         sizes.reduce(|all, size| all + size)
     }
@@ -253,8 +255,8 @@ impl RowRules for RegisterRow {
 
     fn values(&self) -> Vec<(Version, Option<LostValue>)> {
         let payload = |version: &RegisterVersion| version.content.clone().map(LostValue::Register);
-        let versions = self.versions.iter();
-        versions
+        self.versions
+            .iter()
             .map(|version| (version.version(), payload(version)))
             .collect()
     }

@@ -70,6 +70,9 @@ impl PartCounts {
 }
 
 impl Summary {
+    /// The summary of a single-row record that never expires.
+    pub(super) const PERMANENT_ROW: Self = Self::Parts { count: 0 };
+
     /// Returns the summary of an existing counter or flag.
     pub(super) fn single_row(has_ttl: bool) -> Self {
         if has_ttl {
@@ -78,7 +81,7 @@ impl Summary {
                 transient: 1,
             }
         } else {
-            Self::Parts { count: 0 }
+            Self::PERMANENT_ROW
         }
     }
 

@@ -12,6 +12,11 @@ use crate::model::security::policy::Policy;
 use crate::model::security::rate_limit::RateLimit;
 use crate::model::time::hlc::WallTime;
 
+/// Number of random bits in an access key ID.
+const ID_BITS: u32 = 80;
+/// Length of an access key ID in hexadecimal digits.
+const ID_DIGITS: usize = ID_BITS as usize / 4;
+
 /// The public identifier of an access key: 80 random bits, enough to avoid collisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
 #[display("{_0:020x}")]
@@ -21,7 +26,7 @@ impl AccessKeyId {
     /// Creates an ID from the top 80 bits of a random number.
     #[must_use]
     pub fn new(random: u128) -> Self {
-        Self(random >> 48)
+        Self(random >> (u128::BITS - ID_BITS))
     }
 
     /// Parses an ID from exactly 20 lowercase hex digits.
@@ -29,7 +34,7 @@ impl AccessKeyId {
     pub fn parse(text: &str) -> Option<Self> {
         // `from_str_radix` alone would accept a sign, uppercase digits and other lengths.
         let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-        let is_id = text.len() == 20 && text.bytes().all(is_digit);
+        let is_id = text.len() == ID_DIGITS && text.bytes().all(is_digit);
         let number = u128::from_str_radix(text, 16).ok()?;
         is_id.then_some(Self(number))
     }

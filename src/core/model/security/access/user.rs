@@ -3,6 +3,9 @@
 use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
+/// Number of hexadecimal digits in a user ID.
+const ID_DIGITS: usize = 32;
+
 /// A stable, fixed-size identifier of a user, derived from the issuer and the subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
 #[display("oidc-{_0:032x}")]
@@ -17,7 +20,9 @@ impl UserId {
     /// Parses the output of `Display`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let digits = text.strip_prefix("oidc-").filter(|digits| digits.len() == 32)?;
+        let digits = text
+            .strip_prefix("oidc-")
+            .filter(|digits| digits.len() == ID_DIGITS)?;
         u128::from_str_radix(digits, 16).ok().map(Self)
     }
 }
@@ -30,8 +35,9 @@ pub struct RuleId(u64);
 impl RuleId {
     #[must_use]
     pub fn new<'a>(issuer: &'a str, claims: impl IntoIterator<Item = (&'a String, &'a String)>) -> Self {
-        let claims = claims.into_iter();
-        let parts = claims.flat_map(|(name, pattern)| [name.as_str(), pattern.as_str()]);
+        let parts = claims
+            .into_iter()
+            .flat_map(|(name, pattern)| [name.as_str(), pattern.as_str()]);
         Self(hash(parts.chain([issuer])) as u64)
     }
 }

@@ -88,8 +88,9 @@ impl Acl {
     /// Returns whether the ACL grants access to all clients or to all authenticated clients.
     #[must_use]
     pub fn is_public(&self) -> bool {
-        let mut grants = self.grants.iter();
-        grants.any(|(_, grantee)| matches!(grantee, Grantee::Everybody | Grantee::KeyHolders))
+        self.grants
+            .iter()
+            .any(|(_, grantee)| matches!(grantee, Grantee::Everybody | Grantee::KeyHolders))
     }
 
     fn allows(&self, principal: Principal, required: AclRight, ignores_public: bool) -> bool {

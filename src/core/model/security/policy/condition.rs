@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::limits;
 use crate::model::objects::sse;
 use crate::model::security::network::IpNetwork;
-use crate::model::security::policy::pattern::{Patterns, lower_case};
+use crate::model::security::policy::pattern::{PatternSyntax, Patterns, lower_case};
 use crate::model::security::policy::{Permission, PolicyInput};
 
 /// A request attribute that conditions can test. Variant order is part of the wire format, so only
@@ -88,10 +88,28 @@ impl ConditionKey {
     }
 
     /// Parses a case-insensitive condition key. Also returns the operator families that are valid
-    /// for the key, as space-separated name prefixes such as `Date Numeric`. Other operators could
-    /// never match.
-    fn parse(name: &str) -> Option<(Self, &'static str)> {
-        const TAG: &str = "String Numeric Date Bool";
+    /// for the key. Other operators could never match.
+    fn parse(name: &str) -> Option<(Self, &'static [OperatorFamily])> {
+        use OperatorFamily::{Arn, Bool, Date, IpAddress, NotIpAddress, Numeric, Text};
+
+        /// Shortest IPv4 prefix that keeps a statement from being public.
+        const SPECIFIC_IPV4_BITS_MIN: u32 = 8;
+        /// Shortest IPv6 prefix that keeps a statement from being public.
+        const SPECIFIC_IPV6_BITS_MIN: u32 = 32;
+
+        /// A group of condition operators. Converts to the prefix that their names share.
+        #[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
+        enum OperatorFamily {
+            #[strum(serialize = "String")]
+            Text,
+            Numeric,
+            Date,
+            Bool,
+            Arn,
+            IpAddress,
+            NotIpAddress,
+        }
+        const TAG: &[OperatorFamily] = &[Text, Numeric, Date, Bool];
         let (service, rest) = name.split_once('/').unwrap_or((name, ""));
         Some(match (service.to_ascii_lowercase().as_str(), rest) {
             ("s3:requestobjecttag", tag) if !tag.is_empty() => (Self::RequestObjectTag(tag.to_owned()), TAG),
@@ -99,31 +117,31 @@ impl ConditionKey {
                 (Self::ExistingObjectTag(tag.to_owned()), TAG)
             }
             (_, rest) if !rest.is_empty() => return None,
-            ("aws:sourceip", _) => (Self::SourceIp, "IpAddress NotIpAddress"),
-            ("aws:sourcearn", _) => (Self::SourceArn, "Arn String"),
-            ("aws:sourceaccount", _) => (Self::SourceAccount, "String"),
-            ("aws:securetransport", _) => (Self::SecureTransport, "Bool"),
-            ("aws:currenttime", _) => (Self::CurrentTime, "Date"),
-            ("aws:epochtime", _) => (Self::EpochTime, "Date Numeric"),
-            ("aws:username", _) => (Self::Username, "String"),
-            ("aws:useragent", _) => (Self::UserAgent, "String"),
-            ("aws:referer", _) => (Self::Referer, "String"),
-            ("s3:prefix", _) => (Self::Prefix, "String"),
-            ("s3:delimiter", _) => (Self::Delimiter, "String"),
-            ("s3:max-keys", _) => (Self::MaxKeys, "Numeric"),
-            ("s3:x-amz-acl", _) => (Self::Acl, "String"),
-            ("s3:x-amz-copy-source", _) => (Self::CopySource, "String"),
-            ("s3:x-amz-metadata-directive", _) => (Self::MetadataDirective, "String"),
-            ("s3:x-amz-server-side-encryption", _) => (Self::ServerSideEncryption, "String"),
-            ("s3:x-amz-server-side-encryption-aws-kms-key-id", _) => (Self::KmsKeyId, "String"),
-            ("s3:x-amz-server-side-encryption-customer-algorithm", _) => (Self::CustomerAlgorithm, "String"),
-            ("s3:x-amz-storage-class", _) => (Self::StorageClass, "String"),
-            ("s3:object-lock-mode", _) => (Self::LockMode, "String"),
-            ("s3:object-lock-retain-until-date", _) => (Self::LockRetainUntilDate, "Date"),
-            ("s3:object-lock-remaining-retention-days", _) => (Self::LockRemainingDays, "Numeric"),
-            ("s3:object-lock-legal-hold", _) => (Self::LockLegalHold, "String"),
-            ("s3:versionid", _) => (Self::VersionId, "String"),
-            ("s3:requestobjecttagkeys", _) => (Self::RequestObjectTagKeys, "String"),
+            ("aws:sourceip", _) => (Self::SourceIp, &[IpAddress, NotIpAddress]),
+            ("aws:sourcearn", _) => (Self::SourceArn, &[Arn, Text]),
+            ("aws:sourceaccount", _) => (Self::SourceAccount, &[Text]),
+            ("aws:securetransport", _) => (Self::SecureTransport, &[Bool]),
+            ("aws:currenttime", _) => (Self::CurrentTime, &[Date]),
+            ("aws:epochtime", _) => (Self::EpochTime, &[Date, Numeric]),
+            ("aws:username", _) => (Self::Username, &[Text]),
+            ("aws:useragent", _) => (Self::UserAgent, &[Text]),
+            ("aws:referer", _) => (Self::Referer, &[Text]),
+            ("s3:prefix", _) => (Self::Prefix, &[Text]),
+            ("s3:delimiter", _) => (Self::Delimiter, &[Text]),
+            ("s3:max-keys", _) => (Self::MaxKeys, &[Numeric]),
+            ("s3:x-amz-acl", _) => (Self::Acl, &[Text]),
+            ("s3:x-amz-copy-source", _) => (Self::CopySource, &[Text]),
+            ("s3:x-amz-metadata-directive", _) => (Self::MetadataDirective, &[Text]),
+            ("s3:x-amz-server-side-encryption", _) => (Self::ServerSideEncryption, &[Text]),
+            ("s3:x-amz-server-side-encryption-aws-kms-key-id", _) => (Self::KmsKeyId, &[Text]),
+            ("s3:x-amz-server-side-encryption-customer-algorithm", _) => (Self::CustomerAlgorithm, &[Text]),
+            ("s3:x-amz-storage-class", _) => (Self::StorageClass, &[Text]),
+            ("s3:object-lock-mode", _) => (Self::LockMode, &[Text]),
+            ("s3:object-lock-retain-until-date", _) => (Self::LockRetainUntilDate, &[Date]),
+            ("s3:object-lock-remaining-retention-days", _) => (Self::LockRemainingDays, &[Numeric]),
+            ("s3:object-lock-legal-hold", _) => (Self::LockLegalHold, &[Text]),
+            ("s3:versionid", _) => (Self::VersionId, &[Text]),
+            ("s3:requestobjecttagkeys", _) => (Self::RequestObjectTagKeys, &[Text]),
             _ => return None,
         })
     }
@@ -194,12 +212,13 @@ impl PolicyCondition {
         };
         let base = name.strip_suffix("IfExists").unwrap_or(name);
         let if_exists = base.len() < name.len();
-        let (condition_key, operators) =
+        let (condition_key, families) =
             ConditionKey::parse(key).ok_or_else(|| format!("unknown condition key {key:?}"))?;
+        let prefixes = families.iter().map(|family| <&str>::from(*family));
         let is_null = base == "Null";
         let is_plain = quantifier == Quantifier::One && !if_exists;
-        if !is_null && !operators.split(' ').any(|prefix| base.starts_with(prefix)) {
-            let operators = operators.replace(' ', " or ");
+        if !is_null && !prefixes.clone().any(|prefix| base.starts_with(prefix)) {
+            let operators = prefixes.collect::<Vec<_>>().join(" or ");
             return Err(format!(
                 "{operator} cannot be used with {key}: use an operator that starts with {operators}"
             ));
@@ -247,8 +266,8 @@ impl PolicyCondition {
         let is_specific = match &self.test {
             // As in S3, broader networks count as public.
             Comparison::Network(networks) => networks.iter().all(|network| match network.address {
-                IpAddr::V4(_) => network.prefix_bits >= 8,
-                IpAddr::V6(_) => network.prefix_bits >= 32,
+                IpAddr::V4(_) => network.prefix_bits >= SPECIFIC_IPV4_BITS_MIN,
+                IpAddr::V6(_) => network.prefix_bits >= SPECIFIC_IPV6_BITS_MIN,
             }),
             // A pattern with wildcards or variables could match every user.
             Comparison::Text { patterns, .. } => {
@@ -290,30 +309,33 @@ impl PolicyCondition {
 impl Comparison {
     /// Builds the comparison for an operator. Returns `None` if the operator is unknown.
     fn parse(operator: &str, values: &[String]) -> Result<Option<Self>, String> {
-        let texts = |has_wildcards: bool, ignores_case: bool| -> Result<Option<Self>, String> {
-            let patterns = values.iter().map(|value| {
-                if ignores_case {
-                    lower_case(value.chars()).collect::<String>()
-                } else {
-                    value.clone()
-                }
-            });
-            let patterns = Patterns::new(patterns, has_wildcards)?;
+        let case_sensitive = |syntax: PatternSyntax| -> Result<Option<Self>, String> {
             Ok(Some(Self::Text {
-                patterns,
-                ignores_case,
+                patterns: Patterns::new(values.iter().cloned(), syntax)?,
+                ignores_case: false,
+            }))
+        };
+        let case_insensitive = || -> Result<Option<Self>, String> {
+            let lowercase = values
+                .iter()
+                .map(|value| lower_case(value.chars()).collect::<String>());
+            Ok(Some(Self::Text {
+                patterns: Patterns::new(lowercase, PatternSyntax::Literal)?,
+                ignores_case: true,
             }))
         };
         let is_boolean = |value: &String| matches!(value.as_str(), "true" | "false");
         match operator {
-            "StringEquals" | "StringNotEquals" => texts(false, false),
-            "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" => texts(false, true),
-            "StringLike" | "StringNotLike" => texts(true, false),
-            "ArnEquals" | "ArnNotEquals" | "ArnLike" | "ArnNotLike" => texts(true, false),
+            "StringEquals" | "StringNotEquals" => case_sensitive(PatternSyntax::Literal),
+            "StringEqualsIgnoreCase" | "StringNotEqualsIgnoreCase" => case_insensitive(),
+            "StringLike" | "StringNotLike" => case_sensitive(PatternSyntax::Wildcards),
+            "ArnEquals" | "ArnNotEquals" | "ArnLike" | "ArnNotLike" => {
+                case_sensitive(PatternSyntax::Wildcards)
+            }
             "Bool" | "Null" if !values.iter().all(is_boolean) => Err(format!(
                 "{operator} expects \"true\" or \"false\", but got {values:?}"
             )),
-            "Bool" => texts(false, true),
+            "Bool" => case_insensitive(),
             "Null" => Ok(Some(Self::Missing(values.iter().any(|value| value == "true")))),
             "IpAddress" | "NotIpAddress" => {
                 let networks = values.iter().map(|value| {

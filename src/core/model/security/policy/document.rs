@@ -13,7 +13,7 @@ use crate::model::ids::{Namespace, Tenant};
 use crate::model::limits;
 use crate::model::security::access::AccessKeyId;
 use crate::model::security::policy::condition::PolicyCondition;
-use crate::model::security::policy::pattern::Patterns;
+use crate::model::security::policy::pattern::{PatternSyntax, Patterns};
 use crate::model::security::policy::permission::PermissionSet;
 use crate::model::security::policy::{
     Decision, LOG_SERVICE, Policy, PrincipalPattern, Principals, Statement,
@@ -165,7 +165,7 @@ fn parse_statement(document: &RawValue, bucket: Option<&Namespace>) -> Result<St
         } else {
             permissions
         },
-        resources: Patterns::new(resources.0, true)?,
+        resources: Patterns::new(resources.0, PatternSyntax::Wildcards)?,
         excludes_resources,
         conditions: conditions.into(),
     })

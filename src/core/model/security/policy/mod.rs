@@ -36,6 +36,9 @@ pub use document::PolicyError;
 pub use permission::Permission;
 pub use service::LOG_SERVICE;
 
+/// Evaluating a policy costs one step for this many bytes of its text.
+const TEXT_BYTES_PER_STEP: usize = 32;
+
 /// A parsed policy. Clones share the underlying data.
 #[derive(Debug, Clone)]
 pub struct Policy {
@@ -398,7 +401,7 @@ impl Policy {
     fn evaluate(&self, input: &PolicyInput<'_>) -> Decision {
         // Accounts for work that grows with the policy but compares no characters, such as
         // matching principals, networks and numbers.
-        let overhead = u32::try_from(self.text.len() / 32).unwrap_or(u32::MAX);
+        let overhead = u32::try_from(self.text.len() / TEXT_BYTES_PER_STEP).unwrap_or(u32::MAX);
         input.steps.set(input.steps.get().saturating_sub(overhead));
         let statements = self.statements.iter().take_while(|_| input.steps.get() > 0);
         let applying = statements.filter(|statement| statement.applies(input));

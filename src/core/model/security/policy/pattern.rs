@@ -7,11 +7,20 @@ use std::iter;
 /// The policy variable for the requester's name.
 const USERNAME: &str = "${aws:username}";
 
+/// The meaning of `*` and `?` in a pattern.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum PatternSyntax {
+    /// Both characters match only themselves.
+    #[default]
+    Literal,
+    Wildcards,
+}
+
 /// A string pattern with optional wildcard support.
 #[derive(Debug, Clone)]
 pub(super) struct Pattern<'t> {
     text: &'t str,
-    has_wildcards: bool,
+    syntax: PatternSyntax,
 }
 
 /// A list of patterns in one allocation, which is about as large as the list's JSON text.
@@ -19,33 +28,36 @@ pub(super) struct Pattern<'t> {
 pub(super) struct Patterns {
     /// Each pattern follows one character whose code point is the pattern's length in bytes.
     packed: Box<str>,
-    has_wildcards: bool,
+    syntax: PatternSyntax,
 }
 
 impl Patterns {
     /// Packs `texts`, each of which must be valid for [`Pattern::new`].
-    pub(super) fn new(texts: impl IntoIterator<Item = String>, has_wildcards: bool) -> Result<Self, String> {
+    pub(super) fn new(
+        texts: impl IntoIterator<Item = String>,
+        syntax: PatternSyntax,
+    ) -> Result<Self, String> {
         let mut packed = String::new();
         for text in texts {
-            Pattern::new(&text, has_wildcards)?;
+            Pattern::new(&text, syntax)?;
             let length = u32::try_from(text.len()).ok().and_then(char::from_u32);
             packed.push(length.ok_or_else(|| "a pattern is too long: shorten it".to_owned())?);
             packed.push_str(&text);
         }
         Ok(Self {
             packed: packed.as_str().into(),
-            has_wildcards,
+            syntax,
         })
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Pattern<'_>> {
-        let has_wildcards = self.has_wildcards;
+        let syntax = self.syntax;
         let mut rest = self.packed.chars();
         iter::from_fn(move || {
             let length = rest.next()? as usize;
             let (text, suffix) = rest.as_str().split_at(length);
             rest = suffix.chars();
-            Some(Pattern { text, has_wildcards })
+            Some(Pattern { text, syntax })
         })
     }
 }
@@ -58,11 +70,11 @@ enum Token {
 }
 
 impl<'t> Pattern<'t> {
-    /// Creates a pattern. If `has_wildcards` is `false`, `*` and `?` are literal characters.
+    /// Creates a pattern.
     ///
     /// # Errors
     /// Fails on an unknown variable, which could never match.
-    pub(super) fn new(text: &'t str, has_wildcards: bool) -> Result<Self, String> {
+    pub(super) fn new(text: &'t str, syntax: PatternSyntax) -> Result<Self, String> {
         for rest in text.split("${").skip(1) {
             let variable = rest.split_once('}').map(|(variable, _)| variable);
             if !matches!(variable, Some("aws:username" | "*" | "?" | "$")) {
@@ -72,7 +84,7 @@ impl<'t> Pattern<'t> {
                 ));
             }
         }
-        Ok(Self { text, has_wildcards })
+        Ok(Self { text, syntax })
     }
 
     /// Returns whether the pattern matches exactly one string, regardless of the requester.
@@ -98,7 +110,7 @@ impl<'t> Pattern<'t> {
     }
 
     fn tokens<'a>(&self, mut rest: &'a str) -> impl Iterator<Item = Token> + Clone + use<'a, 't> {
-        let has_wildcards = self.has_wildcards;
+        let syntax = self.syntax;
         iter::from_fn(move || {
             // An escape such as `${*}` is a literal character.
             let escaped = rest.strip_prefix("${").and_then(|rest| rest.split_once('}'));
@@ -110,8 +122,8 @@ impl<'t> Pattern<'t> {
             let first = characters.next()?;
             rest = characters.as_str();
             Some(match first {
-                '*' if has_wildcards => Token::Any,
-                '?' if has_wildcards => Token::One,
+                '*' if syntax == PatternSyntax::Wildcards => Token::Any,
+                '?' if syntax == PatternSyntax::Wildcards => Token::One,
                 _ => Token::Literal(first),
             })
         })
@@ -149,7 +161,8 @@ fn is_match(
         if remaining.next().is_none() {
             return false;
         }
-        (pattern, text) = (suffix.clone(), remaining.clone());
+        pattern = suffix.clone();
+        text = remaining.clone();
     }
     false
 }
@@ -165,7 +178,7 @@ mod tests {
     use crate::model::limits;
 
     fn matches(pattern: &str, text: &str) -> bool {
-        let pattern = Pattern::new(pattern, true).unwrap();
+        let pattern = Pattern::new(pattern, PatternSyntax::Wildcards).unwrap();
         pattern.matches(text.chars(), Some("ada"), &Cell::new(limits::POLICY_STEPS_MAX))
     }
 
@@ -173,7 +186,7 @@ mod tests {
     fn packed_list_returns_its_patterns() {
         let longest = "é".repeat(limits::POLICY_BYTES_MAX);
         let texts = ["", "\0", longest.as_str(), "a*", ""];
-        let patterns = Patterns::new(texts.map(str::to_owned), true).unwrap();
+        let patterns = Patterns::new(texts.map(str::to_owned), PatternSyntax::Wildcards).unwrap();
         assert!(patterns.iter().map(|pattern| pattern.text).eq(texts));
     }
 
@@ -208,7 +221,7 @@ mod tests {
 
     #[test]
     fn star_is_literal_when_wildcards_are_disabled() {
-        let pattern = Pattern::new("a*?", false).unwrap();
+        let pattern = Pattern::new("a*?", PatternSyntax::Literal).unwrap();
         let matches = |text: &str| pattern.matches(text.chars(), None, &Cell::new(100));
         assert!(matches("a*?") && !matches("abc") && pattern.is_literal());
     }
@@ -222,7 +235,7 @@ mod tests {
             ("a?", false),
             ("${aws:username}", false),
         ] {
-            let pattern = Pattern::new(text, true).unwrap();
+            let pattern = Pattern::new(text, PatternSyntax::Wildcards).unwrap();
             assert_eq!(pattern.is_literal(), expected, "{text}");
         }
     }
@@ -230,9 +243,9 @@ mod tests {
     #[test]
     fn rejects_unknown_variables_and_requires_username_to_match() {
         for bad in ["${aws:userid}", "${", "a${aws:username", "${aws:username, 'x'}"] {
-            assert!(Pattern::new(bad, true).is_err(), "{bad}");
+            assert!(Pattern::new(bad, PatternSyntax::Wildcards).is_err(), "{bad}");
         }
-        let pattern = Pattern::new("home/${aws:username}*", true).unwrap();
+        let pattern = Pattern::new("home/${aws:username}*", PatternSyntax::Wildcards).unwrap();
         assert!(!pattern.matches("home/".chars(), None, &Cell::new(100)));
     }
 

@@ -7,7 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::model::security::access::Role;
-use crate::model::security::policy::pattern::{Pattern, lower_case};
+use crate::model::security::policy::pattern::{Pattern, PatternSyntax, lower_case};
 
 macro_rules! permissions {
     ($($service:literal $role:ident: $($name:ident)*;)*) => {
@@ -71,19 +71,22 @@ impl Permission {
     /// Returns the minimum role that has this permission in the absence of policies.
     #[must_use]
     pub fn role(self) -> Role {
-        ALL[self as usize].2
+        let (_, _, role) = ALL[self as usize];
+        role
     }
 
     /// Returns whether this is an S3 action, to which bucket policies apply.
     #[must_use]
     pub fn is_s3(self) -> bool {
-        ALL[self as usize].1.starts_with("s3:")
+        let (_, action, _) = ALL[self as usize];
+        action.starts_with("s3:")
     }
 }
 
 impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(ALL[*self as usize].1)
+        let (_, action, _) = ALL[*self as usize];
+        f.write_str(action)
     }
 }
 
@@ -105,7 +108,7 @@ impl PermissionSet {
         let mut bits = 0;
         for name in names {
             let lowercase: String = lower_case(name.chars()).collect();
-            let pattern = Pattern::new(&lowercase, true)?;
+            let pattern = Pattern::new(&lowercase, PatternSyntax::Wildcards)?;
             // Action names are short, so no step budget is needed.
             let steps = Cell::new(u32::MAX);
             let is_match = |action: &str| pattern.matches(lower_case(action.chars()), None, &steps);

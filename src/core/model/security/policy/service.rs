@@ -19,8 +19,10 @@ impl Policy {
     #[must_use]
     pub fn allows_log_delivery(
         &self,
-        (source, owner): (&Namespace, &str),
-        (target, prefix): (&Namespace, &str),
+        source: &Namespace,
+        owner: &str,
+        target: &Namespace,
+        prefix: &str,
         now: WallTime,
     ) -> bool {
         let arn = |bucket: &Namespace| format!("arn:aws:s3:::{}", bucket.unqualified_name());
@@ -72,7 +74,7 @@ mod tests {
         ] {
             let policy = Policy::for_bucket(&format!(r#"{{"Statement": [{statements}]}}"#), &logs).unwrap();
             let allows =
-                |prefix| policy.allows_log_delivery((&photos, "ada"), (&logs, prefix), WallTime::default());
+                |prefix| policy.allows_log_delivery(&photos, "ada", &logs, prefix, WallTime::default());
             assert_eq!((allows("a/"), allows("b/")), (expected, false), "{statements}");
         }
     }

@@ -104,7 +104,7 @@ async fn call(gateway: &Gateway, region: RegionId, action: Action) -> Result<Que
                 .extensions_mut()
                 .remove()
                 .and_then(|DirectResponse(result)| Arc::into_inner(result));
-            result.unwrap_or_else(|| Err(RequestError::unexpected()))
+            result.unwrap_or_else(|| Err(RequestError::internal("the response has no result")))
         }
         CallResult::NotDelivered | CallResult::Lost => Err(RequestError::unavailable("no response")),
     }

@@ -73,12 +73,6 @@ fn timed_out(reason: String, committed: Committed) -> Problem {
         .with("session", session)
 }
 
-/// Returns a 500 error for use when the coordinator's result does not match the type of the
-/// request. Such a mismatch indicates a bug.
-pub(super) fn unexpected_result() -> Problem {
-    RequestError::unexpected().into()
-}
-
 /// Converts a write rejection to a client-facing problem.
 pub fn rejected(rejection: &WriteRejection) -> Problem {
     match rejection {

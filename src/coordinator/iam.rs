@@ -10,7 +10,7 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::records::change::Content;
 use atoll_core::model::records::record::RecordId;
-use atoll_core::model::records::rows::{RegisterRow, RegisterVersion, Row};
+use atoll_core::model::records::rows::{RegisterRow, RegisterVersion};
 use atoll_core::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
 };
@@ -30,10 +30,7 @@ pub struct IamRecords {
 
 impl IamRecords {
     pub async fn read(&self, record: RecordId) -> Result<RegisterRow, RequestError> {
-        match self.execute(Action::Get(record.row())).await? {
-            QueryResult::Row(Row::Register(row)) => Ok(row),
-            _ => Err(RequestError::unexpected()),
-        }
+        self.execute(Action::Get(record.row())).await?.into_register()
     }
 
     /// Writes an `_iam` record, provided that its row still matches `expected`.
@@ -57,10 +54,10 @@ impl IamRecords {
         let name = record.key.clone();
         let operation = Operation::PutRegister { content, context };
         let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
-        let QueryResult::Written(written) = self.execute(Action::Write(Transaction::single(write))).await?
-        else {
-            return Err(RequestError::unexpected());
-        };
+        let written = self
+            .execute(Action::Write(Transaction::single(write)))
+            .await?
+            .into_written()?;
         match written.outcome.map_err(|rejected| rejected.rejection) {
             Ok(_) => Ok(()),
             Err(WriteRejection::PreconditionFailed { .. }) => Err(RequestError::Conflict(format!(
@@ -119,9 +116,7 @@ impl IamRecords {
             idempotency: None,
             bucket: None,
         };
-        let QueryResult::Written(written) = self.execute(Action::Write(transaction)).await? else {
-            return Err(RequestError::unexpected());
-        };
+        let written = self.execute(Action::Write(transaction)).await?.into_written()?;
         let outcome = written.outcome.map(drop);
         outcome.map_err(|rejected| RequestError::Conflict(rejected.to_string()))
     }

@@ -171,13 +171,10 @@ impl Expirer {
             id: Some(version.id.clone()),
         };
         let query = Action::Read(Query::Objects(query));
-        match self
+        let result = self
             .execute_locally(bucket, Consistency::Strong, query, None)
-            .await?
-        {
-            QueryResult::Object(found) => Ok(found.map(|found| found.tags).unwrap_or_default()),
-            _ => Err(RequestError::unexpected()),
-        }
+            .await?;
+        Ok(result.into_object()?.map(|found| found.tags).unwrap_or_default())
     }
 
     /// Changes the storage class of a version if a rule requires that. Returns whether it did.
@@ -239,9 +236,10 @@ impl Expirer {
                 inline_part: 0,
             };
             let query = Action::Read(Query::Objects(query));
-            let QueryResult::Upload(found) = self.execute_locally(bucket, level, query, None).await? else {
-                return Err(RequestError::unexpected());
-            };
+            let found = self
+                .execute_locally(bucket, level, query, None)
+                .await?
+                .into_upload()?;
             expired = expired.or(found.initiated.map(|_| ExpiredKind::Upload));
             // Remove part 0 first. It holds the upload's metadata, so removing it aborts the
             // upload.
@@ -291,10 +289,8 @@ impl Expirer {
             bucket: expiry.settings.map(Bucket::revision),
             ..Transaction::single(write)
         });
-        match self.execute_locally(bucket, level, write, None).await? {
-            QueryResult::Written(written) => Ok(written.version().is_some()),
-            _ => Err(RequestError::unexpected()),
-        }
+        let result = self.execute_locally(bucket, level, write, None).await?;
+        Ok(result.into_written()?.version().is_some())
     }
 
     /// Executes a request without forwarding it to another region. For `strong` consistency, this

@@ -26,7 +26,7 @@ use atoll_core::model::objects::lifecycle::{
 use atoll_core::model::partitions::partition_set::PartitionSet;
 use atoll_core::model::records::record::Version;
 use atoll_core::model::request::{Action, Query};
-use atoll_core::model::results::{ListedObject, ObjectPage, QueryResult};
+use atoll_core::model::results::{ListedObject, ObjectPage};
 use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::admission::Admissions;
 use atoll_runtime::env::clock::ClusterClock;
@@ -285,13 +285,11 @@ impl Lifecycle {
             Consistency::LocalQuorum
         };
         let is_up_to_date = walk.is_at_objects && self.expirer.catch_up(&walk.bucket).await;
-        let QueryResult::Objects(page) = self
+        let page = self
             .expirer
             .execute_locally(&walk.bucket, level, query, Some(led))
             .await?
-        else {
-            return Err(RequestError::unexpected());
-        };
+            .into_objects()?;
         let expiry = ExpiryContext {
             rules: &rules,
             minimum,

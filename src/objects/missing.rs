@@ -159,10 +159,8 @@ impl MissingObjects {
             after,
             limit,
         });
-        match self.read(bucket, Query::Objects(listing), admission).await? {
-            QueryResult::Objects(page) => Ok(page),
-            _ => Err(RequestError::unexpected()),
-        }
+        let result = self.read(bucket, Query::Objects(listing), admission).await?;
+        result.into_objects()
     }
 
     /// Returns the listed version if some of its data is missing.
@@ -179,17 +177,17 @@ impl MissingObjects {
         if summary.size == 0 {
             return Ok(None);
         }
-        let key = Key::new(&entry.position.name).map_err(|_| RequestError::unexpected())?;
+        let key = Key::new(&entry.position.name)
+            .map_err(|_| RequestError::internal("a listed object has an invalid key"))?;
         let query = ObjectQuery::Version {
             bucket: bucket.clone(),
             key: key.clone(),
             id: Some(summary.id.clone()),
         };
-        let view = match self.read(bucket, Query::Objects(query), admission).await? {
-            QueryResult::Object(Some(view)) => view,
+        let result = self.read(bucket, Query::Objects(query), admission).await?;
+        let Some(view) = result.into_object()? else {
             // The version was deleted after it was listed.
-            QueryResult::Object(None) => return Ok(None),
-            _ => return Err(RequestError::unexpected()),
+            return Ok(None);
         };
         // A failed read marks the corrupt copies, which the search below then excludes.
         if depth == ScanDepth::Read

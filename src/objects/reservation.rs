@@ -20,7 +20,6 @@ use atoll_core::model::objects::bucket::ObjectQuery;
 use atoll_core::model::objects::chunk::{ChunkOwner, ChunkScope};
 use atoll_core::model::objects::object::null_version;
 use atoll_core::model::request::{Action, Query, Request};
-use atoll_core::model::results::QueryResult;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::wait::{ChangeNotifier, RetryPolicy};
 use atoll_storage::NodeChunks;
@@ -242,10 +241,13 @@ impl Reservations {
                     consistency: Some(Consistency::LocalQuorum),
                     ..Request::new(to.bucket.clone(), Action::Read(Query::Objects(query)))
                 };
-                let QueryResult::Object(found) = self.executor.execute(&read, admission).await.result?.value
-                else {
-                    return Err(RequestError::unexpected());
-                };
+                let found = self
+                    .executor
+                    .execute(&read, admission)
+                    .await
+                    .result?
+                    .value
+                    .into_object()?;
                 let replaced = found.as_ref().filter(|_| !keeps_versions);
                 (
                     i64::from(found.is_none()),

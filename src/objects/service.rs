@@ -168,7 +168,7 @@ impl Objects {
         let opener = match (version.encryption.envelope(), data_key) {
             (None, _) => None,
             (Some(_), Some(data_key)) => Some(Opener::new(data_key, version, &range)?),
-            (Some(_), None) => return Err(RequestError::unexpected()),
+            (Some(_), None) => return Err(RequestError::internal("the encrypted object has no data key")),
         };
         let range = opener
             .as_ref()

@@ -13,7 +13,6 @@ use atoll_core::model::ids::{Key, Namespace, RegionId};
 use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use atoll_core::model::replication::leadership::LeadershipClaim;
 use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
-use atoll_core::model::results::QueryResult;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::env::link::Connection;
 use axum::http::HeaderValue;
@@ -174,8 +173,10 @@ impl PinKey {
         request.origin.region = Some(api.identity.region);
         let stored = Box::pin(api.executor.execute(&request, admission)).await.result;
         match stored.map(|output| output.value) {
-            Ok(QueryResult::Written(written)) => Ok(written.pinned_region().filter(|_| written.is_repeat)),
-            Ok(_) => Err(RequestError::unexpected()),
+            Ok(result) => {
+                let written = result.into_written()?;
+                Ok(written.pinned_region().filter(|_| written.is_repeat))
+            }
             Err(error) => Err(RequestError::unavailable(format!(
                 "{} cannot record the idempotency key ({error}): nothing was changed; try again, or use {region}",
                 api.identity.region

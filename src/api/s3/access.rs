@@ -12,7 +12,6 @@ use async_trait::async_trait;
 use atoll_auth::audit::AuditCall as AuditedCall;
 use atoll_cluster::metadata::key_usage::KeyUsage;
 use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::ObjectQuery;
@@ -310,10 +309,11 @@ impl Call {
             key,
             id,
         };
-        match self.read_for_policy(attempt, query, admission).await? {
-            QueryResult::Object(found) => Ok(found.filter(|found| !found.version.is_delete_marker)),
-            _ => Err(RequestError::unexpected().into()),
-        }
+        let found = self
+            .read_for_policy(attempt, query, admission)
+            .await?
+            .into_object()?;
+        Ok(found.filter(|found| !found.version.is_delete_marker))
     }
 
     /// Returns the initial attributes, such as tags and ACL, of the multipart upload that `attempt`

@@ -19,7 +19,7 @@ use atoll_core::model::objects::bucket::{
     ACL, Bucket, BucketChange, LOCAL_MISSES, LOCATION, TAGS, Versioning,
 };
 use atoll_core::model::request::{Action, Query, Request};
-use atoll_core::model::results::{BucketSummary, QueryResult};
+use atoll_core::model::results::BucketSummary;
 use atoll_core::model::security::access::Principal;
 use atoll_core::model::security::policy::{self, Permission, RequestContext};
 use atoll_runtime::env::clock::Clock as _;
@@ -122,10 +122,8 @@ impl Call {
             return Ok(self.api.namespaces.get(name));
         }
         let request = Request::new(name.clone(), Action::Read(Query::Configuration(name.clone())));
-        match self.api.placements.execute(location, &request).await? {
-            QueryResult::Configuration(configuration) => Ok(configuration),
-            _ => Err(RequestError::unexpected()),
-        }
+        let result = self.api.placements.execute(location, &request).await?;
+        result.into_configuration()
     }
 
     /// Returns the settings of a bucket in any location, if they are available.

@@ -429,9 +429,7 @@ impl Call {
             key: key.clone(),
             id,
         };
-        let QueryResult::Object(found) = self.query(bucket, query).await? else {
-            return Err(RequestError::unexpected().into());
-        };
+        let found = self.query(bucket, query).await?.into_object()?;
         if let Some(found) = &found {
             self.authorize_version(&bucket.context, (&bucket.name, key), found)?;
         }
@@ -530,9 +528,7 @@ impl Call {
                 result => break (result?, settings.versioning),
             }
         };
-        let QueryResult::Written(written) = result else {
-            return Err(RequestError::unexpected().into());
-        };
+        let written = result.into_written()?;
         let applied = written.outcome.map_err(|rejected| {
             let condition = writes.get(rejected.position).map(|(condition, _)| condition);
             match (rejected.rejection, condition) {

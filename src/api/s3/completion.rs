@@ -165,7 +165,7 @@ fn build_version(
     let etags = selected.iter().map(|part| part.etag.as_str());
     Ok(ObjectVersion {
         size,
-        etag: combined::etag(etags).ok_or_else(RequestError::unexpected)?,
+        etag: combined::etag(etags).ok_or_else(|| RequestError::internal("a part has an invalid ETag"))?,
         checksums: sum,
         part_sizes: selected.iter().map(|part| part.size).collect(),
         ..upload.clone()

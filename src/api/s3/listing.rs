@@ -3,11 +3,10 @@
 //! A truncated page always includes an explicit marker for the next page. The marker can be past
 //! the last returned key, because the scan may have skipped entries after that key.
 
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use atoll_core::model::records::rows::ObjectSummary;
-use atoll_core::model::results::{ListedObject, ObjectPage, QueryResult};
+use atoll_core::model::results::{ListedObject, ObjectPage};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::utf8_percent_encode;
@@ -113,10 +112,7 @@ pub(super) async fn read(
         let detail = "prefix, delimiter and marker must each be at most 1024 bytes";
         return Err(invalid_argument(detail));
     }
-    match call.query(bucket, query).await? {
-        QueryResult::Objects(page) => Ok(page),
-        _ => Err(RequestError::unexpected().into()),
-    }
+    Ok(call.query(bucket, query).await?.into_objects()?)
 }
 
 /// Returns the position at which a listing of versions or uploads continues. Clients expect both a

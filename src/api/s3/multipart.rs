@@ -8,14 +8,13 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Key, SubKey};
 use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::ObjectQuery;
 use atoll_core::model::objects::object::{CANNED_ACL, ObjectVersion, UPLOAD, upload_id, upload_part};
 use atoll_core::model::records::record::Version;
 use atoll_core::model::request::{Operation, Precondition};
-use atoll_core::model::results::{QueryResult, UploadPartView, UploadView};
+use atoll_core::model::results::{UploadPartView, UploadView};
 use atoll_objects::{Sealer, Stored, UploadDestination, UploadKind};
 use atoll_runtime::env::clock::Clock as _;
 use axum::http::StatusCode;
@@ -106,9 +105,7 @@ pub(super) async fn open(
     if !query.is_bounded() || bucket.settings.is_foreign_upload(id) {
         return Err(no_such_upload(UPLOAD_MISSING));
     }
-    let QueryResult::Upload(view) = call.query(bucket, query).await? else {
-        return Err(RequestError::unexpected().into());
-    };
+    let view = call.query(bucket, query).await?.into_upload()?;
     let upload = view.initiated.clone();
     Ok((upload.ok_or_else(|| no_such_upload(UPLOAD_MISSING))?, view))
 }

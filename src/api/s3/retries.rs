@@ -16,7 +16,7 @@ use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
 use atoll_core::model::objects::object::parse_version_id;
 use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use atoll_core::model::request::{Action, Applied, Operation, Precondition, Query, Request, WriteEffect};
-use atoll_core::model::results::{ObjectView, QueryResult};
+use atoll_core::model::results::ObjectView;
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
@@ -234,10 +234,8 @@ impl Call {
         let mut request = Request::new(bucket.clone(), Action::Read(Query::Objects(query)));
         request.consistency = Some(Consistency::LocalQuorum);
         let objects = &self.api.objects;
-        match Box::pin(objects.execute(request, &self.authorized().admission)).await? {
-            QueryResult::Object(found) => Ok(found),
-            _ => Err(RequestError::unexpected()),
-        }
+        let result = Box::pin(objects.execute(request, &self.authorized().admission)).await?;
+        result.into_object()
     }
 }
 

@@ -4,7 +4,7 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::PartitionCount;
 use atoll_core::model::partitions::digest::combined_root;
 use atoll_core::model::request::Query;
-use atoll_core::model::results::{DigestView, QueryResult};
+use atoll_core::model::results::DigestView;
 
 use crate::request::execution::system_query;
 use crate::request::executor::Executor;
@@ -13,13 +13,11 @@ use crate::request::executor::Executor;
 /// limits so that operators can use it under overload.
 pub async fn region_digest(executor: &Executor, count: PartitionCount) -> Result<DigestView, RequestError> {
     let request = system_query(Query::Digests);
-    let QueryResult::Digests(mut partitions) = executor.execute_unlimited(request).await? else {
-        return Err(RequestError::unexpected());
-    };
+    let mut partitions = executor.execute_unlimited(request).await?.into_digests()?;
     partitions.sort_by_key(|digest| digest.partition);
     let reported = partitions.iter().map(|digest| digest.partition);
     if !reported.eq(count.ids()) {
-        return Err(RequestError::unexpected());
+        return Err(RequestError::internal("the digests do not cover all partitions"));
     }
     let roots: Vec<_> = partitions.iter().map(|digest| digest.root).collect();
     Ok(DigestView {

@@ -206,11 +206,12 @@ impl Retry<'_> {
         if self.executor.effective_level(&request) != Some(Consistency::GlobalQuorum) {
             request.consistency = Some(Consistency::LocalQuorum);
         }
-        match self.executor.subrequests(self.admission).execute(request).await? {
-            QueryResult::Written(written) if written.pinned_region().is_some() => Ok(None),
-            QueryResult::Written(written) => Ok(Some(written.outcome)),
-            _ => Err(RequestError::unexpected()),
+        let result = self.executor.subrequests(self.admission).execute(request).await?;
+        let written = result.into_written()?;
+        if written.pinned_region().is_some() {
+            return Ok(None);
         }
+        Ok(Some(written.outcome))
     }
 }
 

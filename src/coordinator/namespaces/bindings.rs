@@ -27,7 +27,6 @@ use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfigu
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_core::model::records::record::RecordId;
 use atoll_core::model::request::{Action, Query, Request, WriteRequest};
-use atoll_core::model::results::QueryResult;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use tokio::time::{Instant, timeout};
 
@@ -358,9 +357,7 @@ impl Bindings {
             timeout: remaining(),
             ..Request::new(namespace.clone(), Action::Read(query))
         };
-        let QueryResult::Namespaces(mut found) = subrequests.execute(request).await? else {
-            return Err(RequestError::unexpected());
-        };
+        let mut found = subrequests.execute(request).await?.into_namespaces()?;
         found.entry(namespace.clone()).or_default();
         let used = found.iter().find(|(name, usage)| {
             let is_bucket = || self.namespaces.read(name, |config| config.bucket.is_some());

@@ -17,7 +17,6 @@ use atoll_core::model::limits;
 use atoll_core::model::namespaces::namespace::NamespaceConfiguration;
 use atoll_core::model::objects::bucket::{Bucket, ObjectListing, ObjectListingKind, ObjectQuery};
 use atoll_core::model::request::{Action, Query, Request};
-use atoll_core::model::results::QueryResult;
 use tokio::time::Instant;
 
 use crate::namespaces::confirmations::Confirmations;
@@ -126,12 +125,12 @@ impl Buckets {
             timeout: remaining(),
             ..Request::new(bucket.clone(), Action::Read(query))
         };
-        match subrequests.execute(request).await? {
-            QueryResult::Objects(page) if page.entries.is_empty() => Ok(()),
-            QueryResult::Objects(_) => Err(RequestError::Conflict(
-                "the bucket is not empty: delete its objects first, with all their versions".to_owned(),
-            )),
-            _ => Err(RequestError::unexpected()),
+        let page = subrequests.execute(request).await?.into_objects()?;
+        if page.entries.is_empty() {
+            return Ok(());
         }
+        Err(RequestError::Conflict(
+            "the bucket is not empty: delete its objects first, with all their versions".to_owned(),
+        ))
     }
 }

@@ -21,7 +21,6 @@ use atoll_core::model::records::rows::Row;
 use atoll_core::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
 };
-use atoll_core::model::results::QueryResult;
 use atoll_core::model::time::hlc::Hlc;
 use atoll_replication::partition::PartitionHandle;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
@@ -237,9 +236,7 @@ pub async fn store_settings(
         timeout: Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX),
         ..Request::new(Namespace::system(), Action::Write(transaction))
     };
-    let QueryResult::Written(written) = subrequests.execute(request).await? else {
-        return Err(RequestError::unexpected());
-    };
+    let written = subrequests.execute(request).await?.into_written()?;
     match written.outcome.map_err(|rejected| rejected.rejection) {
         Ok(_) => Ok(()),
         Err(WriteRejection::PreconditionFailed { .. }) => Err(RequestError::Conflict(

@@ -16,7 +16,6 @@ use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Incarnation, Key, Namespace, RegionId, ReplicaId};
 use atoll_core::model::records::record::{RecordId, RecordType};
-use atoll_core::model::records::rows::Row;
 use atoll_core::model::records::rows::bounded::BoundedOperation::{Add, Create, Grant, Rebalance, Reclaim};
 use atoll_core::model::records::rows::bounded::{BoundedOperation, BoundedRejection, Ledger};
 use atoll_core::model::request::{
@@ -134,13 +133,11 @@ impl Escrow {
         let counts = &self.counters.escrow;
         let mut rounds = 0;
         loop {
-            let mut result = self
+            let result = self
                 .writer
                 .write(execution, transaction, stored, reliance)
                 .await?;
-            let QueryResult::Written(written) = &mut result else {
-                return Err(RequestError::unexpected());
-            };
+            let mut written = result.into_written()?;
             match &mut written.outcome {
                 _ if written.is_repeat => {}
                 Ok(_) => {
@@ -168,7 +165,7 @@ impl Escrow {
                 },
                 Err(_) => {}
             }
-            return Ok(result);
+            return Ok(QueryResult::Written(written));
         }
     }
 
@@ -236,10 +233,8 @@ impl Counter<'_> {
 
     fn ledger(&self) -> Result<Option<Ledger>, RequestError> {
         let partition = self.execution.scope.single_partition();
-        match self.escrow.reader.get(partition, &self.record.clone().row())? {
-            QueryResult::Row(Row::Bounded(row)) => Ok(row.ledger().cloned()),
-            _ => Err(RequestError::unexpected()),
-        }
+        let result = self.escrow.reader.get(partition, &self.record.clone().row())?;
+        Ok(result.into_bounded()?.ledger().cloned())
     }
 
     /// Commits an operation in this region and ships it without the batch delay.

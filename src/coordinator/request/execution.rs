@@ -149,10 +149,8 @@ impl Subrequests<'_> {
     /// Returns a namespace's storage usage in this region.
     pub async fn usage(self, namespace: &Namespace) -> Result<Usage, RequestError> {
         let query = Query::Namespaces(Some(namespace.clone()));
-        match self.execute(system_query(query)).await? {
-            QueryResult::Namespaces(found) => Ok(found.get(namespace).copied().unwrap_or_default()),
-            _ => Err(RequestError::unexpected()),
-        }
+        let found = self.execute(system_query(query)).await?.into_namespaces()?;
+        Ok(found.get(namespace).copied().unwrap_or_default())
     }
 }
 

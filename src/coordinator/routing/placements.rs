@@ -296,9 +296,7 @@ impl PlacementRouter {
             timeout: SURVEY_TIMEOUT,
             ..system_query(Query::Summaries(None))
         };
-        let QueryResult::Summaries(found) = self.execute(Some(placement), &query).await? else {
-            return Err(RequestError::unexpected());
-        };
+        let found = self.execute(Some(placement), &query).await?.into_summaries()?;
         let locked = found.into_iter().find(|(_, summary)| summary.has_object_lock());
         Ok(locked.map(|(bucket, _)| bucket))
     }
@@ -316,9 +314,7 @@ impl PlacementRouter {
             return Ok(current);
         }
         let request = system_query(Query::Namespaces(Some(namespace.clone())));
-        let QueryResult::Namespaces(found) = self.execute(None, &request).await? else {
-            return Err(RequestError::unexpected());
-        };
+        let found = self.execute(None, &request).await?.into_namespaces()?;
         Ok(default.filter(|_| !found.get(namespace).is_some_and(|usage| usage.has_data())))
     }
 

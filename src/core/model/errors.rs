@@ -166,9 +166,9 @@ impl RequestError {
         )
     }
 
-    /// Returns the error for a response whose type does not match the request.
-    pub fn unexpected() -> Self {
-        Self::Internal("the response type does not match the request".to_owned())
+    /// Returns the error for a violated invariant, which indicates a bug or a faulty peer.
+    pub fn internal(reason: &str) -> Self {
+        Self::Internal(reason.to_owned())
     }
 }
 

@@ -1,5 +1,7 @@
 //! Protocol-independent results of requests, as returned to the API and to other nodes.
 
+mod typed;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -60,6 +62,14 @@ pub enum QueryResult {
     Search(SearchPage),
     /// The configured namespaces.
     Summaries(BTreeMap<Namespace, NamespaceSummary>),
+}
+
+/// Encoded conflict log entries in key order. A newest-first page has inverted keys.
+#[derive(Debug)]
+pub struct RawConflictPage {
+    pub entries: Vec<(Bytes, Bytes)>,
+    /// Whether more entries follow.
+    pub is_truncated: bool,
 }
 
 /// The settings of a namespace that listings show. They contain no keys, so they may leave the

@@ -219,7 +219,7 @@ impl ChunkReplicator {
     fn connection_to(&self, source: &ChunkSource) -> Result<Arc<dyn Connection>, RequestError> {
         match (source, &self.raft) {
             (ChunkSource::Link(connection), _) => Ok(Arc::clone(connection)),
-            (ChunkSource::Packs, _) => Err(RequestError::unexpected()),
+            (ChunkSource::Packs, _) => Err(RequestError::internal("packs cannot receive requests")),
             (ChunkSource::Node(node), Some(raft)) => raft.client.connection(*node).map_err(call_failed),
             (ChunkSource::Node(node), None) => Err(RequestError::unavailable(format!(
                 "{node} is not a node of this region"

@@ -387,7 +387,7 @@ impl PackRegion {
             .await?;
         (bytes.len() == len)
             .then_some(bytes)
-            .ok_or_else(RequestError::unexpected)
+            .ok_or_else(|| RequestError::internal("a node returned a shard range of the wrong length"))
     }
 
     /// Stores shards on their holders.

@@ -79,7 +79,9 @@ async fn run_page(
             .map(|node| query(region, node, ids.to_vec(), is_linearizable));
         for response in try_join_all(calls).await? {
             if response.survey.demands.len() != ids.len() || response.releases.len() != ids.len() {
-                return Err(RequestError::unexpected());
+                return Err(RequestError::internal(
+                    "a node reported on the wrong number of chunks",
+                ));
             }
             unsettled = unsettled.difference(&response.settled);
             incomplete = incomplete.difference(&response.survey.complete);

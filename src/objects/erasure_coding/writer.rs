@@ -370,7 +370,7 @@ impl PackWriter {
         let (last, range) = chunks
             .last()
             .zip(ranges.last())
-            .ok_or_else(RequestError::unexpected)?;
+            .ok_or_else(|| RequestError::internal("the pack has no chunks"))?;
         let stored = self
             .reader
             .on_cold(TIMEOUT, cold.store.read(&path, range.clone()))

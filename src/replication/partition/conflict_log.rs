@@ -10,7 +10,7 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::limits;
 use atoll_core::model::records::record::RecordId;
-use atoll_core::model::results::{ConflictPage, ConflictView};
+use atoll_core::model::results::{ConflictPage, ConflictView, RawConflictPage};
 use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{ReadError, scan};
@@ -18,14 +18,6 @@ use bytes::Bytes;
 use data_encoding::HEXLOWER;
 
 use crate::partition::reading::{PartitionFilter, page};
-
-/// Encoded conflict log entries in key order. A newest-first page has inverted keys.
-#[derive(Debug)]
-pub struct RawConflictPage {
-    pub entries: Vec<(Bytes, Bytes)>,
-    /// Whether more entries follow.
-    pub is_truncated: bool,
-}
 
 /// Executes a [`Query::Conflicts`](atoll_core::model::request::Query::Conflicts) on this node.
 pub fn read(
@@ -110,34 +102,32 @@ fn invert(key: &[u8]) -> Bytes {
     key.iter().map(|byte| !byte).collect()
 }
 
-impl RawConflictPage {
-    /// Decodes the entries into a page for clients. The cursor is the ID of the last entry.
-    pub fn into_page(self, is_newest_first: bool) -> Result<ConflictPage, RequestError> {
-        let mut conflicts = Vec::with_capacity(self.entries.len());
-        for (key, value) in self.entries {
-            let key = if is_newest_first { invert(&key) } else { key };
-            let entry = values::decode_conflict_log_entry(&value)?;
-            conflicts.push(ConflictView {
-                id: HEXLOWER.encode(&key),
-                record: RecordId {
-                    namespace: entry.record.namespace.without_generation(),
-                    ..entry.record
-                },
-                field: entry.field,
-                winner: entry.winner,
-                losing_version: entry.losing_version,
-                lost_at: ConflictLogKey::decode(&key)?.lost_at,
-                reason: entry.reason,
-                value: entry.value,
-                content_type: entry.content_type,
-            });
-        }
-        let next = conflicts
-            .last()
-            .filter(|_| self.is_truncated)
-            .map(|last| last.id.clone());
-        Ok(ConflictPage { conflicts, next })
+/// Decodes the entries into a page for clients. The cursor is the ID of the last entry.
+pub fn decode_page(raw: RawConflictPage, is_newest_first: bool) -> Result<ConflictPage, RequestError> {
+    let mut conflicts = Vec::with_capacity(raw.entries.len());
+    for (key, value) in raw.entries {
+        let key = if is_newest_first { invert(&key) } else { key };
+        let entry = values::decode_conflict_log_entry(&value)?;
+        conflicts.push(ConflictView {
+            id: HEXLOWER.encode(&key),
+            record: RecordId {
+                namespace: entry.record.namespace.without_generation(),
+                ..entry.record
+            },
+            field: entry.field,
+            winner: entry.winner,
+            losing_version: entry.losing_version,
+            lost_at: ConflictLogKey::decode(&key)?.lost_at,
+            reason: entry.reason,
+            value: entry.value,
+            content_type: entry.content_type,
+        });
     }
+    let next = conflicts
+        .last()
+        .filter(|_| raw.is_truncated)
+        .map(|last| last.id.clone());
+    Ok(ConflictPage { conflicts, next })
 }
 
 /// Returns the storage key that an entry's ID encodes.

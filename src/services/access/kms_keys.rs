@@ -168,7 +168,10 @@ impl KmsKeys {
     ) -> Result<T, RequestError> {
         let auth_key = self.auth_key()?;
         let identity = identity(tenant, key.name, key.id);
-        let sealed = key.secret.as_ref().ok_or_else(RequestError::unexpected)?;
+        let sealed = key
+            .secret
+            .as_ref()
+            .ok_or_else(|| RequestError::internal("the KMS key has no secret"))?;
         auth_key.reveal(identity, sealed, read).ok_or_else(|| {
             RequestError::unavailable(format!(
                 "KMS key {} cannot be decrypted with this node's auth.key: install a file that contains \

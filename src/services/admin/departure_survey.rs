@@ -450,7 +450,10 @@ impl DepartureSurvey {
         node: NodeId,
         request: DepartureRequest,
     ) -> Result<T, RequestError> {
-        let raft = self.raft.as_ref().ok_or_else(RequestError::unexpected)?;
+        let raft = self
+            .raft
+            .as_ref()
+            .ok_or_else(|| RequestError::internal("the region has no other nodes"))?;
         let connection = raft
             .client
             .connection(node)

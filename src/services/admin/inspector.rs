@@ -12,7 +12,7 @@ use atoll_core::model::cluster::exposure::ExposureReport;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::request::Query;
-use atoll_core::model::results::{ConflictPage, ConflictView, DigestView, QueryResult};
+use atoll_core::model::results::{ConflictPage, ConflictView, DigestView};
 use atoll_objects::chunks::replicator::ChunkReplicator;
 use atoll_replication::partition::conflict_log;
 use atoll_runtime::admission::Admission;
@@ -90,10 +90,8 @@ impl Inspector {
     /// Returns the namespaces that have data or settings.
     pub async fn namespaces(&self, admission: &Admission) -> Result<Vec<Namespace>, RequestError> {
         let subrequests = self.executor.subrequests(admission);
-        match subrequests.execute(system_query(Query::Namespaces(None))).await? {
-            QueryResult::Namespaces(found) => Ok(found.into_keys().collect()),
-            _ => Err(RequestError::unexpected()),
-        }
+        let result = subrequests.execute(system_query(Query::Namespaces(None))).await?;
+        Ok(result.into_namespaces()?.into_keys().collect())
     }
 
     async fn conflict_page(
@@ -111,17 +109,8 @@ impl Inspector {
             limit,
         };
         let subrequests = self.executor.subrequests(admission);
-        match subrequests.execute(system_query(query)).await? {
-            QueryResult::Conflicts {
-                entries,
-                is_truncated,
-            } => conflict_log::RawConflictPage {
-                entries,
-                is_truncated,
-            }
-            .into_page(is_newest_first),
-            _ => Err(RequestError::unexpected()),
-        }
+        let raw = subrequests.execute(system_query(query)).await?.into_conflicts()?;
+        conflict_log::decode_page(raw, is_newest_first)
     }
 
     /// Returns the digests and version vectors of all partitions in the region. Bypasses admission

@@ -11,7 +11,6 @@ use atoll_cluster::metadata::quotas::Quotas;
 use atoll_coordinator::request::execution::system_query;
 use atoll_coordinator::request::executor::Executor;
 use atoll_coordinator::request::replicas::Replicas;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::request::Query;
 use atoll_core::model::results::QueryResult;
@@ -44,9 +43,9 @@ impl UsageRefresher {
         let request = system_query(Query::Namespaces(None));
         // Bypass admission limits, because quotas fill up fastest under heavy load.
         let gathered = self.executor.execute_unlimited(request).await;
-        let QueryResult::Namespaces(found) = gathered.map_err(external)? else {
-            return Err(external(RequestError::unexpected()));
-        };
+        let found = gathered
+            .and_then(QueryResult::into_namespaces)
+            .map_err(external)?;
         let found = found.into_iter();
         let stored = found.map(|(namespace, usage)| (self.namespaces.stored_name(&namespace), usage));
         self.quotas.usage.set_gathered(Some(stored.collect()));

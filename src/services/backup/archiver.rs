@@ -190,7 +190,7 @@ impl Archiver {
         Ok(Manifest::new(Header {
             cluster: log.identity.cluster,
             placement: backups.scope.placement,
-            founder: founder.ok_or_else(RequestError::unexpected)?,
+            founder: founder.ok_or_else(|| RequestError::internal("the system partition has no changes"))?,
             partitions: log.identity.partitions,
             revision: BatchId {
                 created_at: now,

@@ -122,7 +122,8 @@ impl ObjectRepair<'_> {
                 result = result.max(checked);
                 self.progress.add_bytes(bytes.len() as u64);
                 if has_lists {
-                    let listed = manifest::decode(&bytes).ok_or_else(RequestError::unexpected)?;
+                    let listed = manifest::decode(&bytes)
+                        .ok_or_else(|| RequestError::internal("a chunk list cannot be decoded"))?;
                     ids.extend(listed.into_iter().map(|chunk| chunk.id));
                 }
             }

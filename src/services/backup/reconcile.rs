@@ -517,16 +517,12 @@ impl Reconciler<'_> {
             idempotency: None,
             bucket: None,
         };
-        match self
+        let result = self
             .restore
             .execute(&self.destination, Action::Write(transaction))
-            .await?
-        {
-            QueryResult::Written(written) => written.outcome.map(drop).map_err(|error| {
-                BackupError::Rejected(format!("cannot write {record}: {}", error.rejection))
-            }),
-            _ => Err(RequestError::unexpected().into()),
-        }
+            .await?;
+        let outcome = result.into_written()?.outcome.map(drop);
+        outcome.map_err(|error| BackupError::Rejected(format!("cannot write {record}: {}", error.rejection)))
     }
 
     async fn commit_one(&self, key: &Key, operation: Operation) -> Result<(), BackupError> {

@@ -177,11 +177,9 @@ impl RestoreRequest {
 
 pub(super) async fn namespaces_with_data(backups: &BackupService) -> Result<Vec<Namespace>, RequestError> {
     let action = Action::Read(Query::Namespaces(None));
-    let QueryResult::Namespaces(usage) =
-        execute(backups, Principal::Store, &Namespace::system(), action).await?
-    else {
-        return Err(RequestError::unexpected());
-    };
+    let usage = execute(backups, Principal::Store, &Namespace::system(), action)
+        .await?
+        .into_namespaces()?;
     let used = usage
         .into_iter()
         .filter(|(name, usage)| usage.has_data() && !name.is_system() && !name.is_whole_tenant());

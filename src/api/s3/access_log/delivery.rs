@@ -12,7 +12,6 @@ use atoll_core::model::objects::bucket::{Bucket, Versioning};
 use atoll_core::model::objects::notification::{Cause, EventType, Notification};
 use atoll_core::model::objects::object::ObjectVersion;
 use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
-use atoll_core::model::results::QueryResult;
 use atoll_core::model::security::access::Principal;
 use atoll_core::model::time::hlc::WallTime;
 use atoll_objects::{StoreFailure, UploadDestination, UploadKind};
@@ -166,7 +165,7 @@ async fn put(
         .await;
     let stored = stored.map_err(|failure| match failure {
         StoreFailure::Region(error) => error,
-        _ => RequestError::unexpected(),
+        _ => RequestError::internal("the access log could not be read from memory"),
     })?;
     let mut digests = sums.finish();
     let mut version = ObjectVersion {
@@ -198,12 +197,11 @@ async fn put(
         principal: Principal::Operator,
         ..Request::new(bucket.clone(), action)
     };
-    match Box::pin(api.objects.execute(request, &admission)).await? {
-        QueryResult::Written(written) => match written.outcome {
-            Ok(_) => Ok(()),
-            Err(rejected) => Err(RequestError::Conflict(rejected.rejection.to_string())),
-        },
-        _ => Err(RequestError::unexpected()),
+    let result = Box::pin(api.objects.execute(request, &admission)).await?;
+    let written = result.into_written()?;
+    match written.outcome {
+        Ok(_) => Ok(()),
+        Err(rejected) => Err(RequestError::Conflict(rejected.rejection.to_string())),
     }
 }
 

@@ -17,12 +17,12 @@ use atoll_core::model::objects::object::{
 use atoll_core::model::records::change::Content;
 use atoll_core::model::records::record::{RecordId, RecordType};
 use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
-use atoll_core::model::results::{ConflictView, QueryResult};
+use atoll_core::model::results::ConflictView;
 use atoll_objects::{Stored, UploadDestination, UploadKind};
 use atoll_runtime::admission::Admission;
 use bytes::Bytes;
 
-use crate::errors::{rejected, unexpected_result};
+use crate::errors::rejected;
 use crate::http_request::HttpRequest;
 use crate::problem::{Code, HttpResult, Problem};
 use crate::responses;
@@ -204,10 +204,9 @@ impl Restore<'_> {
         api.security
             .authorizer
             .authorize(&request, &PolicyBudget::default())?;
-        let QueryResult::Written(written) = Box::pin(api.objects.execute(request, &self.admission)).await?
-        else {
-            return Err(unexpected_result());
-        };
+        let written = Box::pin(api.objects.execute(request, &self.admission))
+            .await?
+            .into_written()?;
         let applied = written.outcome.map_err(|batch| rejected(&batch.rejection))?;
         Ok(applied.iter().any(|applied| applied.version.is_some()))
     }

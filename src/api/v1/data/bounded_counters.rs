@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits::REQUEST_BODY_BYTES_MAX;
 use atoll_core::model::records::record::RecordType::BoundedCounter;
-use atoll_core::model::records::rows::Row;
 use atoll_core::model::records::rows::bounded::BoundedOperation;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::QueryResult;
@@ -15,12 +14,12 @@ use utoipa::ToSchema;
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, RECLAIM, json};
 use crate::problem::{HttpResult, Problem};
+use crate::responses;
 use crate::reveals::Reveals;
 use crate::v1::data::batch::{OperationEffect, text_if_large};
 use crate::v1::data::counters::Addition;
 use crate::v1::data::operation_input::OperationInput;
 use crate::v1::data::response::{ReadContext, keys_endpoint};
-use crate::{errors, responses};
 
 const KEY: &str = "/v1/data/{namespace}/bounded_counters/{key}";
 
@@ -157,9 +156,7 @@ fn reclaim(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 }
 
 fn render(read: &ReadContext<'_>, result: QueryResult, has_rights: bool) -> HttpResult {
-    let QueryResult::Row(Row::Bounded(row)) = result else {
-        return Err(errors::unexpected_result());
-    };
+    let row = result.into_bounded()?;
     let ledger = row.ledger().ok_or_else(|| read.not_found())?;
     let response = responses::json(&BoundedValue {
         value: ledger.value(),

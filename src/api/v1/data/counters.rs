@@ -2,7 +2,6 @@
 
 use atoll_core::model::limits;
 use atoll_core::model::records::record::RecordType::Counter;
-use atoll_core::model::records::rows::Row;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::QueryResult;
 use serde::{Deserialize, Serialize};
@@ -12,11 +11,11 @@ use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 use crate::endpoints::Verb::{Delete, Get, Post};
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::problem::{HttpResult, Problem};
+use crate::responses;
 use crate::reveals::Reveals;
 use crate::v1::data::batch::{OperationEffect, text_if_large};
 use crate::v1::data::operation_input::OperationInput;
 use crate::v1::data::response::{ReadContext, keys_endpoint};
-use crate::{errors, responses};
 
 const KEY: &str = "/v1/data/{namespace}/counters/{key}";
 
@@ -99,9 +98,7 @@ fn reset(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 }
 
 fn render(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
-    let QueryResult::Row(Row::Counter(row)) = result else {
-        return Err(errors::unexpected_result());
-    };
+    let row = result.into_counter()?;
     let value = row.value();
     let response = responses::json(&CounterValue {
         value,

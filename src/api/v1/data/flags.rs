@@ -2,7 +2,6 @@
 
 use atoll_core::model::limits;
 use atoll_core::model::records::record::RecordType::Flag;
-use atoll_core::model::records::rows::Row;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::QueryResult;
 use serde::{Deserialize, Serialize};
@@ -11,10 +10,10 @@ use utoipa::ToSchema;
 use crate::endpoints::Verb::{Delete, Get, Put};
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::problem::{HttpResult, Problem};
+use crate::responses;
 use crate::reveals::Reveals;
 use crate::v1::data::operation_input::OperationInput;
 use crate::v1::data::response::{ReadContext, keys_endpoint};
-use crate::{errors, responses};
 
 const KEY: &str = "/v1/data/{namespace}/flags/{key}";
 
@@ -74,9 +73,7 @@ fn delete(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 }
 
 fn render(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
-    let QueryResult::Row(Row::Flag(row)) = result else {
-        return Err(errors::unexpected_result());
-    };
+    let row = result.into_flag()?;
     let Some(tag) = row.entity_tag() else {
         return Err(read.not_found());
     };

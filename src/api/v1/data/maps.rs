@@ -4,7 +4,7 @@
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::limits;
 use atoll_core::model::records::record::RecordType::Map;
-use atoll_core::model::records::rows::{Collection, Row};
+use atoll_core::model::records::rows::Collection;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::{FieldPage, QueryResult};
 use axum::body::Body;
@@ -22,7 +22,7 @@ use crate::v1::data::json_fields::{self, JsonFields};
 use crate::v1::data::operation_input::OperationInput;
 use crate::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
 use crate::v1::data::sets;
-use crate::{body, errors, responses};
+use crate::{body, responses};
 
 const KEY: &str = "/v1/data/{namespace}/maps/{key}";
 const FIELD: &str = "/v1/data/{namespace}/maps/{key}/{field}";
@@ -190,16 +190,11 @@ fn delete_field(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 }
 
 fn render(_: &ReadContext<'_>, result: QueryResult) -> HttpResult {
-    match result {
-        QueryResult::Fields(page) => Ok(json_text(page_text(&page))),
-        _ => Err(errors::unexpected_result()),
-    }
+    Ok(json_text(page_text(&result.into_fields()?)))
 }
 
 fn render_field(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
-    let QueryResult::Row(Row::Field(row)) = result else {
-        return Err(errors::unexpected_result());
-    };
+    let row = result.into_field()?;
     let (Some(winner), Some(tag)) = (row.visible(), row.entity_tag()) else {
         return Err(read.not_found());
     };

@@ -347,19 +347,19 @@ async fn render(
         let gathering = Box::pin(placed::usage(api, namespace, &admission));
         usage = timeout(USAGE_TIMEOUT, gathering).await.ok().flatten();
     }
-    let mut rendered = match result {
-        QueryResult::Configuration(_) if http.verb == Delete => responses::no_content(),
-        QueryResult::Configuration(_) if !request.is_read() && !may_read(api, http, namespace) => {
+    let mut rendered = if let Action::Read(Query::Namespaces(_)) = &request.action {
+        let found = result.into_namespaces()?;
+        let inventory = Box::pin(NamespaceInventory::gather(api, http.caller.grant.tenant, found)).await;
+        responses::json(&visible_namespaces(api, http, &inventory)?)
+    } else {
+        let configuration = result.into_configuration()?;
+        if http.verb == Delete {
+            responses::no_content()
+        } else if !request.is_read() && !may_read(api, http, namespace) {
             responses::json(&serde_json::Map::new())
-        }
-        QueryResult::Configuration(configuration) => {
+        } else {
             responses::json(&describe_settings(api, namespace, configuration, usage))
         }
-        QueryResult::Namespaces(found) => {
-            let inventory = Box::pin(NamespaceInventory::gather(api, http.caller.grant.tenant, found)).await;
-            responses::json(&visible_namespaces(api, http, &inventory)?)
-        }
-        _ => return Err(RequestError::unexpected()),
     };
     let level = data_headers.level.unwrap_or(Consistency::LocalQuorum);
     let headers = rendered.headers_mut();

@@ -4,7 +4,6 @@
 use atoll_core::model::limits;
 use atoll_core::model::records::change::{self, ConflictPolicy};
 use atoll_core::model::records::record::RecordType::Register;
-use atoll_core::model::records::rows::Row;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::QueryResult;
 use atoll_runtime::env::clock::format_wall_time;
@@ -20,11 +19,11 @@ use crate::endpoints::Verb::{Delete, Get, Put};
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::headers::{self, ATOLL_CONTEXT, ATOLL_EXPIRES_AT, ATOLL_MERGED_BY};
 use crate::problem::{HttpResult, Problem};
+use crate::responses;
 use crate::reveals::Reveals;
 use crate::v1::data::operation_input::OperationInput;
 use crate::v1::data::response::{ReadContext, keys_endpoint};
 use crate::v1::data::siblings::{self, Siblings};
-use crate::{errors, responses};
 
 const KEY: &str = "/v1/data/{namespace}/registers/{key}";
 
@@ -179,9 +178,7 @@ pub(super) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
 }
 
 fn render(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
-    let QueryResult::Row(Row::Register(row)) = result else {
-        return Err(errors::unexpected_result());
-    };
+    let row = result.into_register()?;
     let now = read.now();
     let visible: Vec<_> = row.visible(now).collect();
     // Siblings can remain after the policy has been changed to `lww`.

@@ -113,8 +113,8 @@ fn render_result(
     write_only: Option<WriteOnly>,
     query_result: QueryResult,
 ) -> HttpResult {
-    match (http.endpoint.handler, &read.request.action, query_result) {
-        (Handler::Read(_, render_read), _, query_result) => {
+    match (http.endpoint.handler, &read.request.action) {
+        (Handler::Read(_, render_read), _) => {
             let expires_at = match &query_result {
                 QueryResult::Row(row) => row.expires_at(),
                 _ => None,
@@ -127,10 +127,11 @@ fn render_result(
             }
             Ok(response)
         }
-        (_, Action::Write(transaction), QueryResult::Written(result)) => {
+        (_, Action::Write(transaction)) => {
+            let result = query_result.into_written()?;
             render_write(http, transaction, result, read.policy, write_only)
         }
-        _ => Err(errors::unexpected_result()),
+        _ => Err(RequestError::internal("the endpoint neither reads nor writes records").into()),
     }
 }
 
@@ -258,7 +259,7 @@ impl ReadContext<'_> {
     /// Returns a 404 problem for the requested row.
     pub fn not_found(&self) -> Problem {
         let Action::Get(row) = &self.request.action else {
-            return errors::unexpected_result();
+            return RequestError::internal("the request does not read a row").into();
         };
         let kind = row.record.record_type.name();
         let key = row.record.key.as_str();
@@ -313,9 +314,7 @@ pub(super) const fn keys_endpoint(path: &'static str, record_type: RecordType) -
 
 /// Renders a page of keys.
 fn keys(_: &ReadContext<'_>, query_result: QueryResult) -> HttpResult {
-    let QueryResult::Keys(page) = query_result else {
-        return Err(errors::unexpected_result());
-    };
+    let page = query_result.into_keys()?;
     let listed = |listed: ListedKey| ListedRecord {
         key: listed.key,
         size: listed.size,

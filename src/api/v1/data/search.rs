@@ -13,7 +13,6 @@ use atoll_core::model::namespaces::namespace::NamespaceConfiguration;
 use atoll_core::model::objects::bucket::ObjectQuery;
 use atoll_core::model::objects::search::{Attribute, FoundObject, Search, SearchPage};
 use atoll_core::model::request::{Action, Query, Request};
-use atoll_core::model::results::QueryResult;
 use atoll_core::model::security::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
 use axum::http::{HeaderMap, HeaderValue};
 use serde::Serialize;
@@ -26,13 +25,13 @@ use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, json};
 use crate::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_STALENESS_MS};
 use crate::http_request::HttpRequest;
 use crate::problem::{Code, HttpResult, Problem};
+use crate::responses;
 use crate::reveals::{OBJECT_PAGE_DEFAULT, Reveals};
 use crate::state::DataApi;
 use crate::v1::data::data_headers::DataHeaders;
 use crate::v1::data::request::start_session;
 use crate::v1::data::response::{time_text, token_header};
 use crate::v1::data::search_syntax;
-use crate::{errors, responses};
 
 /// A short page is returned once the timeout divided by this number has elapsed.
 const SHORT_PAGE_DIVISOR: u32 = 5;
@@ -126,9 +125,7 @@ async fn handle(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
             tracked.finish(&mut response);
         }
         let output = response.result?;
-        let QueryResult::Search(page) = output.value else {
-            return Err(errors::unexpected_result());
-        };
+        let page = output.value.into_search()?;
         if let Some(level) = response.level {
             headers.insert(&ATOLL_CONSISTENCY, HeaderValue::from_static(level.name()));
         }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashSet};
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::limits;
 use atoll_core::model::records::record::RecordType::Set;
-use atoll_core::model::records::rows::{Collection, Row};
+use atoll_core::model::records::rows::Collection;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::QueryResult;
 use serde::{Deserialize, Serialize};
@@ -15,11 +15,11 @@ use utoipa::ToSchema;
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, PAGE, Parameter, json};
 use crate::problem::{HttpResult, Problem};
+use crate::responses;
 use crate::reveals::Reveals;
 use crate::v1::data::batch::OperationEffect;
 use crate::v1::data::operation_input::OperationInput;
 use crate::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
-use crate::{errors, responses};
 
 const KEY: &str = "/v1/data/{namespace}/sets/{key}";
 const MEMBER: &str = "/v1/data/{namespace}/sets/{key}/{member}";
@@ -170,9 +170,7 @@ fn delete_member(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 }
 
 fn render(_: &ReadContext<'_>, result: QueryResult) -> HttpResult {
-    let QueryResult::Members(page) = result else {
-        return Err(errors::unexpected_result());
-    };
+    let page = result.into_members()?;
     Ok(responses::json(&Members {
         expirations: expiration_texts(&page.expirations),
         members: page.members,
@@ -181,9 +179,7 @@ fn render(_: &ReadContext<'_>, result: QueryResult) -> HttpResult {
 }
 
 fn render_member(read: &ReadContext<'_>, result: QueryResult) -> HttpResult {
-    let QueryResult::Row(Row::Member(row)) = result else {
-        return Err(errors::unexpected_result());
-    };
+    let row = result.into_member()?;
     let (Some(tag), Some(member)) = (row.entity_tag(), read.part()) else {
         return Err(read.not_found());
     };

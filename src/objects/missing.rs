@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Key, Namespace, NodeId, SubKey};
@@ -17,9 +18,7 @@ use atoll_core::model::partitions::partitioning::partition_of;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::{ListedObject, ObjectEntry, ObjectPage, QueryResult};
 use atoll_runtime::admission::Admission;
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -264,20 +263,18 @@ impl MissingObjects {
         missing: &mut BTreeSet<ChunkId>,
     ) -> Vec<NodeId> {
         let ids: Vec<ChunkId> = missing.iter().copied().collect();
-        let mut responses = FuturesUnordered::new();
+        let mut connected = Vec::new();
         let mut unreachable = Vec::new();
         for (node, source) in nodes {
-            let replicator = &self.0.records.replicator;
-            let ids = &ids;
             match source {
-                Some(source) => {
-                    responses.push(async move { (*node, replicator.probe_chunks(source, ids).await) });
-                }
+                Some(source) => connected.push((*node, source)),
                 None => unreachable.push(*node),
             }
         }
+        let replicator = &self.0.records.replicator;
+        let mut responses = broadcast(connected, |(_, source)| replicator.probe_chunks(source, &ids));
         while !missing.is_empty()
-            && let Some((node, response)) = responses.next().await
+            && let Some(((node, _), response)) = responses.next().await
         {
             match response {
                 Ok(stored) if stored.len() == ids.len() => {

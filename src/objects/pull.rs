@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::chunk::Chunk;
@@ -21,9 +22,7 @@ use atoll_runtime::env::store::Store;
 use atoll_runtime::supervision::Throttle;
 use atoll_storage::NodeChunks;
 use atoll_storage::new_references::NewReferences;
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep};
 
@@ -132,12 +131,8 @@ impl ChunkPuller {
             self.postpone_expected(&responders, &mut missing).await;
             responders.clear();
             let ids: Vec<ChunkId> = missing.iter().copied().collect();
-            let mut probes = FuturesUnordered::new();
-            for (index, cost) in costs.iter().enumerate() {
-                if *cost == tier {
-                    probes.push(self.probe(&plan, index, &ids));
-                }
-            }
+            let indexes = (0..costs.len()).filter(|index| costs[*index] == tier);
+            let mut probes = broadcast(indexes, |index| self.probe(&plan, index, &ids));
             while !missing.is_empty()
                 && let Some((index, presence)) = probes.next().await
             {
@@ -179,14 +174,14 @@ impl ChunkPuller {
         }
     }
 
-    /// Returns `index`, and whether each chunk should be requested from the source at that index.
-    async fn probe(&self, plan: &PullPlan, index: usize, ids: &[ChunkId]) -> (usize, Vec<bool>) {
+    /// Returns whether each chunk should be requested from the source at `index`.
+    async fn probe(&self, plan: &PullPlan, index: usize, ids: &[ChunkId]) -> Vec<bool> {
         // Without an alternative, a query would only add a round trip.
         if plan.sources.len() == 1 && !plan.is_restricted {
-            return (index, vec![true; ids.len()]);
+            return vec![true; ids.len()];
         }
         let presence = self.replicator.probe_chunks(&plan.sources[index], ids).await;
-        (index, presence.unwrap_or_default())
+        presence.unwrap_or_default()
     }
 
     /// Requests chunks from their common source after `delay`, and stores them. `pulls` is not empty.

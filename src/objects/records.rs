@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::peer_region::PeerRegion;
 use atoll_cluster::state::peer_regions::PeerRegions;
@@ -23,7 +24,7 @@ use atoll_runtime::admission::Admission;
 use atoll_runtime::env::link::Connection;
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::StreamExt as _;
-use futures_util::future::{OptionFuture, try_join_all};
+use futures_util::future::OptionFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -140,11 +141,11 @@ impl RecordExecutor {
             leaders.extend(leader.and_then(|link| link.outbound()));
         }
         leaders.sort_by_cached_key(|connection| connection.round_trip());
-        let mut transfers = Vec::new();
-        for connection in leaders.get(..epoch.remote_quorum())? {
-            transfers.push(ChunkReplicator::replicate_to(connection.as_ref(), &chunks));
-        }
-        try_join_all(transfers).await.ok().map(drop)
+        let nearest = leaders.get(..epoch.remote_quorum())?;
+        let transfers = broadcast(nearest, |connection| {
+            ChunkReplicator::replicate_to(connection.as_ref(), &chunks)
+        });
+        transfers.try_all().await.ok().map(drop)
     }
 
     /// Waits until a majority of regions has the chunks of an object version. The version's
@@ -167,14 +168,10 @@ impl RecordExecutor {
 
     async fn wait_for_regions(&self, partition: PartitionId, chunks: &[ChunkId]) {
         let epoch = self.peers.current();
-        let mut waits: FuturesUnordered<_> = epoch
-            .voters()
-            .iter()
-            .map(|peer| self.wait_for_region(peer, partition, chunks))
-            .collect();
-        for _ in 0..epoch.remote_quorum() {
-            waits.next().await;
-        }
+        let waits = broadcast(epoch.voters(), |peer| {
+            self.wait_for_region(peer, partition, chunks)
+        });
+        waits.quorum(epoch.remote_quorum()).await;
     }
 
     /// Waits until the partition's leader in a peer region has all of `chunks`.

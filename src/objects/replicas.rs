@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::manifest;
@@ -242,12 +243,9 @@ impl ChunkReplicas {
     /// Queries `sources` concurrently and removes the chunks that they have from `missing`.
     async fn remove_available(&self, sources: Vec<ChunkSource>, missing: &mut BTreeSet<ChunkId>) {
         let ids: Vec<ChunkId> = missing.iter().copied().collect();
-        let queries = sources
-            .iter()
-            .map(|source| self.replicator.probe_chunks(source, &ids));
-        let mut responses: FuturesUnordered<_> = queries.collect();
+        let mut responses = broadcast(&sources, |source| self.replicator.probe_chunks(source, &ids));
         while !missing.is_empty()
-            && let Some(response) = responses.next().await
+            && let Some((_, response)) = responses.next().await
         {
             for (id, is_stored) in ids.iter().zip(response.unwrap_or_default()) {
                 if is_stored {

@@ -8,7 +8,8 @@
 //!
 //! - `PeerConnection::call`: short requests, multiplexed on one stream for small bodies and one for
 //!   large bodies.
-//! - `query::send_request`: a query with a potentially large response, on a dedicated stream.
+//! - `query::call`: a request from `calls`, on a dedicated stream because its response may be large.
+//! - `broadcast`: concurrent calls to several nodes or regions.
 //! - `fetch_rows`, `serve_rows`: partition digests and rows, for anti-entropy and resync.
 //! - `region_lists`: the region list, which every connection keeps up to date.
 //! - `levels`: the feature level, during the finalization of an upgrade.
@@ -22,9 +23,11 @@
 
 mod boot_ids;
 mod callbacks;
+pub mod calls;
 mod connection;
 mod dial;
 pub mod error;
+mod fan_out;
 pub mod fencing;
 pub mod fetch_rows;
 mod handshake;
@@ -40,6 +43,7 @@ pub mod serve_rows;
 pub mod service;
 pub mod streams;
 mod tunnel;
+mod typed;
 
 #[cfg(test)]
 mod peers_test;
@@ -61,11 +65,14 @@ use crate::rpc::dial::Dialer;
 use crate::rpc::placements::{PlacementListeners, PlacementNetworks};
 use crate::rpc::serve::Listener;
 use crate::rpc::tunnel::Tunnels;
+use crate::rpc::{EncodedRpc, Rpc, RpcError, RpcResult};
 
 pub use error::{CallError, HANDSHAKE_TIMEOUT};
+pub use fan_out::{Broadcast, broadcast};
 pub use handshake::Handshaker;
 pub use local_peers::PeerConnections;
 pub use service::PeerService;
+pub use typed::{EncodedRpc, Rpc, RpcError, RpcResult};
 
 /// Starts dialers. Cheap to clone.
 #[derive(Clone)]

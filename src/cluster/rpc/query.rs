@@ -16,6 +16,17 @@ use tokio::time::{Instant, timeout_at};
 use crate::rpc::connection::check_length;
 use crate::rpc::error::{CallError, ConnectionError, HandlerError};
 use crate::rpc::streams::{next, open, unexpected};
+use crate::rpc::{EncodedRpc, RpcError};
+
+/// Sends a request, and waits up to `timeout` for its response.
+pub async fn call<T>(
+    connection: &dyn Connection,
+    rpc: EncodedRpc<T>,
+    timeout: Duration,
+) -> Result<T, RpcError> {
+    rpc.send(|request| send_request(connection, request, timeout))
+        .await
+}
 
 /// Sends an encoded [`PeerRequest`](atoll_core::format::requests::PeerRequest) and returns the complete
 /// response, which is limited to
@@ -30,13 +41,14 @@ pub async fn send_request(
 
 /// Sends a request that expects a large response. Fails if the transfer stalls for `stall_timeout`
 /// or takes longer than [`DOWNLOAD_MS_MAX`](limits::DOWNLOAD_MS_MAX) in total.
-pub async fn download(
+pub async fn download<T>(
     connection: &dyn Connection,
-    request: Bytes,
+    rpc: EncodedRpc<T>,
     stall_timeout: Duration,
-) -> Result<Bytes, CallError> {
+) -> Result<T, RpcError> {
     let timeout = Duration::from_millis(limits::DOWNLOAD_MS_MAX);
-    request_with_timeout(connection, request, timeout, Some(stall_timeout)).await
+    rpc.send(|request| request_with_timeout(connection, request, timeout, Some(stall_timeout)))
+        .await
 }
 
 async fn request_with_timeout(

@@ -6,12 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::query;
+use atoll_cluster::rpc::{Rpc, broadcast, calls, query};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::agreement;
-use atoll_core::format::requests::{PeerRequest, decode_response};
 use atoll_core::model::cluster::paxos::{Acceptor, Ballot, Proposal, Vote};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::RegionId;
@@ -19,10 +18,7 @@ use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::entropy::Entropy;
 use atoll_runtime::wait::RetryPolicy;
 use bytes::Bytes;
-use futures_util::StreamExt as _;
-use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use crate::consistency::global_quorum::GlobalQuorum;
 use crate::namespaces::settings_store::{SettingsStore, StoredRecord, binary_write, store_settings};
@@ -134,37 +130,35 @@ impl Agreement {
         executor: &dyn Execute,
         deadline: Instant,
     ) -> Result<Vote, RequestError> {
-        let mut votes = FuturesUnordered::new();
-        for &region in decision.voters {
+        let mut votes = broadcast(decision.voters, |&region| async move {
             // A region may be unable to vote for a moment, for example after a restart.
-            votes.push(async move {
-                let mut retrier = RetryPolicy::ADMIN.start();
-                loop {
-                    let vote = if region == self.identity.region {
-                        self.vote(decision.subject, proposal, executor).await.ok()
-                    } else {
-                        self.request_vote(region, decision.subject, proposal, deadline)
-                            .await
-                    };
-                    match vote {
-                        Some(vote) => return (region, vote),
-                        None => retrier.pause().await,
-                    }
+            let mut retrier = RetryPolicy::ADMIN.start();
+            loop {
+                let vote = if region == self.identity.region {
+                    self.vote(decision.subject, proposal, executor).await.ok()
+                } else {
+                    self.request_vote(region, decision.subject, proposal, deadline)
+                        .await
+                };
+                match vote {
+                    Some(vote) => return vote,
+                    None => retrier.pause().await,
                 }
-            });
-        }
-        let mut missing = decision.voters.to_vec();
+            }
+        });
+        let mut granted = 0;
         let mut latest = None;
-        while let Ok(Some((region, vote))) = timeout_at(deadline, votes.next()).await {
+        while let Some((_, vote)) = votes.next_before(deadline).await {
             match vote {
                 Vote::Granted(accepted) => latest = latest.max(accepted),
                 rejection => return Ok(rejection),
             }
-            missing.retain(|voter| *voter != region);
-            if decision.voters.len() - missing.len() >= decision.majority() {
+            granted += 1;
+            if granted >= decision.majority() {
                 return Ok(Vote::Granted(latest));
             }
         }
+        let missing: Vec<RegionId> = votes.pending().map(|region| **region).collect();
         Err(decision.no_majority(&missing))
     }
 
@@ -176,25 +170,21 @@ impl Agreement {
         proposal: &Proposal,
         deadline: Instant,
     ) -> Option<Vote> {
-        let subject = subject.to_owned();
-        let proposal = proposal.clone();
-        let request = PeerRequest::Vote { subject, proposal }.encode();
+        let request = calls::CastVote(subject.to_owned(), proposal.clone()).encode();
         let connections = self.peers.connections(&region);
         for (index, connection) in connections.iter().enumerate() {
             let mut timeout = deadline.saturating_duration_since(Instant::now());
             if index + 1 < connections.len() {
                 timeout = timeout.min(NODE_TIMEOUT);
             }
-            if let Ok(response) = query::send_request(connection.as_ref(), request.clone(), timeout).await
-                && let Ok(Ok(vote)) = decode_response::<Result<Vote, RequestError>>(&response)
-            {
+            if let Ok(Ok(vote)) = query::call(connection.as_ref(), request.clone(), timeout).await {
                 return Some(vote);
             }
         }
         None
     }
 
-    /// Handles [`PeerRequest::Vote`] from a node of the region `proposer`.
+    /// Handles [`calls::CastVote`] from a node of the region `proposer`.
     pub async fn on_proposal(
         &self,
         proposer: RegionId,
@@ -246,15 +236,15 @@ impl Agreement {
             return true;
         }
         let needs_all = replica.unverified_incarnation(SYSTEM_PARTITION).is_some();
-        let mut waits = Vec::new();
-        for peer in self.peers.voters() {
-            if needs_all || !self.peers.connections(&peer.region()).is_empty() {
-                waits.push(self.global_quorum.catch_up_with_peer(peer, SYSTEM_PARTITION));
-            }
-        }
-        let is_complete = tokio::time::timeout(RECOVERY_TIMEOUT, join_all(waits))
-            .await
-            .is_ok();
+        let voters = self
+            .peers
+            .voters()
+            .iter()
+            .filter(|peer| needs_all || !self.peers.connections(&peer.region()).is_empty());
+        let waits = broadcast(voters, |peer| {
+            self.global_quorum.catch_up_with_peer(peer, SYSTEM_PARTITION)
+        });
+        let is_complete = tokio::time::timeout(RECOVERY_TIMEOUT, waits.all()).await.is_ok();
         if needs_all && !is_complete {
             return false;
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::region_lists;
+use atoll_cluster::rpc::{broadcast, region_lists};
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::node_table::NodeTable;
@@ -24,9 +24,6 @@ use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::link::Connection;
 use atoll_runtime::wait::{RetryPolicy, wait_until_before};
-use futures_util::StreamExt as _;
-use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::cluster::agreement::{Agreement, AgreementOutcome, Decision};
@@ -276,14 +273,9 @@ impl RegionListManager {
         }
         let replicating = async {
             let wanted = self.acknowledged_writes(list, next).await;
-            let mut voters: FuturesUnordered<_> = list
-                .voters()
-                .map(|region| self.wait_until_applied(region, &wanted))
-                .collect();
-            for _ in 0..list.majority() {
-                voters.next().await;
-            }
-            drop(voters);
+            broadcast(list.voters(), |region| self.wait_until_applied(region, &wanted))
+                .quorum(list.majority())
+                .await;
             if let Some(promoted) = next.voters().find(|region| !list.is_voter(region)) {
                 self.wait_until_applied(promoted, &wanted).await;
             }
@@ -332,12 +324,11 @@ impl RegionListManager {
     /// Returns version vectors that cover every write acknowledged by a majority of `list`. Omits
     /// the writes of a region that leaves in `next`, because its departure transfers them.
     async fn acknowledged_writes(&self, list: &RegionList, next: &RegionList) -> Vectors {
-        let mut reports: FuturesUnordered<_> =
-            list.voters().map(|region| self.region_vectors(region)).collect();
+        let reports = broadcast(list.voters(), |region| self.region_vectors(region));
         let mut wanted = Vectors::new();
         let departs = |region: RegionId| list.is_linked(&region) && !next.is_linked(&region);
-        for _ in 0..list.majority() {
-            for (partition, vector) in reports.next().await.unwrap_or_default() {
+        for (_, vectors) in reports.quorum(list.majority()).await {
+            for (partition, vector) in vectors {
                 let kept = vector.iter().filter(|dot| !departs(dot.replica.region));
                 wanted.entry(partition).or_default().merge(&kept.collect());
             }
@@ -392,20 +383,17 @@ impl RegionListManager {
     async fn collect_receipts(&self, deadline: Instant) -> Vec<(PeerNode, Receipt)> {
         let epoch = self.peers.list().epoch();
         let deadline = deadline.min(Instant::now() + NODE_TIMEOUT);
-        let mut requests = Vec::new();
-        for (node, connection) in self.other_nodes() {
-            requests.push(async move {
-                let Some(connection) = connection else {
-                    return (node, Receipt::Unreachable);
-                };
-                let exchange = region_lists::exchange(&self.region_table, connection.as_ref());
-                match timeout_at(deadline, exchange).await {
-                    Ok(Ok(persisted)) if persisted >= epoch => (node, Receipt::Persisted),
-                    _ => (node, Receipt::Failed),
-                }
-            });
-        }
-        let mut receipts = join_all(requests).await;
+        let requests = broadcast(self.other_nodes(), |(node, connection)| async move {
+            let Some(connection) = connection else {
+                return (node, Receipt::Unreachable);
+            };
+            let exchange = region_lists::exchange(&self.region_table, connection.as_ref());
+            match timeout_at(deadline, exchange).await {
+                Ok(Ok(persisted)) if persisted >= epoch => (node, Receipt::Persisted),
+                _ => (node, Receipt::Failed),
+            }
+        });
+        let mut receipts = requests.responses().await;
         let region = self.identity.region;
         let node = self.identity.node;
         let receipt = match timeout(NODE_TIMEOUT, self.region_table.durable_list()).await {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_cluster::health::conditions::Conditions;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::local_replica::LocalReplica;
@@ -17,10 +18,8 @@ use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{Incarnation, NodeId, PartitionId, RegionId};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use crate::cluster::rollback_survey::{RollbackReport, RollbackSurvey};
 use crate::consistency::global_quorum::query_region_vectors;
@@ -136,13 +135,9 @@ impl RollbackCheck {
         };
         let members = raft.router.region_nodes();
         let staying = raft.router.staying_nodes();
-        let mut queries = Vec::new();
-        for node in &members {
-            queries.push(self.rollback_survey.query(raft, *node));
-        }
-        let responses = join_all(queries).await;
+        let queries = broadcast(members, |node| self.rollback_survey.query(raft, node));
         let mut uncertain = BTreeSet::new();
-        for (node, response) in members.into_iter().zip(responses) {
+        for (node, response) in queries.all().await {
             if !matches!(&response, Ok(Some(report)) if report.is_intact) {
                 uncertain.insert(node);
             }
@@ -199,33 +194,28 @@ impl RollbackCheck {
     /// region if too few regions have responded.
     async fn survey_regions(&self, wanted: &mut Wanted) -> Option<RegionId> {
         let epoch = self.peers.current();
-        let mut missing = BTreeSet::new();
-        let mut queries = FuturesUnordered::new();
-        for peer in epoch.voters() {
-            let region = peer.region();
-            let query = query_region_vectors(peer, Vec::new(), self.partitions.ids().collect());
-            queries.push(async move { (region, query.await) });
-            missing.insert(region);
-        }
+        let mut queries = broadcast(epoch.voters(), |peer| {
+            query_region_vectors(peer, Vec::new(), self.partitions.ids().collect())
+        });
         // If the only disk of the region has lost data, any region may have the last copy.
         let needs_all = self.groups.is_single_node() && self.local_replica.continuity.is_suspect();
         let missing_max = if needs_all {
             0
         } else {
-            missing.len().saturating_sub(epoch.remote_quorum())
+            epoch.voters().len().saturating_sub(epoch.remote_quorum())
         };
         let started_at = Instant::now();
         loop {
-            let has_enough = missing.len() <= missing_max;
+            let has_enough = queries.pending().count() <= missing_max;
             let limit = if has_enough {
                 ALL_REGIONS_TIMEOUT
             } else {
                 MAJORITY_TIMEOUT
             };
-            let Ok(Some((region, vectors))) = timeout_at(started_at + limit, queries.next()).await else {
-                return missing.first().copied().filter(|_| !has_enough);
+            let Some((_, vectors)) = queries.next_before(started_at + limit).await else {
+                let unreachable = queries.pending().map(|peer| peer.region()).min();
+                return unreachable.filter(|_| !has_enough);
             };
-            missing.remove(&region);
             for (id, vector) in vectors {
                 let local: VersionVector = vector
                     .iter()

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::query;
+use atoll_cluster::define_rpcs;
+use atoll_cluster::rpc::{Rpc, RpcError, broadcast, query};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::requests::{PeerRequest, decode_response};
+use atoll_core::format::requests::PeerRequest;
 use atoll_core::model::causality::vector::{Dot, VersionVector};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
@@ -20,7 +21,6 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Incarnation, NodeId, PartitionId};
 use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::wait::RetryPolicy;
-use futures_util::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -44,6 +44,11 @@ pub struct RollbackReport {
     pub is_intact: bool,
     /// The incarnation in which each partition was found to have all earlier writes.
     pub verified: BTreeMap<PartitionId, Incarnation>,
+}
+
+define_rpcs! {
+    PeerRequest:
+    GetRollbackReport -> RollbackReport = PeerRequest::Rollback;
 }
 
 /// Sends and serves [`PeerRequest::Rollback`].
@@ -89,12 +94,11 @@ impl RollbackSurvey {
         let reports = self.reports().await?;
         let mut wanted: Vec<_> = reports.into_iter().flat_map(|report| report.vectors).collect();
         let ids = Vec::from_iter(self.partitions.ids());
-        let mut queries = Vec::new();
-        for peer in self.peers.iter() {
-            queries.push(query_region_vectors(peer, ids.clone(), ids.clone()));
-        }
+        let queries = broadcast(self.peers.iter(), |peer| {
+            query_region_vectors(peer, ids.clone(), ids.clone())
+        });
         let recovering = async {
-            for vectors in join_all(queries).await {
+            for vectors in queries.responses().await {
                 wanted.extend(vectors);
             }
             let mut retrier = RetryPolicy::BACKGROUND.start();
@@ -125,9 +129,9 @@ impl RollbackSurvey {
         let Some(raft) = &self.raft else {
             return Ok(vec![self.report()]);
         };
-        let nodes = raft.router.region_nodes().into_iter();
-        let reports = try_join_all(nodes.map(|node| self.query(raft, node))).await?;
-        Ok(reports.into_iter().flatten().collect())
+        let queries = broadcast(raft.router.region_nodes(), |node| self.query(raft, node));
+        let reports = queries.try_all().await?;
+        Ok(reports.into_iter().filter_map(|(_, report)| report).collect())
     }
 
     pub async fn query(
@@ -150,7 +154,10 @@ impl RollbackSurvey {
             return Ok(None);
         }
         let limit = NODE_TIMEOUT.max(3 * connection.round_trip());
-        let response = query::send_request(connection.as_ref(), PeerRequest::Rollback.encode(), limit).await;
-        Ok(Some(decode_response(&response.map_err(|_| unreachable())?)?))
+        match query::call(connection.as_ref(), GetRollbackReport.encode(), limit).await {
+            Ok(report) => Ok(Some(report)),
+            Err(RpcError::Call(_)) => Err(unreachable()),
+            Err(RpcError::Decode(error)) => Err(error.into()),
+        }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::partition_table::PartitionTable;
@@ -26,7 +27,6 @@ use atoll_core::model::results::QueryResult;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::wait::{wait_until, wait_until_before};
-use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -174,14 +174,11 @@ impl Barriers {
             return;
         }
         let holders: Vec<RegionId> = self.peers.shipping().map(|peer| peer.region()).collect();
-        let mut waits = Vec::new();
-        for holder in holders {
-            waits.push(async move {
-                let is_synced = !self.local_replica.continuity.is_new() && self.sync_with(holder).await;
-                is_synced || self.catch_up_with(holder, PartitionScope::All).await
-            });
-        }
-        if join_all(waits).await.contains(&true) {
+        let waits = broadcast(holders, |holder| async move {
+            let is_synced = !self.local_replica.continuity.is_new() && self.sync_with(holder).await;
+            is_synced || self.catch_up_with(holder, PartitionScope::All).await
+        });
+        if waits.responses().await.contains(&true) {
             has_recovered.store(true, Ordering::Release);
         }
     }

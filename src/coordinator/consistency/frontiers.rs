@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use atoll_cluster::rpc::{Rpc, broadcast, calls};
 use atoll_cluster::state::frontier_waiter::{FrontierStatus, FrontierWaiter};
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::keys::meta;
-use atoll_core::format::requests::{BarrierRequest, PeerRequest, decode_response};
+use atoll_core::format::requests::BarrierRequest;
 use atoll_core::format::values;
 use atoll_core::model::causality::frontier::Frontier;
 use atoll_core::model::causality::vector::{Dot, VersionVector};
@@ -27,7 +28,6 @@ use atoll_replication::partition::{PartitionHandle, PartitionMessage};
 use atoll_runtime::env::store::Family;
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -51,7 +51,7 @@ const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The time of the last fetch for each partition and origin.
 type FetchTimes = BTreeMap<(PartitionId, ReplicaId), Instant>;
 
-/// Sends and serves [`PeerRequest::Barrier`].
+/// Sends and serves [`BarrierRequest`]s.
 pub struct Frontiers {
     pub identity: NodeIdentity,
     pub database: Database,
@@ -109,12 +109,9 @@ impl Frontiers {
         let mut frontier = Frontier::default();
         let mut retrier = RetryPolicy::REQUEST.start();
         loop {
-            let mut calls = Vec::new();
-            for (leader, led) in self.leaders(pending).await? {
-                let request = request_for(led);
-                calls.push(async move { (led, self.call(leader, request).await) });
-            }
-            for (led, response) in join_all(calls).await {
+            let leaders = self.leaders(pending).await?;
+            let calls = broadcast(leaders, |(leader, led)| self.call(leader, request_for(led)));
+            for ((_, led), response) in calls.all().await {
                 let Ok(applied) = response else { continue };
                 frontier.merge(&applied);
                 pending = pending.difference(&led);
@@ -133,13 +130,11 @@ impl Frontiers {
         let mut retrier = RetryPolicy::REQUEST.start();
         while !missing.is_empty() {
             let leaders = self.leaders(missing.partitions()).await;
-            let mut calls = Vec::new();
-            for (leader, led) in leaders.unwrap_or_default() {
-                let request =
-                    BarrierRequest::Wait(missing.filter(|partition, _| led.contains(partition)), holder);
-                calls.push(async move { (led, self.call(leader, request).await) });
-            }
-            for (led, response) in join_all(calls).await {
+            let calls = broadcast(leaders.unwrap_or_default(), |(leader, led)| {
+                let wanted = missing.filter(|partition, _| led.contains(partition));
+                self.call(leader, BarrierRequest::Wait(wanted, holder))
+            });
+            for ((_, led), response) in calls.all().await {
                 let Ok(remaining) = response else { continue };
                 missing = missing.filter(|partition, _| !led.contains(partition));
                 missing.merge(&remaining);
@@ -176,12 +171,10 @@ impl Frontiers {
         let Some(router) = self.router.as_ref().filter(|_| is_remote) else {
             return self.serve(request).await;
         };
-        let request = PeerRequest::Barrier(Box::new(request)).encode();
-        let response = router
-            .call(leader, CallKind::AnyReplica, request, CALL_TIMEOUT)
-            .await;
-        let response = response.map_err(|error| RequestError::unavailable(error.to_string()))?;
-        decode_response::<Result<Frontier, RequestError>>(&response)?
+        let rpc = calls::ServeBarrier(request).encode();
+        router
+            .call(leader, CallKind::AnyReplica, rpc, CALL_TIMEOUT)
+            .await?
     }
 
     pub async fn serve(&self, request: BarrierRequest) -> Result<Frontier, RequestError> {

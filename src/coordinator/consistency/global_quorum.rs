@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::rpc::query::fetch_vectors;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
@@ -156,21 +157,18 @@ impl GlobalQuorum {
     /// any partition can have the only evidence of a rollback.
     pub async fn catch_up_with_all(&self, partition: PartitionId) {
         let ids = &Vec::from_iter(self.partitions.ids());
-        let queries = self.peers.iter().map(|peer| async move {
-            (
-                peer.region(),
-                query_region_vectors(peer, ids.clone(), ids.clone()).await,
-            )
+        let queries = broadcast(self.peers.iter(), |peer| {
+            query_region_vectors(peer, ids.clone(), ids.clone())
         });
-        let reports = join_all(queries).await;
+        let reports = queries.all().await;
         let mut waits = Vec::new();
         for id in ids {
             let mut holders: BTreeMap<RegionId, VersionVector> = BTreeMap::new();
-            for (region, vectors) in &reports {
+            for (peer, vectors) in &reports {
                 let dots = vectors.get(id).into_iter().flat_map(VersionVector::iter);
                 let wanted =
                     dots.filter(|dot| *id == partition || dot.replica.region == self.identity.region);
-                holders.insert(*region, wanted.collect());
+                holders.insert(peer.region(), wanted.collect());
             }
             waits.push(async move { self.catch_up(*id, &holders).await });
         }
@@ -197,29 +195,15 @@ impl GlobalQuorum {
             PartitionScope::All => Vec::new(),
             PartitionScope::Subset(part) => part.iter().collect(),
         };
-        let wanted = epoch.remote_quorum();
-        let mut queries: FuturesUnordered<_> = epoch
-            .voters()
-            .iter()
-            .map(|peer| {
-                let requested = requested.clone();
-                let required: Vec<_> = scope.partitions(self.identity.partitions).collect();
-                async move {
-                    (
-                        peer.region(),
-                        query_region_vectors(peer, requested, required).await,
-                    )
-                }
-            })
-            .collect();
-        let mut responses = Vec::new();
-        while responses.len() < wanted {
-            match queries.next().await {
-                Some(response) => responses.push(response),
-                None => break, // No peers left to query.
-            }
-        }
+        let queries = broadcast(epoch.voters(), |peer| {
+            let required = scope.partitions(self.identity.partitions).collect();
+            query_region_vectors(peer, requested.clone(), required)
+        });
+        let responses = queries.quorum(epoch.remote_quorum()).await;
         responses
+            .into_iter()
+            .map(|(peer, vectors)| (peer.region(), vectors))
+            .collect()
     }
 
     /// Waits until the local partition has applied all changes in the version vectors in `holders`.

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::{Rpc, broadcast};
 use atoll_cluster::state::link::Link;
 use atoll_cluster::state::peer_region::PeerRegion;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::namespace::{Setting, record_of};
-use atoll_core::format::requests::PeerRequest;
 use atoll_core::inject_bug;
 use atoll_core::model::causality::session::{Consistency, SessionToken};
 use atoll_core::model::errors::RequestError;
@@ -24,14 +24,12 @@ use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::telemetry::counts::NodeCounters;
 use atoll_runtime::wait::{RetryPolicy, wait_until};
-use futures_util::StreamExt as _;
-use futures_util::future::{BoxFuture, join_all};
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::request::execution::barrier;
 use crate::request::executor::Executor;
-use crate::request::response::{QueryOutput, Response};
+use crate::request::response::{ExecuteRequest, QueryOutput};
 use crate::routing::regions::RegionRoute;
 
 /// Maximum wait for a region that is not known to be down. Allows for a reconnection or an election.
@@ -133,13 +131,14 @@ impl RemoteLookups {
             trace: read.trace,
             ..Request::new(read.namespace.clone(), read.action.clone())
         };
-        let mut searches = FuturesUnordered::new();
-        for peer in self.peers.voters() {
-            if except == Some(peer.region()) {
-                continue;
-            }
+        let voters = self
+            .peers
+            .voters()
+            .iter()
+            .filter(|peer| except != Some(peer.region()));
+        let mut searches = broadcast(voters, |peer| {
             let permit = Arc::clone(&permit);
-            searches.push(async move {
+            async move {
                 let output = query_region(&self.executor, peer, query).await;
                 if !matches!(output, Ok(Some(_))) {
                     self.counters.remote_lookup_failures.increment();
@@ -150,11 +149,11 @@ impl RemoteLookups {
                     return Ok::<_, RequestError>(None);
                 };
                 Box::pin(self.pull(read, peer.region(), &output.session, deadline, admission)).await
-            });
-        }
+            }
+        });
         drop(permit);
         let mut outcome = Ok(None);
-        while let Some(searched) = searches.next().await {
+        while let Some((_, searched)) = searches.next().await {
             match searched {
                 Ok(None) => {}
                 Ok(found) => {
@@ -208,15 +207,12 @@ impl RemoteLookups {
 /// Waits for the writes that the other regions have acknowledged in the partitions of `request`, which
 /// is a [`barrier`]. Returns the regions whose writes may still be missing after its timeout.
 pub async fn catch_up(executor: &Executor, request: &Request, admission: &Admission) -> Vec<RegionId> {
-    let mut waits = Vec::new();
-    for peer in executor.forwarder.regions.peers.voters() {
-        waits.push(async move {
-            let catching_up = Box::pin(catch_up_with(executor, peer, request, admission));
-            let has_caught_up = timeout(request.timeout, catching_up).await.unwrap_or(false);
-            (!has_caught_up).then_some(peer.region())
-        });
-    }
-    join_all(waits).await.into_iter().flatten().collect()
+    let waits = broadcast(executor.forwarder.regions.peers.voters(), |peer| async move {
+        let catching_up = Box::pin(catch_up_with(executor, peer, request, admission));
+        let has_caught_up = timeout(request.timeout, catching_up).await.unwrap_or(false);
+        (!has_caught_up).then_some(peer.region())
+    });
+    waits.responses().await.into_iter().flatten().collect()
 }
 
 async fn catch_up_with(
@@ -258,7 +254,7 @@ async fn query_region(
         .unwrap_or(SYSTEM_PARTITION);
     let deadline = Instant::now() + query.timeout;
     let route = RegionRoute::new(peer.region(), "which may have the object");
-    let request = PeerRequest::Execute(Box::new(query.clone()));
+    let request = ExecuteRequest(Box::new(query.clone())).encode();
     let liveness = || peers.subscribe_to_peer(peer);
     let is_down = || !peers.may_serve(peer, partition);
     let mut retrier = RetryPolicy::ADMIN.start();
@@ -280,7 +276,7 @@ async fn query_region(
             let unresponsive = wait_until(liveness, || !peers.may_respond(&link) || is_down());
             let response = tokio::select! {
                 biased;
-                response = route.call::<Response>(connection.as_ref(), &request, remaining) => response.ok(),
+                response = route.call(connection.as_ref(), request.clone(), remaining) => response.ok(),
                 () = unresponsive => None,
             };
             match response.map(|response| response.result) {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::partition_table::PartitionTable;
@@ -28,7 +29,6 @@ use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use atoll_storage::partition::read_value;
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -194,11 +194,10 @@ impl ReleaseGate {
         }
         // The last heartbeats can be older than the rows that a resync has delivered.
         let ids = Vec::from_iter(unreported.partitions().iter());
-        let mut queries = Vec::new();
-        for peer in self.peers.current().regions() {
-            queries.push(query_region_vectors(peer, ids.clone(), ids.clone()));
-        }
-        let reports = join_all(queries).await;
+        let queries = broadcast(self.peers.current().regions(), |peer| {
+            query_region_vectors(peer, ids.clone(), ids.clone())
+        });
+        let reports = queries.responses().await;
         let mut surviving = Frontier::default();
         for (partition, change) in unreported.iter() {
             for vector in reports.iter().filter_map(|report| report.get(&partition)) {

@@ -4,6 +4,7 @@
 //! [`Footprint`] records, or in other regions, which can be queried. The request then waits only for
 //! the changes that the session can have observed in the request's partitions.
 
+use atoll_cluster::rpc::broadcast;
 use atoll_core::model::causality::footprint::Footprint;
 use atoll_core::model::causality::session::{Consistency, SessionToken};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
@@ -16,7 +17,6 @@ use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::wait::wait_until;
-use futures_util::future::join_all;
 use tokio::time::{Instant, timeout_at};
 
 use crate::consistency::sessions::Sessions;
@@ -190,13 +190,11 @@ impl<'a> SessionRequest<'a> {
                 () = failed => {}
             }
         }
-        let mut queries = Vec::new();
-        for server in self.footprint.regions() {
-            if server != region {
-                queries.push(self.served_by(server, request, admission));
-            }
-        }
-        let served = join_all(queries).await;
+        let mut servers = self.footprint.regions();
+        servers.remove(&region);
+        let served = broadcast(servers, |server| self.served_by(server, request, admission))
+            .responses()
+            .await;
         let mut needed = self.direct_bound(region);
         for token in served {
             needed = needed.max(token?.timestamp(region));

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::query;
+use atoll_cluster::rpc::{Rpc, broadcast, calls, query};
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_region::PeerRegion;
 use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::requests::{PeerRequest, decode_response};
 use atoll_core::model::causality::session::SessionToken;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::ids::RegionId;
@@ -23,7 +22,7 @@ use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::link::Connection;
 use atoll_runtime::wait::{RetryPolicy, retry};
-use futures_util::future::{join_all, select_ok, try_join_all};
+use futures_util::future::try_join_all;
 use tokio::time::{Instant, timeout_at};
 
 use crate::consistency::sessions::Sessions;
@@ -81,12 +80,12 @@ impl Confirmations {
     ) -> Result<(), String> {
         let _permit = timeout_at(deadline, admission.acquire(Queue::ForwardedRequests)).await;
         let change = &self.settings_token();
-        let confirming = regions.into_iter().map(|region| async move {
+        let confirming = broadcast(regions, |region| async move {
             let confirming = retry(RetryPolicy::REQUEST, || self.confirm_in(region, change, deadline));
             let confirmed = timeout_at(deadline, confirming).await;
             confirmed.is_err().then(|| region.to_string())
         });
-        let missing: Vec<String> = join_all(confirming).await.into_iter().flatten().collect();
+        let missing: Vec<String> = confirming.responses().await.into_iter().flatten().collect();
         if missing.is_empty() {
             Ok(())
         } else {
@@ -102,7 +101,7 @@ impl Confirmations {
             peer.is_reachable(self.clock.tick(), self.peers.timeout_ms())
                 && !self.peers.connections(&peer.region()).is_empty()
         };
-        let confirming = self.regions.all().into_iter().map(|region| async move {
+        let confirming = broadcast(self.regions.all(), |region| async move {
             let mut retrier = RetryPolicy::REQUEST.start();
             while self.peers.region(&region).is_none_or(|peer| is_reachable(peer))
                 && self.confirm_in(region, change, deadline).await.is_err()
@@ -110,7 +109,7 @@ impl Confirmations {
                 retrier.pause().await;
             }
         });
-        let _ = timeout_at(deadline, join_all(confirming)).await;
+        let _ = timeout_at(deadline, confirming.all()).await;
     }
 
     async fn confirm_in(&self, region: RegionId, change: &SessionToken, deadline: Instant) -> Result<(), ()> {
@@ -118,17 +117,19 @@ impl Confirmations {
             return self.enforce_in_region(change, deadline).await;
         }
         let connections = self.peers.connections(&region);
-        if connections.is_empty() {
-            return Err(());
-        }
         // Any node can confirm for its region, so an unresponsive node causes no delay.
-        let requests = connections
-            .iter()
-            .map(|connection| Box::pin(request_confirmation(connection.as_ref(), change, deadline)));
-        select_ok(requests).await.map(drop)
+        let mut requests = broadcast(connections, |connection| async move {
+            request_confirmation(connection.as_ref(), change, deadline).await
+        });
+        while let Some((_, confirmed)) = requests.next().await {
+            if confirmed.is_ok() {
+                return Ok(());
+            }
+        }
+        Err(())
     }
 
-    /// Handles [`PeerRequest::ConfirmSettings`].
+    /// Handles [`calls::ConfirmSettings`].
     pub async fn on_confirm_settings(
         &self,
         from: &PeerNode,
@@ -155,7 +156,7 @@ impl Confirmations {
         };
         // A node that is partitioned from the majority must not confirm for its region.
         self.replicas.catch_up_with_region(SYSTEM).await.map_err(drop)?;
-        let confirming = raft.router.reachable_peers().into_iter().map(|node| async move {
+        let confirming = broadcast(raft.router.reachable_peers(), |node| async move {
             let until = deadline.min(Instant::now() + NODE_TIMEOUT);
             request_confirmation(
                 raft.client.connection(node).map_err(drop)?.as_ref(),
@@ -164,7 +165,7 @@ impl Confirmations {
             )
             .await
         });
-        try_join_all(confirming).await.map(drop)
+        confirming.try_all().await.map(drop)
     }
 
     /// Waits until this node has applied the settings covered by the token `change`. Then waits for
@@ -190,10 +191,6 @@ async fn request_confirmation(
     deadline: Instant,
 ) -> Result<(), ()> {
     let timeout = deadline.saturating_duration_since(Instant::now());
-    let change = change.clone();
-    let request = PeerRequest::ConfirmSettings { change, timeout }.encode();
-    let response = query::send_request(connection, request, timeout)
-        .await
-        .map_err(drop)?;
-    decode_response(&response).map_err(drop)?
+    let rpc = calls::ConfirmSettings(change.clone(), timeout).encode();
+    query::call(connection, rpc, timeout).await.map_err(drop)?
 }

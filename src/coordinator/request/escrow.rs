@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::inject_bug;
@@ -29,8 +30,7 @@ use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
 use atoll_runtime::telemetry::counts::NodeCounters;
-use futures_util::future::join_all;
-use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
+use futures_util::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -366,7 +366,7 @@ impl Counter<'_> {
                         },
                     )
                 };
-                let _ = timeout_at(deadline, join_all(self.short_regions().into_iter().map(invite))).await;
+                let _ = timeout_at(deadline, broadcast(self.short_regions(), invite).all()).await;
                 if !self.short_regions().is_empty() {
                     return Err(RequestError::unavailable(
                         "a region has not fetched its share of the rights",
@@ -412,8 +412,8 @@ impl Counter<'_> {
         let mut donors: BTreeSet<RegionId> = holders.into_keys().map(|region| list.heir(region)).collect();
         donors.remove(&replica.region);
         let grant = |donor| self.commit_in(donor, Grant { to: replica, needed });
-        let mut grants: FuturesUnordered<_> = donors.into_iter().map(grant).collect();
-        while let Some(result) = grants.next().await {
+        let mut grants = broadcast(donors, grant);
+        while let Some((_, result)) = grants.next().await {
             errors.extend(result.err());
             if self.ledger()?.filter(is_short).is_none() {
                 return Ok(());

@@ -4,6 +4,7 @@ pub mod admitter;
 pub mod escrow;
 pub mod execution;
 pub mod executor;
+pub mod forwarded;
 pub mod locks;
 pub mod reader;
 pub mod replicas;

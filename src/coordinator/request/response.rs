@@ -1,6 +1,8 @@
 //! Responses to requests, and errors for calls that return no usable response.
 
-use atoll_cluster::rpc::CallError;
+use atoll_cluster::define_rpcs;
+use atoll_cluster::rpc::{EncodedRpc, Rpc};
+use atoll_core::format::codec::DecodeError;
 use atoll_core::format::requests::{PeerRequest, decode_response, encode_response};
 use atoll_core::model::causality::footprint::Footprint;
 use atoll_core::model::causality::session::{Consistency, SessionToken};
@@ -12,7 +14,6 @@ use atoll_core::model::records::change::ConflictPolicy;
 use atoll_core::model::request::Request;
 use atoll_core::model::results::QueryResult;
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The response to a request, produced by this node or received from another.
@@ -31,23 +32,30 @@ pub struct Response {
     pub result: Result<QueryOutput, RequestError>,
 }
 
-impl Response {
-    /// Encodes the response to [`PeerRequest::Read`].
-    pub fn encode_with_footprint(&self) -> Bytes {
-        let footprint = self
-            .result
-            .as_ref()
-            .ok()
-            .and_then(|output| output.footprint.as_ref());
-        encode_response(&(self, footprint))
+define_rpcs! {
+    PeerRequest:
+    ExecuteRequest(request: Box<Request>) -> Response = PeerRequest::Execute(request);
+}
+
+/// Like [`ExecuteRequest`], but also transfers [`QueryOutput::footprint`].
+pub struct ReadWithFootprint(pub Box<Request>);
+
+impl Rpc for ReadWithFootprint {
+    type Message = PeerRequest;
+    type Response = Response;
+
+    fn into_message(self) -> PeerRequest {
+        PeerRequest::Read(self.0)
     }
 
-    /// Decodes the response to a request from [`peer_request`].
-    pub fn decode(request: &PeerRequest, bytes: &[u8]) -> Result<Self, CallError> {
-        if !matches!(request, PeerRequest::Read(_)) {
-            return decode_call_response(bytes);
-        }
-        let (mut response, footprint): (Self, Option<Footprint>) = decode_call_response(bytes)?;
+    fn respond(response: &Response) -> Bytes {
+        let output = response.result.as_ref().ok();
+        let footprint = output.and_then(|output| output.footprint.as_ref());
+        encode_response(&(response, footprint))
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Response, DecodeError> {
+        let (mut response, footprint): (Response, Option<Footprint>) = decode_response(bytes)?;
         if let Ok(output) = &mut response.result {
             output.footprint = footprint;
         }
@@ -56,11 +64,11 @@ impl Response {
 }
 
 /// Returns the message that forwards `request` to another node.
-pub fn peer_request(request: Request, level: FeatureLevel) -> PeerRequest {
+pub fn peer_request(request: Request, level: FeatureLevel) -> EncodedRpc<Response> {
     if level >= FeatureLevel::V3 && request.needs_footprint() {
-        PeerRequest::Read(Box::new(request))
+        ReadWithFootprint(Box::new(request)).encode()
     } else {
-        PeerRequest::Execute(Box::new(request))
+        ExecuteRequest(Box::new(request)).encode()
     }
 }
 
@@ -94,8 +102,4 @@ pub fn no_response_error(reason: String, is_timeout: bool, outcome_unknown: bool
         Committed::No
     };
     RequestError::TimedOut { reason, committed }
-}
-
-pub fn decode_call_response<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CallError> {
-    decode_response(bytes).map_err(|error| CallError::new(error.to_string(), true))
 }

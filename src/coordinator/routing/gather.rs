@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use atoll_cluster::rpc::CallError;
+use atoll_cluster::rpc::{CallError, broadcast};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::NodeId;
@@ -19,7 +19,6 @@ use atoll_replication::multiraft::{CallKind, FailedAttempts, RaftHandles};
 use atoll_replication::partition::objects;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::wait::RetryPolicy;
-use futures_util::future::join_all;
 
 use crate::request::execution::Execution;
 use crate::request::replicas::Replicas;
@@ -46,10 +45,10 @@ impl Gatherer {
         let mut unreadable = None;
         let mut retrier = RetryPolicy::REQUEST.start();
         loop {
-            let queries = assignments.into_iter().map(|(node, part)| async move {
-                (node, part, self.query_part(execution, raft, node, part).await)
+            let queries = broadcast(assignments, |(node, part)| {
+                self.query_part(execution, raft, node, part)
             });
-            for (node, part, call_result) in join_all(queries).await {
+            for ((node, part), call_result) in queries.all().await {
                 let unserved = match call_result {
                     Ok(response) => match response.result {
                         Err(RequestError::NotHeld(not_held)) => not_held.intersection(&part),

@@ -78,14 +78,11 @@ impl NodeForwarder {
         };
         request.trace = call.map(|(_, call, _)| call).or(request.trace);
         let request = peer_request(request, self.global_quorum.peers.levels.active());
-        let result = raft
-            .router
-            .call(node, hop, request.encode(), execution.remaining())
-            .await;
+        let result = raft.router.call(node, hop, request, execution.remaining()).await;
         if let Some((hop, call, partition)) = call {
             tracer.on_forwarded(&hop, call, node, partition);
         }
-        let mut response = Response::decode(&request, &result?)?;
+        let mut response = result?;
         if let Ok(result) = &mut response.result {
             result.session.merge(&execution.request.session);
         }

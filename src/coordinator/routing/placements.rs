@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::access::AccessCatalog;
 use atoll_cluster::metadata::namespaces::{NamespaceCatalog, object_lock_error};
+use atoll_cluster::rpc::{Rpc, broadcast, calls};
 use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::requests::PeerRequest;
 use atoll_core::model::causality::session::SessionToken;
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord};
 use atoll_core::model::errors::RequestError;
@@ -23,7 +23,7 @@ use atoll_core::model::results::QueryResult;
 use atoll_core::model::security::access::Principal;
 use atoll_runtime::env::back_reference::BackReference;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
 
@@ -34,9 +34,6 @@ use crate::routing::regions::RegionRoute;
 
 /// Maximum wait for a placement's part of a listing. Allows for intercontinental round trips.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The response to [`PeerRequest::ExecuteIn`]. `None` if the node does not serve the placement.
-pub type EngineResponse = Option<Result<QueryResult, RequestError>>;
 
 /// Connects the engines of one node. The catalogs and peers are those of the global engine.
 pub struct PlacementRouter {
@@ -179,10 +176,8 @@ impl PlacementRouter {
             for connection in self.peers.connections(&region) {
                 let attempt = Box::new(request.after(started_at.elapsed()));
                 let remaining = attempt.timeout;
-                let call = PeerRequest::ExecuteIn(placement, attempt);
-                let response = route
-                    .call::<EngineResponse>(connection.as_ref(), &call, remaining)
-                    .await;
+                let call = calls::ExecuteIn(placement, attempt).encode();
+                let response = route.call(connection.as_ref(), call, remaining).await;
                 match response.and_then(Option::transpose) {
                     Ok(Some(result)) => return Ok(result),
                     Ok(None) => {}
@@ -210,9 +205,11 @@ impl PlacementRouter {
             timeout: SURVEY_TIMEOUT,
             ..system_query(query)
         };
-        let placements = self.namespaces.bindings.placements(tenant).into_iter();
-        join_all(placements.map(|name| async move { (name, self.execute(Some(name), request).await.ok()) }))
-            .await
+        let placements = self.namespaces.bindings.placements(tenant);
+        let queries = broadcast(placements, |name| async move {
+            self.execute(Some(name), request).await.ok()
+        });
+        queries.all().await
     }
 
     /// Checks that no engine has a bucket of `tenant` with Object Lock.

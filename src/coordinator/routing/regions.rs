@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::{CallError, query};
+use atoll_cluster::rpc::{CallError, EncodedRpc, broadcast, query};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::agreement;
-use atoll_core::format::requests::PeerRequest;
 use atoll_core::model::cluster::region_list::RegionListError;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Key, Namespace, RegionId};
@@ -19,12 +18,10 @@ use atoll_core::model::security::access::{Principal, Resource};
 use atoll_core::model::security::policy::AccessRequest;
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::link::Connection;
-use futures_util::future::try_join_all;
-use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::request::execution::{Subrequests, barrier};
-use crate::request::response::{Response, decode_call_response, no_response_error, peer_request};
+use crate::request::response::{Response, no_response_error, peer_request};
 
 /// A destination region, with context for error messages.
 #[derive(Debug)]
@@ -63,21 +60,17 @@ impl RegionRoute {
     }
 
     /// Sends a request to one node of the region and waits up to `timeout` for the response.
-    pub async fn call<T: DeserializeOwned>(
+    pub async fn call<T>(
         &self,
         connection: &dyn Connection,
-        request: &PeerRequest,
+        rpc: EncodedRpc<T>,
         timeout: Duration,
     ) -> Result<T, RequestError> {
-        let result = query::send_request(connection, request.encode(), timeout).await;
-        result
-            .and_then(|response| decode_call_response(&response))
-            .map_err(|error| self.call_error(request, &error))
-    }
-
-    /// Converts the failure of a call into an error for the client.
-    fn call_error(&self, request: &PeerRequest, error: &CallError) -> RequestError {
-        let is_change = matches!(request, PeerRequest::Execute(request) | PeerRequest::ExecuteIn(_, request) if !request.is_read());
+        let is_change = rpc.is_change();
+        let error = match query::call(connection, rpc, timeout).await {
+            Ok(response) => return Ok(response),
+            Err(error) => CallError::from(error),
+        };
         let outcome_unknown = is_change && error.may_have_run;
         let outcome = if outcome_unknown {
             "the write may have been applied there; read the data to check"
@@ -88,7 +81,7 @@ impl RegionRoute {
             region, description, ..
         } = self;
         let reason = format!("{region}, {description}, did not respond ({error}): {outcome}");
-        no_response_error(reason, error.is_timeout, outcome_unknown)
+        Err(no_response_error(reason, error.is_timeout, outcome_unknown))
     }
 }
 
@@ -190,15 +183,15 @@ impl ClusterRegions {
 
     /// Sends a request over the best connection to another region and waits up to `timeout` for the
     /// response.
-    pub async fn call_region<T: DeserializeOwned>(
+    pub async fn call_region<T>(
         &self,
         route: &RegionRoute,
-        request: &PeerRequest,
+        rpc: EncodedRpc<T>,
         timeout: Duration,
     ) -> Result<T, RequestError> {
         let connections = self.peers.connections(&route.region);
         let best = connections.first().ok_or_else(|| route.unreachable())?;
-        route.call(best.as_ref(), request, timeout).await
+        route.call(best.as_ref(), rpc, timeout).await
     }
 
     /// Executes a request in another region within `timeout`.
@@ -216,10 +209,10 @@ impl ClusterRegions {
         for connection in self.peers.connections(&route.region) {
             let waited = started_at.elapsed();
             let call = peer_request(request.after(waited), self.peers.levels.active());
-            let sent =
-                query::send_request(connection.as_ref(), call.encode(), timeout.saturating_sub(waited)).await;
-            let response = sent.and_then(|bytes| Response::decode(&call, &bytes));
-            match response.map_err(|error| route.call_error(&call, &error)) {
+            match route
+                .call(connection.as_ref(), call, timeout.saturating_sub(waited))
+                .await
+            {
                 // A serving node returns `NotLeader` only after the timeout, and then the error is
                 // final.
                 Ok(Response {
@@ -264,16 +257,16 @@ impl ClusterRegions {
         let catching_up = async {
             let request = &request;
             let permit = subrequests.admission.acquire(Queue::ForwardedRequests).await;
-            let querying = self.peers.voters().iter().map(|peer| async move {
-                let route =
-                    RegionRoute::new(peer.region(), "which may have changes that affect this request");
+            let regions = self.peers.voters().iter().map(|peer| peer.region());
+            let querying = broadcast(regions, |region| async move {
+                let route = RegionRoute::new(region, "which may have changes that affect this request");
                 let route =
                     route.with_advice("this operation needs every region; try again when all are reachable");
                 let response = self.execute_in(&route, request, timeout).await?;
-                Ok::<_, RequestError>((peer.region(), response.result?.session.timestamp(peer.region())))
+                Ok::<_, RequestError>(response.result?.session.timestamp(region))
             });
             let mut wait = Request {
-                session: try_join_all(querying).await?.into_iter().collect(),
+                session: querying.try_all().await?.into_iter().collect(),
                 ..request.clone()
             };
             drop(permit);

@@ -36,6 +36,7 @@ pub mod raft;
 pub mod redaction;
 pub mod region_list;
 pub mod relay;
+pub mod request_scope;
 pub mod requests;
 pub mod session;
 pub mod snapshot;

@@ -103,7 +103,7 @@ pub enum PeerRequest {
 pub enum BarrierRequest {
     /// Returns the changes that any node of the region has acknowledged or returned to a reader.
     Capture(PartitionSet),
-    /// Waits briefly for changes that the given region has, and returns those that are still missing.
+    /// Waits briefly for changes that the given region has, and returns the missing changes.
     Wait(Frontier, RegionId),
     /// Returns the changes that the region has not applied, without waiting for other regions.
     Missing(Frontier),
@@ -171,7 +171,46 @@ impl ChunkRequest {
     }
 }
 
+impl From<ChunkRequest> for PeerRequest {
+    fn from(request: ChunkRequest) -> Self {
+        Self::Chunks(request)
+    }
+}
+
+impl From<DepartureRequest> for PeerRequest {
+    fn from(request: DepartureRequest) -> Self {
+        Self::Departure(request)
+    }
+}
+
+impl From<DurabilityRequest> for PeerRequest {
+    fn from(request: DurabilityRequest) -> Self {
+        Self::Durability(request)
+    }
+}
+
+impl From<PackRequest> for PeerRequest {
+    fn from(request: PackRequest) -> Self {
+        Self::Packs(Box::new(request))
+    }
+}
+
 impl PeerRequest {
+    /// Returns whether this is a forwarded write or a forwarded change of settings.
+    #[must_use]
+    pub fn is_change(&self) -> bool {
+        matches!(self, Self::Execute(request) | Self::ExecuteIn(_, request) if !request.is_read())
+    }
+
+    /// Returns whether this request serves monitoring or the transfer of chunks.
+    #[must_use]
+    pub fn is_background(&self) -> bool {
+        matches!(
+            self,
+            Self::Chunks(_) | Self::ChunksLost(_) | Self::Status | Self::Digest | Self::Exposure
+        )
+    }
+
     #[must_use]
     pub fn encode(&self) -> Bytes {
         codec::encode_versioned(REQUEST_FORMAT, self).into()

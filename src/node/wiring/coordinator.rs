@@ -31,6 +31,7 @@ use atoll_coordinator::namespaces::settings_store::SettingsStore;
 use atoll_coordinator::request::admitter::Admitter;
 use atoll_coordinator::request::escrow::{Escrow, Rebalancer};
 use atoll_coordinator::request::executor::Executor;
+use atoll_coordinator::request::forwarded::ForwardedExecutor;
 use atoll_coordinator::request::reader::Reader;
 use atoll_coordinator::request::replicas::Replicas;
 use atoll_coordinator::request::writer::Writer;
@@ -269,7 +270,7 @@ pub fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{database, local_replica, peers, groups, partitions, namespaces, quotas},
         handles, admitter, executor, iam, global_iam);
     let local_chunks = component!(LocalChunks:
-        node.{identity, clock, database, chunks, peers, groups, partitions, admissions, quotas, violations}, packs);
+        node.{identity, clock, database, chunks, peers, groups, partitions, admissions, quotas}, packs);
     let chunk_replicator = component!(ChunkReplicator:
         node.{identity, database, peers, nodes}, raft, local_chunks);
     let inspector = component!(Inspector:
@@ -308,10 +309,14 @@ pub fn build(node: &Handles, parts: CoordinatorParts) -> Coordinator {
         node.{identity, clock, database, peers, groups, partitions}, replicas, router, max_clock_drift);
     let relay_router = component!(RelayRouter: node.{identity, clock, peers, nodes, groups}, local_peers);
     let relay_handler = Arc::<RequestHandlerSlot>::default();
+    let forwarded = component!(ForwardedExecutor:
+        node.{identity, access, authorizer, violations, placements}, admitter, executor);
+    let pack_region = Arc::clone(&packs.region);
     let peer_handler = component!(PeerHandler:
-        node.{identity, access, authorizer, violations},
-        admitter, agreement, confirmations, departure_survey, executor, inspector, local_chunks, region_log,
-        bandwidth, relay_handler, rollback_survey, inventory, chunk_replicator);
+        node.{identity, counters, violations},
+        agreement, confirmations, departure_survey, executor, inspector, local_chunks, region_log,
+        bandwidth, relay_handler, rollback_survey, inventory, chunk_replicator, forwarded, frontiers,
+        pack_region);
 
     let weak_handler = Arc::downgrade(&peer_handler);
     node.peer_handler.set(weak_handler);

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::quotas::Quotas;
+use atoll_cluster::rpc::{Rpc, calls};
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::requests::{ChunkRequest, encode_response};
+use atoll_core::format::requests::ChunkRequest;
 use atoll_core::inject_bug;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::errors::RequestError;
@@ -25,7 +26,6 @@ use atoll_runtime::admission::Admissions;
 use atoll_runtime::env::chunks::ChunkError;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::store::StoreError;
-use atoll_runtime::telemetry::violations::{Violation, Violations};
 use atoll_runtime::wait::{Subscription, wait_until};
 use atoll_storage::chunk_sweeps::InDoubt;
 use atoll_storage::{Database, NodeChunks, compression};
@@ -68,7 +68,6 @@ pub struct LocalChunks {
     pub partitions: Arc<PartitionTable>,
     pub admissions: Arc<Admissions>,
     pub quotas: Arc<Quotas>,
-    pub violations: Arc<Violations>,
 }
 
 impl LocalChunks {
@@ -294,35 +293,26 @@ impl LocalChunks {
         match request {
             ChunkRequest::Get(ids) => {
                 let response = self.serve_chunks(&ids, includes_packs, encode_plain).await;
-                response.unwrap_or_else(|error| encode_response(&Err::<(), _>(error)))
+                response.unwrap_or_else(|error| calls::GetChunks::respond(&Err(error)))
             }
             ChunkRequest::Pull(ids) | ChunkRequest::Read(ids) => {
                 let response = self.serve_chunks(&ids, includes_packs, encode_compressed).await;
-                response.unwrap_or_else(|error| encode_response(&Err::<(), _>(error)))
+                response.unwrap_or_else(|error| calls::PullChunks::respond(&Err(error)))
             }
             ChunkRequest::Has(ids) if includes_packs => {
-                encode_response(&Box::pin(self.has_in_region(&ids)).await)
+                calls::HasChunks::respond(&Box::pin(self.has_in_region(&ids)).await)
             }
-            ChunkRequest::Has(ids) => encode_response(&self.has_chunks(&ids).await),
-            ChunkRequest::Expects(ids) => encode_response(&self.expects_chunks(&ids).await),
-            ChunkRequest::InUse(ids) => encode_response(&self.in_use_locally(ids).await),
-            ChunkRequest::Referenced(ids) => encode_response(&self.referenced(ids).await),
-            ChunkRequest::Put(..) if from.region != self.identity.region => {
-                let reason = format!(
-                    "region {} is not allowed to store object chunks in another region: nothing \
-                     was changed",
-                    from.region
-                );
-                self.violations.record(Violation::Administration, from, &reason);
-                encode_response(&Err::<(), _>(RequestError::Invalid(reason)))
-            }
+            ChunkRequest::Has(ids) => calls::HasChunks::respond(&self.has_chunks(&ids).await),
+            ChunkRequest::Expects(ids) => calls::ExpectsChunks::respond(&self.expects_chunks(&ids).await),
+            ChunkRequest::InUse(ids) => calls::FindInUse::respond(&self.in_use_locally(ids).await),
+            ChunkRequest::Referenced(ids) => calls::FindReferenced::respond(&self.referenced(ids).await),
             ChunkRequest::Put(scope, bytes) => {
-                encode_response(&self.store_uploaded_chunk(Chunk::new(scope, bytes)).await)
+                calls::PutChunk::respond(&self.store_uploaded_chunk(Chunk::new(scope, bytes)).await)
             }
             ChunkRequest::Missing(ids) => {
                 let missing = self.chunks.missing(ids).await;
                 let missing = missing.map(|missing| missing.into_values().flatten().collect::<Vec<_>>());
-                encode_response(&missing.map_err(|error| unavailable(&error)))
+                calls::FindMissing::respond(&missing.map_err(|error| unavailable(&error)))
             }
         }
     }
@@ -360,13 +350,13 @@ impl LocalChunks {
 }
 
 fn encode_plain(chunks: Vec<Option<Bytes>>) -> Bytes {
-    encode_response(&Ok::<_, RequestError>(chunks))
+    calls::GetChunks::respond(&Ok(chunks))
 }
 
 fn encode_compressed(chunks: Vec<Option<Bytes>>) -> Bytes {
     let compress = |bytes: Bytes| (bytes.len(), compression::compress(&bytes, LINK_COMPRESSION_LEVEL));
     let chunks: Vec<_> = chunks.into_iter().map(|chunk| chunk.map(compress)).collect();
-    encode_response(&Ok::<_, RequestError>(chunks))
+    calls::PullChunks::respond(&Ok(chunks))
 }
 
 /// Maps a failed chunk read or write to an unavailability error.

@@ -4,7 +4,6 @@
 //! chunk anyway, and stream priorities apply only within one connection. A direct download would
 //! therefore compete with a second transfer of the same data.
 
-use atoll_core::format::requests::ChunkRequest;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
@@ -14,7 +13,7 @@ use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::link::Priority;
 use atoll_runtime::wait::wait_until;
 
-use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
+use crate::chunks::replicator::{ChunkReplicator, ChunkSource, DownloadKind};
 
 /// Downloads single chunks ahead of the backlog.
 pub struct ChunkReads<'a>(pub &'a ChunkReplicator);
@@ -47,7 +46,7 @@ impl ChunkReads<'_> {
             return None;
         }
         let source = ChunkSource::Node(leader);
-        let received = self.0.request_chunks(&source, &[id], ChunkRequest::Read).await;
+        let received = self.0.request_chunks(&source, &[id], DownloadKind::Read).await;
         Some((source, received.ok()?.pop()??))
     }
 

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::{CallError, query};
+use atoll_cluster::rpc::calls::ReceivedChunk;
+use atoll_cluster::rpc::{CallError, EncodedRpc, Rpc, RpcResult, broadcast, calls, query};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::node_table::NodeTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::requests::{ChunkRequest, PeerRequest, decode_response};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{NodeId, PartitionId};
@@ -20,8 +20,6 @@ use atoll_runtime::admission::pools::Permit;
 use atoll_runtime::env::link::{Connection, Priority};
 use atoll_storage::{Database, compression};
 use bytes::Bytes;
-use futures_util::future::join_all;
-use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
@@ -68,8 +66,34 @@ impl ChunkSource {
     }
 }
 
-/// A chunk's length and its possibly compressed bytes, or `None` if the source does not have it.
-type ReceivedChunk = Option<(usize, Bytes)>;
+/// The request that downloads chunks.
+#[derive(Clone, Copy)]
+pub enum DownloadKind {
+    /// Uncompressed, with [`calls::GetChunks`].
+    Get,
+    /// Compressed and in the background, with [`calls::PullChunks`].
+    Pull,
+    /// Compressed and for a waiting client, with [`calls::ReadChunks`].
+    Read,
+}
+
+async fn download(
+    connection: &dyn Connection,
+    kind: DownloadKind,
+    ids: Vec<ChunkId>,
+    stall_timeout: Duration,
+) -> RpcResult<Vec<ReceivedChunk>> {
+    let rpc = match kind {
+        DownloadKind::Pull => calls::PullChunks(ids).encode(),
+        DownloadKind::Read => calls::ReadChunks(ids).encode(),
+        DownloadKind::Get => {
+            let plain = query::download(connection, calls::GetChunks(ids).encode(), stall_timeout).await??;
+            let with_length = |bytes: Bytes| (bytes.len(), bytes);
+            return Ok(plain.into_iter().map(|chunk| chunk.map(with_length)).collect());
+        }
+    };
+    query::download(connection, rpc, stall_timeout).await?
+}
 
 /// Decompresses the chunks of a response. Returns `None` unless they match a prefix of `ids`.
 fn verify(ids: &[ChunkId], received: Vec<ReceivedChunk>) -> Option<Vec<Option<Chunk>>> {
@@ -93,14 +117,12 @@ fn call_failed(error: CallError) -> RequestError {
     RequestError::unavailable(error.reason)
 }
 
-/// Decodes a peer's response to a chunk request.
-fn decode<T: DeserializeOwned>(response: Result<Bytes, CallError>) -> Result<T, RequestError> {
-    decode_response::<Result<T, RequestError>>(&response.map_err(call_failed)?)?
-}
-
-/// Sends an encoded [`ChunkRequest::Put`], and waits until the peer has stored the chunk.
-async fn store_on_peer(connection: &dyn Connection, request: Bytes) -> Result<ChunkId, RequestError> {
-    decode(query::send_request(connection, request, STORE_TIMEOUT).await)
+/// Sends a [`calls::PutChunk`], and waits until the peer has stored the chunk.
+async fn store_on_peer(
+    connection: &dyn Connection,
+    put: EncodedRpc<RpcResult<ChunkId>>,
+) -> RpcResult<ChunkId> {
+    query::call(connection, put, STORE_TIMEOUT).await?
 }
 
 /// Waits until a majority of nodes report storing the same chunk, and returns the chunk's ID.
@@ -227,13 +249,10 @@ impl ChunkReplicator {
         }
     }
 
-    pub async fn send_chunk_request<T: DeserializeOwned>(
-        &self,
-        source: &ChunkSource,
-        request: Bytes,
-    ) -> Result<T, RequestError> {
+    /// Sends a request to the node behind `source`.
+    pub async fn call<T>(&self, source: &ChunkSource, rpc: EncodedRpc<RpcResult<T>>) -> RpcResult<T> {
         let connection = self.connection_to(source)?;
-        decode(query::send_request(connection.as_ref(), request, TIMEOUT).await)
+        query::call(connection.as_ref(), rpc, TIMEOUT).await?
     }
 
     /// Fetches and verifies chunks from another node. Results are in the order of `ids`, with
@@ -249,12 +268,12 @@ impl ChunkReplicator {
             return Ok(vec![Box::pin(self.local_chunks.packs.read(*first)).await]);
         }
         let is_plain = !source.is_remote() || self.peers.levels.active() < FeatureLevel::V3;
-        let request: fn(Vec<ChunkId>) -> ChunkRequest = match priority {
-            _ if is_plain => ChunkRequest::Get,
-            Priority::Background => ChunkRequest::Pull,
-            _ => ChunkRequest::Read,
+        let kind = match priority {
+            _ if is_plain => DownloadKind::Get,
+            Priority::Background => DownloadKind::Pull,
+            _ => DownloadKind::Read,
         };
-        self.request_chunks(source, ids, request).await
+        self.request_chunks(source, ids, kind).await
     }
 
     /// Like [`Self::get_chunks`], with a specific kind of download request.
@@ -262,30 +281,18 @@ impl ChunkReplicator {
         &self,
         source: &ChunkSource,
         ids: &[ChunkId],
-        request: fn(Vec<ChunkId>) -> ChunkRequest,
+        kind: DownloadKind,
     ) -> Result<Vec<Option<Chunk>>, RequestError> {
-        let request = request(ids.to_vec());
-        let is_compressed = !matches!(request, ChunkRequest::Get(_));
         let layout = &self.peers.routing.layout;
         let is_direct = matches!(source, ChunkSource::Link(link) if !layout.is_hub(link.peer().region));
-        let stall_timeout = match request {
+        let stall_timeout = match kind {
             _ if self.is_behind_hub(source) => LONG_TIMEOUT,
-            ChunkRequest::Get(_) => TIMEOUT,
-            ChunkRequest::Read(_) if is_direct => TIMEOUT,
+            DownloadKind::Get => TIMEOUT,
+            DownloadKind::Read if is_direct => TIMEOUT,
             _ => LONG_TIMEOUT,
         };
-        let request = PeerRequest::Chunks(request).encode();
         let connection = self.connection_to(source)?;
-        let response = query::download(connection.as_ref(), request, stall_timeout).await;
-        let received: Vec<ReceivedChunk> = if is_compressed {
-            decode(response)?
-        } else {
-            let plain: Vec<Option<Bytes>> = decode(response)?;
-            plain
-                .into_iter()
-                .map(|chunk| chunk.map(|bytes| (bytes.len(), bytes)))
-                .collect()
-        };
+        let received = download(connection.as_ref(), kind, ids.to_vec(), stall_timeout).await?;
         let ids = ids.to_vec();
         // Hashing takes about 0.3 ms per megabyte, so it runs as blocking work.
         let checked = self.database.blocking.run(move || verify(&ids, received)).await;
@@ -304,8 +311,8 @@ impl ChunkReplicator {
     /// Makes a node in another region fetch the chunks of a write now, and waits until it has them.
     pub async fn replicate_to(connection: &dyn Connection, ids: &[ChunkId]) -> Result<(), RequestError> {
         for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
-            let request = PeerRequest::Replicate(page.to_vec()).encode();
-            decode::<()>(query::send_request(connection, request, STORE_TIMEOUT).await)?;
+            let request = calls::ReplicateChunks(page.to_vec()).encode();
+            query::call(connection, request, STORE_TIMEOUT).await??;
         }
         Ok(())
     }
@@ -322,8 +329,8 @@ impl ChunkReplicator {
         if matches!(source, ChunkSource::Packs) {
             return Box::pin(self.local_chunks.packs.available(ids)).await;
         }
-        let request = PeerRequest::Chunks(ChunkRequest::Has(ids.to_vec())).encode();
-        self.send_chunk_request(source, request).await
+        let request = calls::HasChunks(ids.to_vec()).encode();
+        self.call(source, request).await
     }
 
     /// Returns whether `source` has or is fetching each chunk. Returns an empty list if that is unknown.
@@ -331,22 +338,25 @@ impl ChunkReplicator {
         if self.peers.levels.active() < FeatureLevel::V3 {
             return Vec::new();
         }
-        let request = PeerRequest::Chunks(ChunkRequest::Expects(ids.to_vec())).encode();
-        self.send_chunk_request(source, request).await.unwrap_or_default()
+        let request = calls::ExpectsChunks(ids.to_vec()).encode();
+        self.call(source, request).await.unwrap_or_default()
     }
 
     /// Returns the chunks among `ids` that other nodes in this region still need, for example after
     /// taking over a partition from this node. A reachable node that fails to respond is assumed to
     /// need all of them.
     pub async fn missing_on_other_nodes(&self, ids: &[ChunkId]) -> BTreeSet<ChunkId> {
-        self.claimed_by_others(ids, ChunkRequest::Missing).await
+        self.claimed_by_others(ids, calls::FindMissing(ids.to_vec()).encode())
+            .await
     }
 
     /// Returns the chunks among `ids` that are in use on any reachable node of the region,
     /// including this node. A chunk is in use if a row, a reader or an unfinished write refers to
     /// it.
     pub async fn in_use_in_region(&self, ids: &[ChunkId]) -> Result<BTreeSet<ChunkId>, RequestError> {
-        let mut in_use = self.claimed_by_others(ids, ChunkRequest::InUse).await;
+        let mut in_use = self
+            .claimed_by_others(ids, calls::FindInUse(ids.to_vec()).encode())
+            .await;
         in_use.extend(self.local_chunks.in_use_locally(ids.to_vec()).await?);
         Ok(in_use)
     }
@@ -362,9 +372,8 @@ impl ChunkReplicator {
         ids.retain(|id| !local.contains(id));
         let raft = self.raft.as_ref().filter(|_| !ids.is_empty());
         for node in raft.map_or_else(Vec::new, |raft| raft.router.reachable_peers()) {
-            let request = PeerRequest::Chunks(ChunkRequest::Referenced(ids.clone())).encode();
-            let remote: BTreeSet<ChunkId> =
-                self.send_chunk_request(&ChunkSource::Node(node), request).await?;
+            let request = calls::FindReferenced(ids.clone()).encode();
+            let remote = BTreeSet::from_iter(self.call(&ChunkSource::Node(node), request).await?);
             ids.retain(|id| !remote.contains(id));
         }
         Ok(ids)
@@ -375,16 +384,13 @@ impl ChunkReplicator {
     async fn claimed_by_others(
         &self,
         ids: &[ChunkId],
-        query: fn(Vec<ChunkId>) -> ChunkRequest,
+        query: EncodedRpc<RpcResult<Vec<ChunkId>>>,
     ) -> BTreeSet<ChunkId> {
         let raft = self.raft.as_ref();
         let others = raft.map_or_else(Vec::new, |raft| raft.router.reachable_peers());
         let sources: Vec<ChunkSource> = others.into_iter().map(ChunkSource::Node).collect();
-        let request = PeerRequest::Chunks(query(ids.to_vec())).encode();
-        let queries = sources
-            .iter()
-            .map(|source| self.send_chunk_request::<Vec<ChunkId>>(source, request.clone()));
-        let responses = join_all(queries).await.into_iter();
+        let queries = broadcast(&sources, |source| self.call(source, query.clone()));
+        let responses = queries.responses().await.into_iter();
         responses
             .flat_map(|claimed| claimed.unwrap_or_else(|_| ids.to_vec()))
             .collect()
@@ -402,10 +408,9 @@ impl ChunkReplicator {
     ) -> impl Future<Output = Result<ChunkId, RequestError>> + Send + use<> {
         let local = self.identity.node;
         let permit = Arc::new(permit);
-        let request = match holders {
-            [only] if *only == local => Bytes::new(),
-            _ => PeerRequest::Chunks(ChunkRequest::Put(chunk.id().scope(), chunk.bytes().clone())).encode(),
-        };
+        let has_remote_holder = holders.iter().any(|node| *node != local);
+        let request =
+            has_remote_holder.then(|| calls::PutChunk(chunk.id().scope(), chunk.bytes().clone()).encode());
         let (result_tx, stored) = mpsc::channel(holders.len().max(1));
         for node in holders.iter().copied() {
             let this = Arc::clone(self);
@@ -415,9 +420,9 @@ impl ChunkReplicator {
             let request = request.clone();
             tokio::spawn(async move {
                 let putting = async {
-                    if node == local {
+                    let Some(request) = request.filter(|_| node != local) else {
                         return this.local_chunks.store_uploaded_chunk(chunk).await;
-                    }
+                    };
                     let connection = this.connection_to(&ChunkSource::Node(node))?;
                     store_on_peer(connection.as_ref(), request).await
                 };
@@ -451,7 +456,9 @@ mod tests {
     use atoll_cluster::rpc::streams::priority;
     use atoll_cluster::rpc::test_kit::MemoryConnection;
     use atoll_core::format::messages::Message;
+    use atoll_core::format::requests::{ChunkRequest, PeerRequest};
     use atoll_core::model::cluster::hubs::routes::PeerNode;
+    use atoll_core::model::objects::chunk::ChunkScope;
     use tokio::time::Instant;
 
     use super::*;
@@ -487,17 +494,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn store_waits_for_a_busy_node_but_fails_before_s3_clients_time_out() {
+        let put = calls::PutChunk(ChunkScope::default(), Bytes::new()).encode();
         let (connection, streams) = MemoryConnection::to(PeerNode {
             region: "us-east".parse().unwrap(),
             node: "us-east-2".parse().unwrap(),
         });
         let started = Instant::now();
-        assert!(store_on_peer(connection.as_ref(), Bytes::new()).await.is_err());
+        assert!(store_on_peer(connection.as_ref(), put.clone()).await.is_err());
         let waited = started.elapsed();
         assert!((45..60).contains(&waited.as_secs()), "{waited:?}");
 
         drop(streams);
-        assert!(store_on_peer(connection.as_ref(), Bytes::new()).await.is_err());
+        assert!(store_on_peer(connection.as_ref(), put).await.is_err());
         assert_eq!(started.elapsed(), waited, "a lost connection fails immediately");
     }
 }

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_core::format::packs::PackRequest;
+use atoll_cluster::rpc::calls;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::limits;
 use atoll_core::model::objects::chunk::{Chunk, ChunkId, ChunkOwner};
@@ -116,12 +116,7 @@ impl<'a> Orphans<'a> {
             }
         }
         for node in self.region.reachable() {
-            if self.region.is_upgraded(node)
-                && self
-                    .region
-                    .call::<bool>(node, PackRequest::HasMissingChunks)
-                    .await?
-            {
+            if self.region.is_upgraded(node) && self.region.call(node, calls::HasMissingChunks).await? {
                 return Ok(false);
             }
         }

@@ -6,8 +6,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::calls;
 use atoll_core::format::keys::chunks as keys;
-use atoll_core::format::packs::{self, PackRequest};
+use atoll_core::format::packs;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
@@ -354,8 +355,8 @@ impl PackReader {
             by_node.entry(shard.node).or_default().insert(shard.id);
         }
         let calls = by_node.into_iter().map(|(node, ids)| async move {
-            let request = PackRequest::ProbeShards(ids.iter().copied().collect());
-            let states = self.region.call::<Vec<ShardState>>(node, request).await;
+            let request = calls::ProbeShards(ids.iter().copied().collect());
+            let states = self.region.call(node, request).await;
             ids.into_iter().zip(states.unwrap_or_default()).collect()
         });
         calls.collect::<FuturesUnordered<_>>()

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use atoll_cluster::health::conditions::Conditions;
 use atoll_cluster::metadata::consumers::ConsumerCatalog;
+use atoll_cluster::rpc::{Rpc, RpcResult, broadcast, calls};
 use atoll_cluster::state::counterparts::Counterparts;
 use atoll_cluster::state::feature_levels::FeatureLevels;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_core::config::{ObjectsOptions, RegionConfig, StorageOptions};
-use atoll_core::format::packs::{PackRequest, ReferenceSurvey};
-use atoll_core::format::requests::{PeerRequest, decode_response, encode_response};
+use atoll_core::format::packs::PackRequest;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::errors::RequestError;
@@ -40,9 +40,7 @@ use atoll_storage::pack_catalog::PackCatalog;
 use atoll_storage::partition::ReadError;
 use atoll_storage::{Database, NodeChunks, crc64};
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join_all};
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -168,84 +166,83 @@ impl PackRegion {
         }
     }
 
-    pub async fn call<T: DeserializeOwned>(
-        &self,
-        node: NodeId,
-        request: PackRequest,
-    ) -> Result<T, RequestError> {
-        let response = match &self.raft {
-            _ if node == self.identity.node => {
-                let handled = timeout(TIMEOUT, Box::pin(self.handle(request))).await;
-                handled.map_err(|_| {
-                    RequestError::unavailable(format!("the storage of {node} does not respond"))
-                })?
-            }
-            Some(raft) => {
-                let request = PeerRequest::Packs(Box::new(request)).encode();
-                let called = Box::pin(raft.router.call(node, CallKind::AnyReplica, request, TIMEOUT)).await;
-                called.map_err(|error| RequestError::unavailable(error.reason))?
-            }
-            None => {
-                return Err(RequestError::unavailable(format!(
-                    "{node} is not a node of this region"
-                )));
-            }
+    /// Sends a request to a node of this region, which may be this node.
+    pub async fn call<T, R>(&self, node: NodeId, rpc: R) -> RpcResult<T>
+    where
+        R: Rpc<Message = PackRequest, Response = RpcResult<T>>,
+    {
+        if node == self.identity.node {
+            let handled = timeout(TIMEOUT, Box::pin(self.handle(rpc.into_message()))).await;
+            let response = handled
+                .map_err(|_| RequestError::unavailable(format!("the storage of {node} does not respond")))?;
+            return R::decode(&response)?;
+        }
+        let Some(raft) = &self.raft else {
+            return Err(RequestError::unavailable(format!(
+                "{node} is not a node of this region"
+            )));
         };
-        decode_response::<Result<T, RequestError>>(&response)?
+        Box::pin(
+            raft.router
+                .call(node, CallKind::AnyReplica, rpc.encode(), TIMEOUT),
+        )
+        .await?
     }
 
     /// Serves a request from a node of this region.
     pub async fn handle(&self, request: PackRequest) -> Bytes {
         match request {
-            PackRequest::Commit(change) => encode_response(&self.propose(change).await),
+            PackRequest::Commit(change) => calls::CommitPackChange::respond(&self.propose(change).await),
             PackRequest::PutShard(shard, tier, bytes) => {
-                encode_response(&self.store_shard(shard, tier, bytes, None).await)
+                calls::PutShard::respond(&self.store_shard(shard, tier, bytes, None).await)
             }
-            PackRequest::PutDescribedShard(shard, description, bytes) => encode_response(
+            PackRequest::PutDescribedShard(shard, description, bytes) => calls::PutDescribedShard::respond(
                 &self
                     .store_shard(shard, description.tier, bytes, Some(description))
                     .await,
             ),
             PackRequest::ListShards(bucket) => {
-                encode_response(&self.shards.list(bucket).await.map_err(unavailable))
+                calls::ListShards::respond(&self.shards.list(bucket).await.map_err(unavailable))
             }
             PackRequest::Evidence(ids) => {
-                encode_response(&self.chunks.evidence(ids).await.map_err(unavailable))
+                calls::GetEvidence::respond(&self.chunks.evidence(ids).await.map_err(unavailable))
             }
             PackRequest::ReleaseUpload { chunks, age_ms } => {
                 let released = self.chunks.release_unknown(chunks, Duration::from_millis(age_ms));
-                encode_response(&released.await.map_err(unavailable))
+                calls::ReleaseUpload::respond(&released.await.map_err(unavailable))
             }
             PackRequest::Quarantine(action) => {
-                encode_response(&Ok::<_, RequestError>(self.quarantine_locally(action)))
+                calls::ManageQuarantine::respond(&Ok(self.quarantine_locally(action)))
             }
             PackRequest::ReadShard(id, range) => {
-                encode_response(&self.shards.read(id, range).await.map_err(unavailable))
+                calls::ReadShard::respond(&self.shards.read(id, range).await.map_err(unavailable))
             }
             PackRequest::ProbeShards(ids) => {
-                encode_response(&self.shards.probe(ids).await.map_err(unavailable))
+                calls::ProbeShards::respond(&self.shards.probe(ids).await.map_err(unavailable))
             }
-            PackRequest::DeleteShard(id) => encode_response(&self.delete_discarded(id).await),
+            PackRequest::DeleteShard(id) => calls::DeleteShard::respond(&self.delete_discarded(id).await),
             PackRequest::Survey {
                 chunks,
                 is_linearizable,
             } => {
                 let found = survey::respond(self, chunks, is_linearizable).await;
-                encode_response(&found.map(|found| found.survey))
+                calls::SurveyReferences::respond(&found.map(|found| found.survey))
             }
             PackRequest::SurveyReleases {
                 chunks,
                 is_linearizable,
-            } => encode_response(&survey::respond(self, chunks, is_linearizable).await),
+            } => calls::SurveyReleases::respond(&survey::respond(self, chunks, is_linearizable).await),
             PackRequest::Reclaimable => {
                 let mut total = self.stats.reclaimable();
                 for (_, placement) in self.stats.placements.running() {
                     total.merge(placement.reclaimable());
                 }
-                encode_response(&Ok::<_, RequestError>(total))
+                calls::GetReclaimable::respond(&Ok(total))
             }
-            PackRequest::HasMissingChunks => encode_response(&self.has_missing_chunks().await),
-            PackRequest::Report => encode_response(&Ok::<_, RequestError>(self.report())),
+            PackRequest::HasMissingChunks => {
+                calls::HasMissingChunks::respond(&self.has_missing_chunks().await)
+            }
+            PackRequest::Report => calls::GetStorageReport::respond(&Ok(self.report())),
         }
     }
 
@@ -294,7 +291,7 @@ impl PackRegion {
             None => Ok(Ok(self.identity.node)),
         };
         let leader = leader.map_err(|_| RequestError::NotLeader { leader: None })??;
-        self.call::<()>(leader, PackRequest::Commit(change)).await?;
+        self.call(leader, calls::CommitPackChange(change)).await?;
         self.catch_up().await
     }
 
@@ -310,6 +307,13 @@ impl PackRegion {
             self.levels.release_of(&peer).map(|release| release.supported)
         };
         self.describes_packs() || supported >= Some(FeatureLevel::V3)
+    }
+
+    /// Returns the reachable members that can decode the requests of feature level 3.
+    pub fn upgraded_nodes(&self) -> Vec<NodeId> {
+        let mut nodes = self.reachable();
+        nodes.retain(|node| self.is_upgraded(*node));
+        nodes
     }
 
     /// Returns whether the catalog accepts the changes of feature level 3.
@@ -382,9 +386,7 @@ impl PackRegion {
 
     pub async fn read_shard(&self, shard: &Shard, range: Range<u32>) -> Result<Bytes, RequestError> {
         let len = range.len();
-        let bytes: Bytes = self
-            .call(shard.node, PackRequest::ReadShard(shard.id, range))
-            .await?;
+        let bytes = self.call(shard.node, calls::ReadShard(shard.id, range)).await?;
         (bytes.len() == len)
             .then_some(bytes)
             .ok_or_else(|| RequestError::internal("a node returned a shard range of the wrong length"))
@@ -397,16 +399,16 @@ impl PackRegion {
         shards: &[Shard],
         data: Vec<Bytes>,
     ) -> Result<(), RequestError> {
-        let puts = shards.iter().zip(data);
-        let puts = puts.map(|(shard, bytes)| {
-            let request = if self.is_upgraded(shard.node) {
-                PackRequest::PutDescribedShard(*shard, description.clone(), bytes)
+        let puts = broadcast(shards.iter().zip(data), |(shard, bytes)| async move {
+            if self.is_upgraded(shard.node) {
+                let put = calls::PutDescribedShard(*shard, description.clone(), bytes);
+                self.call(shard.node, put).await
             } else {
-                PackRequest::PutShard(*shard, description.tier, bytes)
-            };
-            self.call::<()>(shard.node, request)
+                let put = calls::PutShard(*shard, description.tier, bytes);
+                self.call(shard.node, put).await
+            }
         });
-        join_all(puts).await.into_iter().collect()
+        puts.responses().await.into_iter().collect()
     }
 
     async fn store_shard(
@@ -431,10 +433,10 @@ impl PackRegion {
 
     /// Requests the deletion of obsolete shards. The holders' sweeps make up for any failure.
     pub async fn discard(&self, shards: &[Shard]) {
-        let deletions = shards
-            .iter()
-            .map(|shard| self.call::<()>(shard.node, PackRequest::DeleteShard(shard.id)));
-        join_all(deletions).await;
+        let deletions = broadcast(shards, |shard| {
+            self.call(shard.node, calls::DeleteShard(shard.id))
+        });
+        deletions.all().await;
     }
 
     /// Deletes a local shard whose removal the sender has committed, unless it was adopted since.
@@ -461,11 +463,9 @@ impl PackRegion {
             return true;
         }
         for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
-            let request = PackRequest::ReleaseUpload {
-                chunks: page.to_vec(),
-                age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
-            };
-            if self.call::<()>(node, request).await.is_err() {
+            let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+            let request = calls::ReleaseUpload(page.to_vec(), age_ms);
+            if self.call(node, request).await.is_err() {
                 return false;
             }
         }
@@ -475,11 +475,8 @@ impl PackRegion {
     /// Returns the evidence of all reachable nodes for up to [`limits::CHUNK_PAGE_MAX`] chunks.
     pub async fn evidence(&self, ids: &[ChunkId]) -> Result<Vec<Evidence>, RequestError> {
         let mut combined = vec![Evidence::default(); ids.len()];
-        let calls = self
-            .reachable()
-            .into_iter()
-            .map(|node| self.evidence_of(node, ids.to_vec()));
-        for response in try_join_all(calls).await? {
+        let calls = broadcast(self.reachable(), |node| self.evidence_of(node, ids.to_vec()));
+        for (_, response) in calls.try_all().await? {
             for (total, evidence) in combined.iter_mut().zip(response) {
                 total.merge(evidence);
             }
@@ -489,16 +486,11 @@ impl PackRegion {
 
     async fn evidence_of(&self, node: NodeId, chunks: Vec<ChunkId>) -> Result<Vec<Evidence>, RequestError> {
         if self.is_upgraded(node) {
-            return self.call(node, PackRequest::Evidence(chunks)).await;
+            return self.call(node, calls::GetEvidence(chunks)).await;
         }
-        let survey: ReferenceSurvey = self
-            .call(
-                node,
-                PackRequest::Survey {
-                    chunks,
-                    is_linearizable: false,
-                },
-            )
+        let is_linearizable = false;
+        let survey = self
+            .call(node, calls::SurveyReferences(chunks, is_linearizable))
             .await?;
         let convert = |demand: &Demand| Evidence {
             is_referenced: demand.is_referenced(),
@@ -511,14 +503,11 @@ impl PackRegion {
     /// Performs an action on all reachable nodes, and combines their reports. Skips the nodes
     /// that run version 1.0.
     pub async fn quarantine(&self, action: QuarantineAction) -> QuarantineReport {
-        let mut nodes = self.reachable();
-        nodes.retain(|node| self.is_upgraded(*node));
-        let calls = nodes
-            .iter()
-            .map(|node| self.call(*node, PackRequest::Quarantine(action)));
-        let responses = join_all(calls).await;
+        let calls = broadcast(self.upgraded_nodes(), |node| {
+            self.call(node, calls::ManageQuarantine(action))
+        });
         let mut total = QuarantineReport::default();
-        for (node, response) in nodes.iter().zip(responses) {
+        for (node, response) in calls.all().await {
             match response {
                 Ok(report) => total.merge(report),
                 Err(error) => total.error = Some(format!("{node} did not respond: {error}")),
@@ -544,13 +533,11 @@ impl PackRegion {
 
     /// Returns the reclaimable space of all reachable nodes that have been upgraded from 1.0.
     pub async fn reclaimable(&self) -> Reclaimable {
-        let mut nodes = self.reachable();
-        nodes.retain(|node| self.is_upgraded(*node));
-        let calls = nodes
-            .into_iter()
-            .map(|node| self.call::<Reclaimable>(node, PackRequest::Reclaimable));
+        let calls = broadcast(self.upgraded_nodes(), |node| {
+            self.call(node, calls::GetReclaimable)
+        });
         let mut total = Reclaimable::default();
-        for share in join_all(calls).await.into_iter().flatten() {
+        for share in calls.responses().await.into_iter().flatten() {
             total.merge(share);
         }
         total
@@ -603,16 +590,13 @@ impl PackRegion {
     pub async fn reports(&self) -> Vec<(NodeId, Option<StorageReport>)> {
         let members = self.raft.as_ref().map(|raft| raft.router.region_nodes());
         let reachable = &self.reachable();
-        let calls = members
-            .unwrap_or_else(|| reachable.clone())
-            .into_iter()
-            .map(|node| async move {
-                if reachable.contains(&node) {
-                    (node, self.call(node, PackRequest::Report).await.ok())
-                } else {
-                    (node, None)
-                }
-            });
-        join_all(calls).await
+        let nodes = members.unwrap_or_else(|| reachable.clone());
+        let calls = broadcast(nodes, |node| async move {
+            if !reachable.contains(&node) {
+                return None;
+            }
+            self.call(node, calls::GetStorageReport).await.ok()
+        });
+        calls.all().await
     }
 }

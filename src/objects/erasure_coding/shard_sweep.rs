@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_core::format::packs::PackRequest;
+use atoll_cluster::rpc::{broadcast, calls};
 use atoll_core::inject_bug;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::NodeId;
@@ -14,7 +14,6 @@ use atoll_core::model::objects::quarantine::UnknownKind;
 use atoll_core::model::objects::storage_class::Tier;
 use atoll_runtime::env::shards::ShardError;
 use atoll_storage::crc64;
-use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::erasure_coding::orphans::{Held, Need, Orphans};
@@ -249,17 +248,12 @@ impl<'a> ShardSweep<'a> {
 
     async fn list_region(&self, bucket: u8) -> Inventory {
         let region = self.orphans.region;
-        let mut nodes = region.reachable();
-        nodes.retain(|node| region.is_upgraded(*node));
-        let calls = nodes.into_iter().map(|node| async move {
-            let listed = region
-                .call::<Vec<ShardId>>(node, PackRequest::ListShards(bucket))
-                .await;
-            (node, listed.unwrap_or_default())
+        let calls = broadcast(region.upgraded_nodes(), |node| {
+            region.call(node, calls::ListShards(bucket))
         });
         let mut inventory = Inventory::new();
-        for (node, ids) in join_all(calls).await {
-            for id in ids {
+        for (node, ids) in calls.all().await {
+            for id in ids.unwrap_or_default() {
                 inventory.entry(id.pack).or_default().push((node, id));
             }
         }

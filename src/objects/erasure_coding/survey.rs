@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_core::format::packs::{PackRequest, ReferenceSurvey, ReleaseSurvey};
+use atoll_cluster::rpc::{broadcast, calls};
+use atoll_core::format::packs::{ReferenceSurvey, ReleaseSurvey};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
@@ -73,11 +74,10 @@ async fn run_page(
     let mut quarantined_owners = BTreeSet::new();
     let mut retrier = RETRY.start();
     loop {
-        let calls = region
-            .reachable()
-            .into_iter()
-            .map(|node| query(region, node, ids.to_vec(), is_linearizable));
-        for response in try_join_all(calls).await? {
+        let calls = broadcast(region.reachable(), |node| {
+            query(region, node, ids.to_vec(), is_linearizable)
+        });
+        for (_, response) in calls.try_all().await? {
             if response.survey.demands.len() != ids.len() || response.releases.len() != ids.len() {
                 return Err(RequestError::internal(
                     "a node reported on the wrong number of chunks",
@@ -132,24 +132,12 @@ async fn query(
 ) -> Result<ReleaseSurvey, RequestError> {
     if region.is_upgraded(node) {
         return region
-            .call(
-                node,
-                PackRequest::SurveyReleases {
-                    chunks,
-                    is_linearizable,
-                },
-            )
+            .call(node, calls::SurveyReleases(chunks, is_linearizable))
             .await;
     }
     let releases = vec![None; chunks.len()];
-    let survey: ReferenceSurvey = region
-        .call(
-            node,
-            PackRequest::Survey {
-                chunks,
-                is_linearizable,
-            },
-        )
+    let survey = region
+        .call(node, calls::SurveyReferences(chunks, is_linearizable))
         .await?;
     Ok(ReleaseSurvey {
         settled: survey.complete,

@@ -4,13 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_core::format::requests::PeerRequest;
+use atoll_cluster::rpc::{Rpc, broadcast, calls};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::witnesses::Witnesses;
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::objects::object::ChunkId;
 use atoll_runtime::env::chunks::ChunkError;
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
@@ -38,16 +37,14 @@ pub(super) async fn announce(
     replicator: &ChunkReplicator,
     witnesses: &mut BTreeMap<PartitionId, Witnesses>,
 ) -> bool {
-    let mut calls = Vec::new();
-    for (node, source, partitions) in plan_announcements(replicator, witnesses) {
-        calls.push(async move {
-            let request = PeerRequest::ChunksLost(partitions).encode();
-            let call = replicator.send_chunk_request::<()>(&source, request);
-            let response = timeout(ANNOUNCE_TIMEOUT, call).await;
-            matches!(response, Ok(Ok(()))).then_some(node)
-        });
-    }
-    let informed = join_all(calls).await;
+    let announcements = plan_announcements(replicator, witnesses);
+    let calls = broadcast(announcements, |(node, source, partitions)| async move {
+        let request = calls::AnnounceLostChunks(partitions).encode();
+        let call = replicator.call(&source, request);
+        let response = timeout(ANNOUNCE_TIMEOUT, call).await;
+        matches!(response, Ok(Ok(()))).then_some(node)
+    });
+    let informed = calls.responses().await;
     for partition in witnesses.values_mut() {
         partition
             .uninformed

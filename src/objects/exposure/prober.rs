@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_core::inject_bug;
 use atoll_core::model::cluster::exposure::CONFIRMED_CHUNKS_MAX;
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
 use atoll_core::model::objects::object::ChunkId;
-use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::pass::Piece;
@@ -166,13 +166,11 @@ impl Prober {
         if requests.is_empty() {
             return None;
         }
-        let mut probes = Vec::new();
-        for (source, ids) in &requests {
-            probes.push(self.replicator.probe_chunks(source, ids));
-        }
-        let responses = join_all(probes).await;
+        let probes = broadcast(&requests, |(source, ids)| {
+            self.replicator.probe_chunks(source, ids)
+        });
         let mut found = BTreeSet::new();
-        for ((_, ids), response) in requests.iter().zip(responses) {
+        for ((_, ids), response) in probes.all().await {
             if let Ok(presence) = response {
                 found.extend(
                     ids.iter()

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::rpc::query::fetch_vectors;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::model::causality::vector::{Dot, VersionVector};
@@ -17,8 +18,6 @@ use atoll_core::model::time::hlc::check_time;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::link::Connection;
 use atoll_runtime::telemetry::violations::{Violation, Violations};
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
 /// One node's report on the partitions it leads.
@@ -97,29 +96,25 @@ impl PeerSurveyor {
     /// Queries every connected node in the other regions for the partitions it leads and their
     /// version vectors.
     pub(super) async fn collect(&self) -> PeerSurvey {
-        let links = self.peers.links();
-        let mut requests: FuturesUnordered<_> = links
-            .filter_map(|link| {
-                let connection = link.outbound()?;
-                let region = link.peer().region;
-                // A route through several hubs can have a round-trip time of seconds.
-                let limit =
-                    Duration::from_millis(limits::RESYNC_QUERY_TIMEOUT_MS).max(3 * connection.round_trip());
-                Some(async move {
-                    let result = timeout(limit, fetch_vectors(connection.as_ref(), Vec::new())).await;
-                    let report = result.ok()?.ok()?;
-                    Some(SurveyResponse {
-                        region,
-                        connection,
-                        leads: report.leads,
-                        vectors: report.vectors.into_iter().collect(),
-                        missing: report.missing,
-                    })
-                })
+        let mut requests = broadcast(self.peers.links(), |link| async move {
+            let connection = link.outbound()?;
+            let region = link.peer().region;
+            // A route through several hubs can have a round-trip time of seconds.
+            let limit =
+                Duration::from_millis(limits::RESYNC_QUERY_TIMEOUT_MS).max(3 * connection.round_trip());
+
+            let result = timeout(limit, fetch_vectors(connection.as_ref(), Vec::new())).await;
+            let report = result.ok()?.ok()?;
+            Some(SurveyResponse {
+                region,
+                connection,
+                leads: report.leads,
+                vectors: report.vectors.into_iter().collect(),
+                missing: report.missing,
             })
-            .collect();
+        });
         let mut responses = Vec::new();
-        while let Some(response) = requests.next().await {
+        while let Some((_, response)) = requests.next().await {
             responses.extend(response.map(|response| self.without_future_incarnations(response)));
         }
         let regions = self.peers.iter().map(|peer| peer.region());

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_core::format::group::{GroupRequest, GroupResponse, LedGroup};
 use atoll_core::model::consensus::raft::RaftNodeId;
 use atoll_core::model::consensus::{GroupId, GroupMembers, MemberId, Members, REGION_GROUP, Voters};
 use atoll_core::model::ids::NodeId;
-use futures_util::future::join_all;
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::consensus::Consensus;
@@ -60,7 +60,7 @@ impl GroupDirectory {
                 by_leader.entry(leader).or_default().insert(group);
             }
         }
-        let calls = by_leader.into_iter().map(|(node, part)| async move {
+        let calls = broadcast(by_leader, |(node, part)| async move {
             if node == self.consensus.local_id.node {
                 return self.led_groups(&part).await;
             }
@@ -74,7 +74,7 @@ impl GroupDirectory {
                 _ => Vec::new(),
             }
         });
-        join_all(calls).await.into_iter().flatten().collect()
+        calls.responses().await.into_iter().flatten().collect()
     }
 
     /// Returns whether all leaders confirm that `members` have left every group except the region

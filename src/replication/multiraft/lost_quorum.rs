@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::fenced_nodes::FencedNodes;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::local_replica::LocalReplica;
@@ -22,7 +23,7 @@ use atoll_runtime::env::entropy::Entropy;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
-use futures_util::future::{join, join_all, try_join_all};
+use futures_util::future::{join, join_all};
 use tokio::time::{Instant, timeout};
 
 use crate::multiraft::client::NodeClient;
@@ -75,7 +76,7 @@ impl QuorumRecovery {
         let local_id = self.consensus.local_id;
         let groups = layout.groups().collect();
         // A member that is starting does not report, and other nodes may still suspect it.
-        let probes = join_all(named.iter().map(|node| self.client.probe(*node)));
+        let probes = broadcast(named, |node| self.client.probe(*node)).responses();
         let (reports, running) = join(self.surveyor.survey(&groups), probes).await;
         let members = self.consensus.members();
         let running = running
@@ -119,7 +120,9 @@ impl QuorumRecovery {
     pub async fn recover(&self, named: &BTreeSet<NodeId>) -> Result<RecoveryPlan, RecoverError> {
         let first = self.plan(named).await?;
         let fence = |node| self.send(node, RecoveryStep::Fence(first.lost.clone()));
-        try_join_all(first.survivors.iter().map(|member| fence(member.node))).await?;
+        broadcast(&first.survivors, |member| fence(member.node))
+            .try_all()
+            .await?;
         // Only now are the logs out of reach of the lost nodes. The second survey also detects a
         // concurrent recovery that has changed a group in the middle of the first.
         let plan = self.plan(named).await.ok();

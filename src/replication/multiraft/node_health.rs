@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::node_table::NodeTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::model::ids::NodeId;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure};
-use futures_util::future::join_all;
 
 use crate::multiraft::client::NodeClient;
 
@@ -27,7 +27,9 @@ pub(super) struct HealthPoller {
 
 impl HealthPoller {
     pub(super) async fn poll_peers(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
-        join_all(self.nodes.ids().map(|node| self.poll_peer(node))).await;
+        broadcast(self.nodes.ids(), |node| self.poll_peer(node))
+            .all()
+            .await;
         Ok(())
     }
 

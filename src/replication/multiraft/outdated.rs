@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_core::format::group::{GroupContents, GroupRequest, GroupResponse};
 use atoll_core::format::raft::StoredLogId;
 use atoll_core::model::consensus::GroupId;
 use atoll_runtime::env::store::{ReserveShare, StoreError};
 use atoll_storage::partition::{highest_log_id, read_checkpoint, read_position};
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -82,11 +82,11 @@ impl OutdatedReplicas {
     pub(super) async fn superseding(&self, group: GroupId) -> Option<GroupContents> {
         // A stopped group does not track its leader.
         let request = GroupRequest::Contents(group);
-        let mut calls = Vec::new();
-        for node in self.consensus.reachable_peers() {
-            calls.push(self.client.call_node(node, &request, REQUEST_TIMEOUT));
-        }
-        let leader = join_all(calls)
+        let calls = broadcast(self.consensus.reachable_peers(), |node| {
+            self.client.call_node(node, &request, REQUEST_TIMEOUT)
+        });
+        let leader = calls
+            .responses()
             .await
             .into_iter()
             .find_map(|response| match response {

@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::node_table::NodeTable;
 use atoll_cluster::state::pauses::PauseTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::model::ids::NodeId;
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker};
-use futures_util::future::join_all;
 use tokio::sync::watch;
 
 use crate::multiraft::client::NodeClient;
@@ -35,12 +35,9 @@ pub(super) struct PauseSync {
 impl Worker for PauseSync {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         let version = *self.changed.borrow_and_update();
-        let exchanges: Vec<_> = self
-            .nodes
-            .ids()
-            .map(|node| self.exchange(node, version))
-            .collect();
-        let exchanged = join_all(exchanges).await;
+        let exchanged = broadcast(self.nodes.ids(), |node| self.exchange(node, version))
+            .responses()
+            .await;
         self.synced.extend(exchanged.into_iter().flatten());
         Ok(Next::Scheduled)
     }

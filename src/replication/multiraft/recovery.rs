@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::continuity::Continuity;
 use atoll_cluster::state::node_table::NodeTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse, NodeRaftReport};
@@ -133,14 +134,14 @@ impl RecoverySurveyor {
     /// Collects reports on `groups` from this node and from every node that responds.
     pub(super) async fn survey(&self, groups: &BTreeSet<GroupId>) -> Vec<NodeRaftReport> {
         let request = &GroupRequest::Survey(groups.clone());
-        let requests = self.nodes.ids().map(|node| async move {
+        let requests = broadcast(self.nodes.ids(), |node| async move {
             let call = self.client.call_node(node, request, SURVEY_TIMEOUT);
             match call.await {
                 Ok(GroupResponse::Surveyed(report)) if report.member.node == node => Some(report),
                 _ => None,
             }
         });
-        let mut reports: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
+        let mut reports: Vec<_> = requests.responses().await.into_iter().flatten().collect();
         reports.push(self.node_report(groups).await);
         reports
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::CallError;
+use atoll_cluster::rpc::{CallError, EncodedRpc, RpcError, broadcast};
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::model::consensus::NodeRole;
@@ -16,7 +16,6 @@ use atoll_core::model::limits;
 use atoll_core::model::partitions::partition_set::PartitionSet;
 use atoll_core::model::time::hlc::Hlc;
 use bytes::Bytes;
-use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::multiraft::client::NodeClient;
@@ -180,10 +179,22 @@ impl Router {
         }
     }
 
-    /// Sends an encoded peer request, but gives up early to allow failover. A call that needs the
+    /// Sends a request, but gives up early to allow failover. A call that needs the
     /// leader is abandoned shortly after leadership changes. A call that any replica can serve is
     /// abandoned when the target node becomes unreachable.
-    pub async fn call(
+    pub async fn call<T>(
+        &self,
+        node: NodeId,
+        kind: CallKind,
+        rpc: EncodedRpc<T>,
+        timeout: Duration,
+    ) -> Result<T, RpcError> {
+        rpc.send(|request| self.send_request(node, kind, request, timeout))
+            .await
+    }
+
+    /// The transport of [`Self::call`]. Returns the encoded response.
+    pub async fn send_request(
         &self,
         node: NodeId,
         kind: CallKind,
@@ -226,14 +237,14 @@ impl Router {
     /// their commits that originated in this region.
     pub async fn max_local_timestamp_on_peers(&self) -> Hlc {
         let timeout = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
-        let calls = self.reachable_peers().into_iter().map(|node| async move {
+        let calls = broadcast(self.reachable_peers(), |node| async move {
             let call = self.client.call_node(node, &GroupRequest::LocalThrough, timeout);
             match call.await {
                 Ok(GroupResponse::LocalThrough(timestamp)) => timestamp,
                 _ => Hlc::ZERO,
             }
         });
-        join_all(calls).await.into_iter().max().unwrap_or_default()
+        calls.responses().await.into_iter().max().unwrap_or_default()
     }
 }
 

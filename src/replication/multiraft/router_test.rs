@@ -123,7 +123,7 @@ async fn call_to_holder_fails_when_it_becomes_unreachable() {
     let request = tokio::spawn(async move {
         let timeout = Duration::from_secs(3600);
         router
-            .call(holder, CallKind::AnyReplica, Bytes::new(), timeout)
+            .send_request(holder, CallKind::AnyReplica, Bytes::new(), timeout)
             .await
     });
     let _pending = caller.peers[0].queries.recv().await.unwrap();
@@ -156,7 +156,7 @@ async fn restarting_leader_reports_request_as_not_executed() {
         for kind in [CallKind::Write(P), CallKind::Leader(P)] {
             let call = caller
                 .router
-                .call(leader, kind, Bytes::new(), Duration::from_secs(5));
+                .send_request(leader, kind, Bytes::new(), Duration::from_secs(5));
             assert_eq!(
                 call.await,
                 Err(CallError::new("node us-2 is starting".to_owned(), false))

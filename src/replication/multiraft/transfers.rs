@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_cluster::rpc::broadcast;
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId};
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::time::tick::Tick;
-use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::multiraft::client::NodeClient;
@@ -126,11 +126,12 @@ impl LeadershipTransfers {
         else {
             return;
         };
-        let notifications = members
+        let others = members
             .into_keys()
-            .filter(|member| *member != self.consensus.local_id && *member != next)
-            .map(|member| self.send_yield(member, group, epoch, next.node));
-        join_all(notifications).await;
+            .filter(|member| *member != self.consensus.local_id && *member != next);
+        broadcast(others, |member| self.send_yield(member, group, epoch, next.node))
+            .all()
+            .await;
         // Notify the successor last, because it campaigns immediately and needs the other members'
         // votes.
         self.send_yield(next, group, epoch, next.node).await;

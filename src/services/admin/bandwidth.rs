@@ -6,16 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::rpc::query;
+use atoll_cluster::rpc::{Rpc, broadcast, calls, query};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::requests::{PeerRequest, decode_response};
 use atoll_core::model::cluster::bandwidth::{BYTES_PER_MBIT, BandwidthShare, LinkUsage};
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::env::link::{BandwidthCaps, Network};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
-use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -24,7 +22,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for a node of the same region to respond from memory.
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The response to [`PeerRequest::LinkUsage`].
+/// The response to [`calls::GetLinkUsage`].
 type UsageReport = BTreeMap<RegionId, LinkUsage>;
 
 /// Shares the caps with the other nodes of the region. Runs only in the global engine, whose
@@ -77,21 +75,18 @@ impl BandwidthAllocator {
         let Some(raft) = &self.raft else {
             return Vec::new();
         };
-        let mut queries = Vec::new();
-        for node in raft.router.region_nodes() {
-            if node != self.identity.node {
-                queries.push(query_usage(raft, node));
-            }
-        }
-        join_all(queries).await
+        let mut others = raft.router.region_nodes();
+        others.retain(|node| *node != self.identity.node);
+        broadcast(others, |node| query_usage(raft, node))
+            .responses()
+            .await
     }
 }
 
 async fn query_usage(raft: &RaftHandles, node: NodeId) -> Option<UsageReport> {
     let connection = raft.client.connection(node).ok()?;
-    let response =
-        query::send_request(connection.as_ref(), PeerRequest::LinkUsage.encode(), NODE_TIMEOUT).await;
-    decode_response(&response.ok()?).ok()
+    let rpc = calls::GetLinkUsage.encode();
+    query::call(connection.as_ref(), rpc, NODE_TIMEOUT).await.ok()
 }
 
 struct ShareWorker {

@@ -6,16 +6,15 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::query;
+use atoll_cluster::define_rpcs;
+use atoll_cluster::rpc::calls::ChunkIdPage;
+use atoll_cluster::rpc::{EncodedRpc, Rpc, RpcResult, broadcast, calls, query};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_coordinator::request::writer::Writer;
-use atoll_core::format::requests::{
-    ChunkRequest, DepartureRequest, PeerRequest, decode_response, encode_response,
-};
+use atoll_core::format::requests::DepartureRequest;
 use atoll_core::model::causality::vector::Dot;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::cluster::region_list::{Epoch, FinalChanges, MemberState, RegionList, RegionVectors};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
@@ -25,14 +24,12 @@ use atoll_core::model::records::change::EncodedCommit;
 use atoll_objects::chunks::replicator::{ChunkReplicator, ChunkSource};
 use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::env::chunks::ChunkPage;
-use atoll_runtime::env::link::{Connection, Priority};
+use atoll_runtime::env::link::Priority;
 use atoll_runtime::env::store::Store;
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::partition::{ReadError, commits_from};
 use atoll_storage::{Database, NodeChunks};
 use bytes::Bytes;
-use futures_util::future::{join_all, try_join_all};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -55,6 +52,12 @@ pub struct UnshippedRange {
     pub last: Dot,
     /// The commits of the range. Empty if they have been truncated from the log.
     pub commits: Vec<EncodedCommit>,
+}
+
+define_rpcs! {
+    DepartureRequest:
+    ReadUnshipped(partition: PartitionId, after: Option<Dot>) -> RpcResult<Option<UnshippedRange>> =
+        DepartureRequest::Unshipped(partition, after);
 }
 
 /// Returns whether `vectors` include all changes in `required`.
@@ -82,22 +85,19 @@ pub struct DepartureSurvey {
 }
 
 impl DepartureSurvey {
-    /// Handles a request from `from`. Only nodes of this region may read chunk lists and logs.
-    pub async fn handle(&self, from: &PeerNode, request: DepartureRequest) -> Bytes {
-        let is_local = from.region == self.identity.region;
+    /// Serves a request whose scope has been checked.
+    pub async fn handle(&self, request: DepartureRequest) -> Bytes {
         match request {
-            DepartureRequest::Vectors(epoch) => encode_response(&self.drained_vectors(epoch).await),
-            DepartureRequest::Epoch(epoch) => encode_response(&self.check_epoch(epoch)),
+            DepartureRequest::Vectors(epoch) => {
+                calls::GetDrainedVectors::respond(&self.drained_vectors(epoch).await)
+            }
+            DepartureRequest::Epoch(epoch) => calls::CheckEpoch::respond(&self.check_epoch(epoch)),
             DepartureRequest::Obstacle(region) => {
-                encode_response(&Ok::<_, RequestError>(self.obstacles.lock().get(&region)))
+                calls::GetObstacle::respond(&Ok(self.obstacles.lock().get(&region).cloned()))
             }
-            DepartureRequest::Chunks(after) if is_local => encode_response(&self.list_chunks(after).await),
-            DepartureRequest::Unshipped(partition, after) if is_local => {
-                encode_response(&self.read_unshipped(partition, after).await)
-            }
-            DepartureRequest::Chunks(_) | DepartureRequest::Unshipped(..) => {
-                let reason = format!("region {} is not allowed to inspect another region", from.region);
-                encode_response(&Err::<(), _>(RequestError::Invalid(reason)))
+            DepartureRequest::Chunks(after) => calls::ListChunks::respond(&self.list_chunks(after).await),
+            DepartureRequest::Unshipped(partition, after) => {
+                ReadUnshipped::respond(&self.read_unshipped(partition, after).await)
             }
         }
     }
@@ -110,13 +110,9 @@ impl DepartureSurvey {
         }
         let mut reason = "it is unreachable; start it, or evict it if it is permanently lost".to_owned();
         for connection in self.peers.connections(&region) {
-            match call(
-                connection.as_ref(),
-                DepartureRequest::Vectors(epoch),
-                QUERY_TIMEOUT,
-            )
-            .await
-            {
+            let rpc = calls::GetDrainedVectors(epoch).encode();
+            let response = query::call(connection.as_ref(), rpc, QUERY_TIMEOUT).await;
+            match response.unwrap_or_else(|error| Err(error.into())) {
                 Ok(vectors) => return Ok(vectors),
                 Err(error) => reason = error.to_string(),
             }
@@ -133,9 +129,10 @@ impl DepartureSurvey {
             return Ok(self.partitions.vectors().into_iter().collect());
         };
         let nodes = self.other_nodes();
-        let confirmations = nodes.iter();
-        try_join_all(confirmations.map(|node| self.call_node::<()>(*node, DepartureRequest::Epoch(epoch))))
-            .await?;
+        let confirmations = broadcast(&nodes, |node| {
+            self.call_node(*node, calls::CheckEpoch(epoch).encode())
+        });
+        confirmations.try_all().await?;
         let vectors = raft
             .writes
             .drained_vectors(self.partitions.ids().collect())
@@ -175,27 +172,22 @@ impl DepartureSurvey {
         if connections.is_empty() && driver != self.identity.region {
             return Some(format!("{driver} is unreachable from this node"));
         }
-        let queries = connections.iter().map(|connection| {
-            call::<Option<String>>(
-                connection.as_ref(),
-                DepartureRequest::Obstacle(region),
-                PROGRESS_TIMEOUT,
-            )
+        let queries = broadcast(connections, |connection| async move {
+            let rpc = calls::GetObstacle(region).encode();
+            let response = query::call(connection.as_ref(), rpc, PROGRESS_TIMEOUT).await;
+            response.ok()?.ok()?
         });
-        join_all(queries)
-            .await
-            .into_iter()
-            .find_map(|found| found.ok().flatten())
+        queries.responses().await.into_iter().flatten().next()
     }
 
     /// Returns the next page of the chunks that the reachable nodes of this region store. Every
     /// uploaded chunk is on a majority of its partition's nodes, so a quorum misses none.
     pub async fn stored_chunks(&self, after: Option<ChunkId>) -> Result<ChunkPage, RequestError> {
-        let queries = self
-            .other_nodes()
-            .into_iter()
-            .map(|node| self.call_node(node, DepartureRequest::Chunks(after)));
-        let mut pages: Vec<(Vec<ChunkId>, Option<ChunkId>)> = try_join_all(queries).await?;
+        let queries = broadcast(self.other_nodes(), |node| {
+            self.call_node(node, calls::ListChunks(after).encode())
+        });
+        let responses = queries.try_all().await?;
+        let mut pages: Vec<ChunkIdPage> = responses.into_iter().map(|(_, page)| page).collect();
         pages.push(self.list_chunks(after).await?);
         // The merged page ends where the first node's page ends.
         let next = pages.iter().filter_map(|(_, next)| *next).min();
@@ -210,10 +202,7 @@ impl DepartureSurvey {
         Ok(ChunkPage { ids, next })
     }
 
-    async fn list_chunks(
-        &self,
-        after: Option<ChunkId>,
-    ) -> Result<(Vec<ChunkId>, Option<ChunkId>), RequestError> {
+    async fn list_chunks(&self, after: Option<ChunkId>) -> Result<ChunkIdPage, RequestError> {
         let page = self.chunks.list_with_packs(after).await;
         let page = page.map_err(|error| RequestError::unavailable(error.to_string()))?;
         Ok((page.ids, page.next))
@@ -257,10 +246,8 @@ impl DepartureSurvey {
                 break;
             }
             let source = ChunkSource::Link(connection);
-            let request = PeerRequest::Chunks(ChunkRequest::Missing(chunks.clone())).encode();
-            let missing = self
-                .chunk_replicator
-                .send_chunk_request::<Vec<ChunkId>>(&source, request);
+            let request = calls::FindMissing(chunks.clone()).encode();
+            let missing = self.chunk_replicator.call(&source, request);
             // A node that does not respond counts as having none of the chunks.
             let Ok(missing) = missing.await else { continue };
             wanted.extend(missing);
@@ -349,14 +336,14 @@ impl DepartureSurvey {
             .as_ref()
             .map_or_else(Vec::new, |raft| raft.router.region_nodes());
         nodes.retain(|node| *node != self.identity.node);
-        let queries = nodes.iter().map(|node| {
-            self.call_node::<Option<UnshippedRange>>(*node, DepartureRequest::Unshipped(partition, after))
+        let queries = broadcast(nodes, |node| {
+            self.call_node(node, ReadUnshipped(partition, after).encode())
         });
         let mut unreachable = Vec::new();
-        for (node, response) in nodes.iter().zip(join_all(queries).await) {
+        for (node, response) in queries.all().await {
             match response {
                 Ok(range) => ranges.extend(range),
-                Err(_) => unreachable.push(*node),
+                Err(_) => unreachable.push(node),
             }
         }
         // Among truncated logs, the shortest gap leads to the earliest commit that still exists.
@@ -445,11 +432,7 @@ impl DepartureSurvey {
         raft.map_or_else(Vec::new, |raft| raft.router.reachable_peers())
     }
 
-    async fn call_node<T: DeserializeOwned>(
-        &self,
-        node: NodeId,
-        request: DepartureRequest,
-    ) -> Result<T, RequestError> {
+    async fn call_node<T>(&self, node: NodeId, rpc: EncodedRpc<RpcResult<T>>) -> RpcResult<T> {
         let raft = self
             .raft
             .as_ref()
@@ -458,18 +441,8 @@ impl DepartureSurvey {
             .client
             .connection(node)
             .map_err(|error| RequestError::unavailable(error.reason))?;
-        call(connection.as_ref(), request, QUERY_TIMEOUT).await
+        query::call(connection.as_ref(), rpc, QUERY_TIMEOUT).await?
     }
-}
-
-async fn call<T: DeserializeOwned>(
-    connection: &dyn Connection,
-    request: DepartureRequest,
-    timeout: Duration,
-) -> Result<T, RequestError> {
-    let response = query::send_request(connection, PeerRequest::Departure(request).encode(), timeout).await;
-    let response = response.map_err(|error| RequestError::unavailable(error.reason))?;
-    decode_response::<Result<T, RequestError>>(&response)?
 }
 
 /// Reads one batch of consecutive commits that starts at `first` and ends at `last` or earlier. If

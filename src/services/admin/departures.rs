@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::local_replica::LocalReplica;
@@ -27,7 +28,7 @@ use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
 use atoll_runtime::wait::{Subscription, wait_until_before};
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
@@ -301,11 +302,10 @@ impl Departures {
 
     /// Returns the version vectors of all linked regions, read after each has adopted `list`.
     async fn survey(&self, list: &RegionList) -> Result<Vec<(RegionId, RegionVectors)>, RequestError> {
-        let surveys = list.linked().map(|region| async move {
-            let vectors = self.departure_survey.vectors(region, list.epoch()).await?;
-            Ok::<_, RequestError>((region, vectors))
+        let surveys = broadcast(list.linked(), |region| {
+            self.departure_survey.vectors(region, list.epoch())
         });
-        try_join_all(surveys).await
+        surveys.try_all().await
     }
 
     /// Removes a fenced region once all voters have every change from it that any region has.

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use atoll_cluster::rpc::{Rpc, RpcResult, broadcast, calls};
 use atoll_core::format::keys::exposure::{Unconfirmed, witnesses_key};
-use atoll_core::format::requests::{PeerRequest, encode_response};
 use atoll_core::model::cluster::exposure::ExposureReport;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::errors::RequestError;
@@ -16,8 +16,6 @@ use atoll_core::model::records::rows::Row;
 use atoll_objects::chunks::replicator::{ChunkReplicator, ChunkSource};
 use atoll_runtime::env::store::{Durability, Family, WriteSet, commit};
 use atoll_storage::partition::StoredRows;
-use bytes::Bytes;
-use futures_util::future::join_all;
 use tokio::time::timeout;
 
 /// Maximum wait for another node of the region, which responds from memory.
@@ -29,26 +27,19 @@ pub async fn survey(replicator: &ChunkReplicator, mut report: ExposureReport) ->
     let Some(raft) = replicator.raft.as_ref().filter(|_| is_supported) else {
         return report;
     };
-    let sources: Vec<ChunkSource> = raft
-        .router
-        .reachable_peers()
-        .into_iter()
-        .map(ChunkSource::Node)
-        .collect();
-    let mut queries = Vec::new();
-    for source in &sources {
-        let query = replicator.send_chunk_request::<ExposureReport>(source, PeerRequest::Exposure.encode());
-        queries.push(timeout(TIMEOUT, query));
-    }
-    let responses = join_all(queries).await;
+    let queries = broadcast(raft.router.reachable_peers(), |node| async move {
+        let source = ChunkSource::Node(node);
+        timeout(TIMEOUT, replicator.call(&source, calls::GetExposure.encode())).await
+    });
+    let responses = queries.responses().await;
     for other in responses.into_iter().flatten().flatten() {
         report.merge(&other);
     }
     report
 }
 
-/// Handles [`PeerRequest::ChunksLost`]. Responds once a restart cannot restore the old evidence.
-pub async fn on_chunks_lost(replicator: &ChunkReplicator, lost: &[PartitionId]) -> Bytes {
+/// Handles [`calls::AnnounceLostChunks`]. Returns once a restart cannot restore the old evidence.
+pub async fn on_chunks_lost(replicator: &ChunkReplicator, lost: &[PartitionId]) -> RpcResult<()> {
     let mut set = WriteSet::new();
     for partition in replicator.identity.partitions.ids() {
         if lost.contains(&partition) {
@@ -57,7 +48,7 @@ pub async fn on_chunks_lost(replicator: &ChunkReplicator, lost: &[PartitionId]) 
         }
     }
     let written = commit(replicator.database.committer.as_ref(), set, Durability::Synced).await;
-    encode_response(&written.map_err(|error| RequestError::unavailable(error.to_string())))
+    written.map_err(|error| RequestError::unavailable(error.to_string()))
 }
 
 /// Returns whether an object version and its data are known to exist in two regions. Sends no
@@ -76,8 +67,8 @@ pub async fn is_replicated(replicator: &ChunkReplicator, row: RowId, written: Ve
     let Some(source) = sources.first() else {
         return false;
     };
-    let request = PeerRequest::IsReplicated(Box::new(row), written).encode();
-    let query = Box::pin(replicator.send_chunk_request::<bool>(source, request));
+    let request = calls::IsReplicated(row, written).encode();
+    let query = Box::pin(replicator.call(source, request));
     let response = timeout(TIMEOUT, query).await;
     matches!(response, Ok(Ok(true)))
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::rpc::placements::{PlacementListeners, query_readiness};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::peer_regions::PeerRegions;
@@ -22,7 +23,6 @@ use atoll_core::model::ids::{PartitionCount, RegionId};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::wait::{RetryPolicy, wait_until_before};
-use futures_util::future::join_all;
 use tokio::time::{Instant, timeout_at};
 
 /// Default number of partitions, unless the cluster has fewer. A placement holds only part of the
@@ -226,11 +226,10 @@ impl PlacementAdmin {
         let mut retrier = RetryPolicy::ADMIN.start();
         while region != self.identity.region || !self.placement_listeners.is_ready(id) {
             let connections = self.peers.connections(&region);
-            let mut queries = Vec::new();
-            for connection in connections {
-                queries.push(async move { query_readiness(connection.as_ref(), id).await.unwrap_or(false) });
-            }
-            if join_all(queries).await.contains(&true) {
+            let queries = broadcast(connections, |connection| async move {
+                query_readiness(connection.as_ref(), id).await.unwrap_or(false)
+            });
+            if queries.responses().await.contains(&true) {
                 return;
             }
             retrier.pause().await;

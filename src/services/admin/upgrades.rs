@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::levels;
+use atoll_cluster::rpc::{broadcast, levels};
 use atoll_cluster::state::feature_levels::{FeatureLevels, LevelError, Release};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::region_table::RegionTable;
@@ -20,7 +20,6 @@ use atoll_core::model::errors::RequestError;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use atoll_runtime::wait::{RetryPolicy, Subscription};
-use futures_util::future::join_all;
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// Interval between attempts while a finalization waits for a node.
@@ -114,23 +113,20 @@ impl Upgrades {
     pub async fn survey(&self) -> UpgradeSurvey {
         let report = self.region_table.level_report();
         let epoch = report.epoch;
-        let mut requests = Vec::new();
-        for (id, connection) in self.membership.other_nodes() {
-            requests.push(async move {
-                let Some(connection) = connection else {
-                    return (id, None);
-                };
-                let exchange = levels::exchange(&self.region_table, connection.as_ref());
-                let report = timeout(NODE_TIMEOUT, exchange).await.ok().and_then(Result::ok);
-                // A newer region list may have members that this survey omits.
-                (id, report.filter(|report| report.epoch <= epoch))
-            });
-        }
+        let requests = broadcast(self.membership.other_nodes(), |(id, connection)| async move {
+            let Some(connection) = connection else {
+                return (id, None);
+            };
+            let exchange = levels::exchange(&self.region_table, connection.as_ref());
+            let report = timeout(NODE_TIMEOUT, exchange).await.ok().and_then(Result::ok);
+            // A newer region list may have members that this survey omits.
+            (id, report.filter(|report| report.epoch <= epoch))
+        });
         let local = PeerNode {
             region: self.identity.region,
             node: self.identity.node,
         };
-        let mut reports: BTreeMap<_, _> = join_all(requests).await.into_iter().collect();
+        let mut reports: BTreeMap<_, _> = requests.responses().await.into_iter().collect();
         reports.insert(local, Some(report));
 
         // The local regions.toml may be stale, so each region's own reports determine its nodes.

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::{Rpc, broadcast, calls};
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_coordinator::request::replicas::Replicas;
 use atoll_core::format::log_requests::{LogEnd, LogPage, LogRequest};
-use atoll_core::format::requests::{PeerRequest, decode_response};
 use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::PartitionId;
@@ -25,8 +25,6 @@ use atoll_replication::partition::reading::LiveRowReader;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
 /// Time for which a read is retried, which allows for a leader election.
@@ -81,11 +79,8 @@ impl RegionLog {
                     (Err(error), Some(router)) => match router.leader_of(partition).await? {
                         leader if leader == self.identity.node => Err(error),
                         leader => {
-                            let request = PeerRequest::Log(partition, Box::new(request.clone())).encode();
-                            let response = router.call(leader, CallKind::AnyReplica, request, TIMEOUT).await;
-                            decode_response(
-                                &response.map_err(|error| RequestError::unavailable(error.to_string()))?,
-                            )?
+                            let rpc = calls::ReadLog(partition, request.clone()).encode();
+                            router.call(leader, CallKind::AnyReplica, rpc, TIMEOUT).await?
                         }
                     },
                     (result, _) => result,
@@ -148,24 +143,15 @@ impl RegionLog {
         let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             ends.extend(Box::pin(self.log_ends()).await);
-            let mut calls = FuturesUnordered::new();
             if let Some(router) = &self.router {
-                for node in router.reachable_peers() {
-                    calls.push(router.call(
-                        node,
-                        CallKind::AnyReplica,
-                        PeerRequest::LogEnds.encode(),
-                        TIMEOUT,
-                    ));
+                let mut calls = broadcast(router.reachable_peers(), |node| {
+                    router.call(node, CallKind::AnyReplica, calls::GetLogEnds.encode(), TIMEOUT)
+                });
+                while missing(&ends).is_some()
+                    && let Some((_, reported)) = calls.next().await
+                {
+                    ends.extend(reported.unwrap_or_default());
                 }
-            }
-            while missing(&ends).is_some()
-                && let Some(response) = calls.next().await
-            {
-                let reported = response
-                    .ok()
-                    .and_then(|response| decode_response::<Vec<(PartitionId, LogEnd)>>(&response).ok());
-                ends.extend(reported.into_iter().flatten());
             }
             match missing(&ends) {
                 None => break,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_client::admin::digest::Digest;
-use atoll_core::format::requests::PeerRequest;
+use atoll_cluster::rpc::calls;
 use atoll_core::model::ids::{RegionId, ReplicaId};
 use atoll_core::model::results::{DigestView, PartitionDigest};
 use data_encoding::HEXLOWER;
@@ -43,7 +43,7 @@ fn entries(PartitionDigest { vector, lineage, .. }: &PartitionDigest) -> BTreeMa
 
 /// Returns the digest of the local region, or of the region selected by `?region=`.
 pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (region, digest) = match remote_region::forward(api, http, &PeerRequest::Digest).await? {
+    let (region, digest) = match remote_region::forward(api, http, calls::GetDigest).await? {
         Some(remote) => remote,
         None => (api.identity.region, api.inspector.digest().await),
     };

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use atoll_client::admin::exposure::{Exposure, PendingData};
-use atoll_core::format::requests::PeerRequest;
+use atoll_cluster::rpc::calls;
 use atoll_core::model::cluster::exposure::{ExposureReport, TransferBacklog};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::RegionId;
 
 use crate::http_request::HttpRequest;
@@ -45,9 +44,7 @@ pub(super) async fn fetch(
     if region == api.identity.region {
         return Some(api.inspector.exposure().await);
     }
-    let response =
-        remote_region::forward::<Result<ExposureReport, RequestError>>(api, http, &PeerRequest::Exposure)
-            .await;
+    let response = remote_region::forward(api, http, calls::GetExposure).await;
     match response {
         Ok(Some((_, Ok(report)))) => Some(report),
         _ => Some(ExposureReport {

@@ -3,10 +3,9 @@
 //! This lets an operator inspect the whole cluster through one node, even if the other regions are
 //! not directly reachable, for example through a tunnel or from outside a container network.
 
+use atoll_cluster::rpc::Rpc;
 use atoll_coordinator::routing::regions::RegionRoute;
-use atoll_core::format::requests::PeerRequest;
 use atoll_core::model::ids::RegionId;
-use serde::de::DeserializeOwned;
 
 use crate::http_request::HttpRequest;
 use crate::problem::Problem;
@@ -18,11 +17,11 @@ use crate::v1::data::data_headers::DataHeaders;
 ///
 /// # Errors
 /// Returns 404 for an unknown region, 503 if the region is unreachable, and 504 on timeout.
-pub(super) async fn forward<T: DeserializeOwned>(
+pub(super) async fn forward<R: Rpc>(
     api: &ClusterApi,
     http: &HttpRequest<'_>,
-    request: &PeerRequest,
-) -> Result<Option<(RegionId, T)>, Problem> {
+    request: R,
+) -> Result<Option<(RegionId, R::Response)>, Problem> {
     let Some(name) = http.query.text("region") else {
         return Ok(None);
     };
@@ -42,6 +41,6 @@ pub(super) async fn forward<T: DeserializeOwned>(
     let timeout = timeout.unwrap_or(api.settings.write_timeout);
     let route = RegionRoute::new(region, "the requested region")
         .with_advice("send the request directly to one of its nodes");
-    let response = api.regions.call_region(&route, request, timeout).await;
+    let response = api.regions.call_region(&route, request.encode(), timeout).await;
     Ok(Some((region, response?)))
 }

@@ -8,8 +8,8 @@ use atoll_cluster::health::durability::DurabilityReport;
 use atoll_cluster::health::overview::{self, RegionNodeStatus};
 use atoll_cluster::health::problems::problems;
 use atoll_cluster::health::status::{PlacementStatus, StatusView};
+use atoll_cluster::rpc::calls;
 use atoll_cluster::state::peer_view::PeerView;
-use atoll_core::format::requests::PeerRequest;
 use atoll_core::model::cluster::exposure::ExposureReport;
 use atoll_runtime::env::clock::format_time;
 use atoll_runtime::env::link::TrustedCa;
@@ -149,7 +149,7 @@ fn describe_peer(view: PeerView) -> PeerStatus {
 
 /// Returns the status of this node, or of a node in the region selected by `?region=`.
 pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let (region, status) = match remote_region::forward(api, http, &PeerRequest::Status).await? {
+    let (region, status) = match remote_region::forward(api, http, calls::GetStatus).await? {
         Some(remote) => remote,
         None => (api.identity.region, api.inspector.status()),
     };

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::iam_values;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::peer_region::PeerRegion;
 use atoll_core::model::causality::frontier::Frontier;
 use atoll_core::model::causality::session::Consistency;
@@ -14,9 +15,6 @@ use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::{SYSTEM_PARTITION, partition_of};
 use atoll_runtime::wait::{RetryPolicy, wait_until};
-use futures_util::StreamExt as _;
-use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
@@ -222,11 +220,8 @@ pub(super) fn acknowledged_by_all(executor: &Executor, frontier: &Frontier) -> F
 /// is unreachable. Also works in the global engine. The caller must apply a timeout.
 pub(super) async fn sync_with_all(executor: &Executor) -> bool {
     let barriers = &executor.forwarder.barriers;
-    let mut syncs = Vec::new();
-    for peer in barriers.peers.voters() {
-        syncs.push(barriers.sync_with(peer.region()));
-    }
-    !join_all(syncs).await.contains(&false)
+    let syncs = broadcast(barriers.peers.voters(), |peer| barriers.sync_with(peer.region()));
+    !syncs.responses().await.contains(&false)
 }
 
 async fn wait_for(executor: &Executor, dependencies: &Dependencies) -> DependencyReadiness {
@@ -274,10 +269,7 @@ async fn replicate(executor: &Executor, frontier: &Frontier) {
         .global_quorum
         .expedite(PartitionScope::Subset(changes.partitions()));
     // Only a partition's leader receives acknowledgments promptly, so the members are also polled.
-    let mut polls = FuturesUnordered::new();
-    for peer in peers.shipping() {
-        polls.push(poll_until_applied(peer, &changes));
-    }
+    let mut polls = broadcast(peers.shipping(), |peer| poll_until_applied(peer, &changes));
     let acknowledged = wait_until(|| peers.subscribe_to_watermarks(), || exposed().is_empty());
     tokio::select! {
         biased;

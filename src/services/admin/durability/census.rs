@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use atoll_cluster::rpc::calls::ChunkIdPage;
+use atoll_cluster::rpc::{Rpc, RpcResult, broadcast, calls};
 use atoll_core::format::durability::{HeldPartitions, SurveyResult};
-use atoll_core::format::requests::ChunkRequest;
 use atoll_core::model::durability::{Check, DurabilityFindings, Elsewhere, Holders, Redundancy};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::health::Subject;
@@ -17,10 +18,9 @@ use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_core::model::records::record::RowId;
 use atoll_objects::chunks::replicator::{ChunkReplicator, ChunkSource};
 use atoll_objects::erasure_coding::{PackInspector, PackedCopy};
-use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::admin::durability::inventory::{ChunkIdPage, Inventory, NAMES_MAX};
+use crate::admin::durability::inventory::{Inventory, NAMES_MAX};
 use crate::admin::durability::verifier::DurabilityVerifier;
 
 /// Time for which a survey waits for a node that is not a member. Such a node is usually stopped.
@@ -48,10 +48,10 @@ async fn query<T, F: Future<Output = Option<T>>>(
     nodes: &BTreeSet<NodeId>,
     call: impl Fn(NodeId) -> F,
 ) -> Result<Vec<(NodeId, T)>, CensusError> {
-    let calls: Vec<F> = nodes.iter().copied().map(call).collect();
-    let responses = join_all(calls).await.into_iter().zip(nodes);
+    let responses = broadcast(nodes.iter().copied(), call).all().await;
     responses
-        .map(|(response, node)| Ok((*node, response.ok_or(CensusError::NodeFailed(*node))?)))
+        .into_iter()
+        .map(|(node, response)| Ok((node, response.ok_or(CensusError::NodeFailed(node))?)))
         .collect()
 }
 
@@ -92,12 +92,12 @@ impl Roster {
                 None
             }
         };
-        let calls: Vec<_> = nodes.iter().copied().map(contact).collect();
+        let calls = broadcast(nodes, contact);
         let mut roster = Self {
             staying: inventory.staying(),
             ..Self::default()
         };
-        for (response, node) in join_all(calls).await.into_iter().zip(nodes) {
+        for (node, response) in calls.all().await {
             roster.sources.extend(response.is_some().then_some(node));
             if !members.contains(&node) {
                 continue;
@@ -287,15 +287,13 @@ impl<'a> Census<'a> {
     }
 
     /// Returns the union of the chunks with which `nodes` respond to a request.
-    async fn union(
+    async fn union<R: Rpc<Response = RpcResult<Vec<ChunkId>>>>(
         &self,
         nodes: &BTreeSet<NodeId>,
-        request: ChunkRequest,
+        rpc: fn(Vec<ChunkId>) -> R,
+        ids: Vec<ChunkId>,
     ) -> Result<BTreeSet<ChunkId>, CensusError> {
-        let responses = query(nodes, |node| {
-            self.inventory.chunks::<ChunkId>(node, request.clone())
-        })
-        .await?;
+        let responses = query(nodes, |node| self.inventory.call(node, rpc(ids.clone()))).await?;
         Ok(responses.into_iter().flat_map(|(_, ids)| ids).collect())
     }
 
@@ -310,12 +308,11 @@ impl<'a> Census<'a> {
             .iter()
             .zip(&packed)
             .filter(|(_, pack)| !pack.as_ref().is_some_and(|pack| pack.is_active));
-        let request = ChunkRequest::Missing(unpacked.map(|(id, _)| *id).collect());
-        let wanted = self.union(&self.roster.receivers, request).await?;
-        let has = |node| {
-            self.inventory
-                .chunks::<bool>(node, ChunkRequest::Has(ids.clone()))
-        };
+        let unpacked_ids = unpacked.map(|(id, _)| *id).collect();
+        let wanted = self
+            .union(&self.roster.receivers, calls::FindMissing, unpacked_ids)
+            .await?;
+        let has = |node| self.inventory.call(node, calls::HasChunks(ids.clone()));
         let stored = query(&self.roster.sources, has).await?;
         let examined = ids
             .into_iter()
@@ -385,7 +382,7 @@ impl<'a> Census<'a> {
             let ids: Vec<ChunkId> = page.iter().map(|(id, _)| *id).collect();
             let mut examined = self.examine(ids.clone(), &mut self.pack_inspector()).await?;
             let referenced = self
-                .union(&self.roster.referrers(), ChunkRequest::Referenced(ids))
+                .union(&self.roster.referrers(), calls::FindReferenced, ids)
                 .await?;
             examined.retain(|(id, _)| referenced.contains(id));
             incomplete.extend(self.count_complete(examined));

@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::health::checker::HealthChecker;
+use atoll_cluster::rpc::calls::{ChunkIdPage, VerifyStored};
+use atoll_cluster::rpc::{Rpc, RpcResult, calls};
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::durability::{DurabilityRequest, HeldPartitions, NodeDurabilityReport};
-use atoll_core::format::packs::{PackRequest, ReferenceSurvey};
-use atoll_core::format::requests::{
-    ChunkRequest, DepartureRequest, PeerRequest, decode_response, encode_response,
-};
+use atoll_core::format::requests::PeerRequest;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::errors::RequestError;
@@ -25,10 +24,10 @@ use atoll_core::model::records::record::RowId;
 use atoll_objects::chunks::local::LocalChunks;
 use atoll_replication::multiraft::{CallKind, RaftHandles};
 use atoll_runtime::env::shards::ShardError;
+use atoll_runtime::env::store::{Store, StoreError};
 use atoll_storage::{Database, needed_after, rows_needing};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use crate::admin::encryption::EncryptionAdmin;
@@ -38,9 +37,6 @@ const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of unreadable object versions that a survey names. `atoll verify` lists all of them.
 pub(super) const NAMES_MAX: usize = 100;
-
-/// Chunk IDs in ascending order, and the cursor of the next page.
-pub(super) type ChunkIdPage = (Vec<ChunkId>, Option<ChunkId>);
 
 /// Sends and serves [`DurabilityRequest`]s.
 pub struct Inventory {
@@ -59,18 +55,18 @@ pub struct Inventory {
 impl Inventory {
     /// Serves a request from a node of this region.
     pub async fn handle(&self, request: DurabilityRequest) -> Bytes {
-        let response = match request {
-            DurabilityRequest::Report => Ok(success(&self.local_report())),
-            DurabilityRequest::Partitions => Ok(success(&self.local_partitions().await)),
+        match request {
+            DurabilityRequest::Report => calls::GetDurabilityReport::respond(&Ok(self.local_report())),
+            DurabilityRequest::Partitions => {
+                calls::GetHeldPartitions::respond(&Ok(self.local_partitions().await))
+            }
             DurabilityRequest::References(after) => {
-                self.database
-                    .run(move |store| respond(needed_after(store, after)))
-                    .await
+                let page = self.read(move |store| needed_after(store, after)).await;
+                calls::ListReferences::respond(&page)
             }
             DurabilityRequest::Referrers(ids) => {
-                self.database
-                    .run(move |store| respond(rows_needing(store, &ids, NAMES_MAX)))
-                    .await
+                let rows = self.read(move |store| rows_needing(store, &ids, NAMES_MAX)).await;
+                calls::FindReferrers::respond(&rows)
             }
             DurabilityRequest::VerifyChunk(id) => {
                 let chunks = &self.local_chunks.chunks;
@@ -79,15 +75,22 @@ impl Inventory {
                     chunks.backlog().corrupt += 1;
                     chunks.new_references.push(vec![id]);
                 }
-                Ok(success(&has_failed))
+                VerifyStored::respond(&Ok(has_failed))
             }
             DurabilityRequest::VerifyShard(id, len) => {
                 let read = self.local_chunks.packs.region.shards.read(id, 0..len).await;
-                Ok(success(&!matches!(read, Ok(_) | Err(ShardError::Missing(_)))))
+                VerifyStored::respond(&Ok(!matches!(read, Ok(_) | Err(ShardError::Missing(_)))))
             }
-            DurabilityRequest::VerifyRootKey => Ok(success(&self.is_root_key_failing().await)),
-        };
-        response.unwrap_or_else(|error| encode_response(&Err::<(), RequestError>(error.into())))
+            DurabilityRequest::VerifyRootKey => VerifyStored::respond(&Ok(self.is_root_key_failing().await)),
+        }
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
+    ) -> RpcResult<T> {
+        let result = self.database.run(read).await?;
+        result.map_err(|error| RequestError::unavailable(error.to_string()))
     }
 
     async fn is_root_key_failing(&self) -> bool {
@@ -172,60 +175,60 @@ impl Inventory {
     }
 
     /// Returns `None` if the node does not respond, or responds with an error.
-    async fn call<T: DeserializeOwned>(&self, node: NodeId, request: PeerRequest) -> Option<T> {
-        let response = async {
-            match request {
-                PeerRequest::Durability(_) if !self.is_supported_by(node) => None,
-                _ if node != self.identity.node => {
-                    let router = &self.raft.as_ref()?.router;
-                    router
-                        .call(node, CallKind::AnyReplica, request.encode(), TIMEOUT)
-                        .await
-                        .ok()
-                }
-                PeerRequest::Durability(request) => Some(self.handle(request).await),
-                PeerRequest::Packs(request) => Some(self.local_chunks.packs.region.handle(*request).await),
-                PeerRequest::Chunks(request) => Some(
-                    self.local_chunks
-                        .handle_chunk_request(&self.peer(node), request)
-                        .await,
-                ),
-                _ => None,
+    pub(super) async fn call<T, R: Rpc<Response = RpcResult<T>>>(&self, node: NodeId, rpc: R) -> Option<T> {
+        let request: PeerRequest = rpc.into_message().into();
+        let response = timeout(TIMEOUT, Box::pin(self.deliver(node, request)))
+            .await
+            .ok()??;
+        R::decode(&response).ok()?.ok()
+    }
+
+    /// Passes a request to a local handler or to another node, and returns the encoded response.
+    async fn deliver(&self, node: NodeId, request: PeerRequest) -> Option<Bytes> {
+        match request {
+            PeerRequest::Durability(_) if !self.is_supported_by(node) => None,
+            _ if node != self.identity.node => {
+                let router = &self.raft.as_ref()?.router;
+                router
+                    .send_request(node, CallKind::AnyReplica, request.encode(), TIMEOUT)
+                    .await
+                    .ok()
             }
-        };
-        let response = timeout(TIMEOUT, Box::pin(response)).await.ok()??;
-        decode_response::<Result<T, RequestError>>(&response).ok()?.ok()
+            PeerRequest::Durability(request) => Some(self.handle(request).await),
+            PeerRequest::Packs(request) => Some(self.local_chunks.packs.region.handle(*request).await),
+            PeerRequest::Chunks(request) => Some(
+                self.local_chunks
+                    .handle_chunk_request(&self.peer(node), request)
+                    .await,
+            ),
+            _ => None,
+        }
     }
 
     pub(super) async fn report(&self, node: NodeId) -> Option<NodeDurabilityReport> {
-        self.call(node, PeerRequest::Durability(DurabilityRequest::Report))
-            .await
+        self.call(node, calls::GetDurabilityReport).await
     }
 
     /// Returns whether a test on a node has failed. A node of release 1.0.0 has no tests.
-    pub(super) async fn fails(&self, node: NodeId, test: DurabilityRequest) -> Option<bool> {
+    pub(super) async fn fails(&self, node: NodeId, test: VerifyStored) -> Option<bool> {
         if !self.is_supported_by(node) {
             return Some(false);
         }
-        self.call(node, PeerRequest::Durability(test)).await
+        self.call(node, test).await
     }
 
     pub(super) async fn storage(&self, node: NodeId) -> Option<StorageReport> {
-        self.call(node, PeerRequest::Packs(Box::new(PackRequest::Report)))
-            .await
+        self.call(node, calls::GetStorageReport).await
     }
 
     pub(super) async fn partitions(&self, node: NodeId) -> Option<HeldPartitions> {
         if self.is_supported_by(node) {
-            return self
-                .call(node, PeerRequest::Durability(DurabilityRequest::Partitions))
-                .await;
+            return self.call(node, calls::GetHeldPartitions).await;
         }
-        let request = PackRequest::Survey {
-            chunks: Vec::new(),
-            is_linearizable: true,
-        };
-        let survey: ReferenceSurvey = self.call(node, PeerRequest::Packs(Box::new(request))).await?;
+        let is_linearizable = true;
+        let survey = self
+            .call(node, calls::SurveyReferences(Vec::new(), is_linearizable))
+            .await?;
         Some(HeldPartitions {
             held: survey.complete,
             current: survey.complete,
@@ -235,37 +238,13 @@ impl Inventory {
     /// Lists the chunks that a node's rows reference. An old node omits its missing chunks.
     pub(super) async fn references(&self, node: NodeId, after: Option<ChunkId>) -> Option<ChunkIdPage> {
         if self.is_supported_by(node) {
-            return self
-                .call(
-                    node,
-                    PeerRequest::Durability(DurabilityRequest::References(after)),
-                )
-                .await;
+            return self.call(node, calls::ListReferences(after)).await;
         }
-        let (stored, next): ChunkIdPage = self
-            .call(node, PeerRequest::Departure(DepartureRequest::Chunks(after)))
-            .await?;
-        Some((self.chunks(node, ChunkRequest::Referenced(stored)).await?, next))
-    }
-
-    pub(super) async fn chunks<T: DeserializeOwned>(
-        &self,
-        node: NodeId,
-        request: ChunkRequest,
-    ) -> Option<Vec<T>> {
-        self.call(node, PeerRequest::Chunks(request)).await
+        let (stored, next) = self.call(node, calls::ListChunks(after)).await?;
+        Some((self.call(node, calls::FindReferenced(stored)).await?, next))
     }
 
     pub(super) async fn referrers(&self, node: NodeId, ids: Vec<ChunkId>) -> Option<BTreeSet<RowId>> {
-        self.call(node, PeerRequest::Durability(DurabilityRequest::Referrers(ids)))
-            .await
+        self.call(node, calls::FindReferrers(ids)).await
     }
-}
-
-fn success(value: &impl serde::Serialize) -> Bytes {
-    encode_response(&Ok::<_, RequestError>(value))
-}
-
-fn respond(result: Result<impl serde::Serialize, impl std::fmt::Display>) -> Bytes {
-    encode_response(&result.map_err(|error| RequestError::unavailable(error.to_string())))
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::health::durability::DatedSurvey;
+use atoll_cluster::rpc::broadcast;
 use atoll_core::model::durability::{DurabilityState, Tally};
 use atoll_core::model::ids::NodeId;
 use atoll_runtime::supervision::{
     Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external,
 };
-use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::admin::durability::surveyor::DurabilitySurveyor;
@@ -60,15 +60,14 @@ impl DurabilityMonitor {
         let mut others = inventory.reachable();
         others.remove(&inventory.identity.node);
         let sent_at = Instant::now();
-        let calls: Vec<_> = others.iter().map(|node| inventory.report(*node)).collect();
-        let reports = join_all(calls).await;
+        let reports = broadcast(others, |node| inventory.report(node)).all().await;
         let uptime = cache.created_at.elapsed();
         let mut responding = BTreeSet::from([inventory.identity.node]);
         let mut shortest = uptime;
         let mut conditions = Vec::new();
         let mut intact_backups = None;
         let mut is_among_oldest = true;
-        for (node, report) in others.into_iter().zip(reports) {
+        for (node, report) in reports {
             is_among_oldest &= report
                 .as_ref()
                 .is_some_and(|report| report.uptime < uptime + START_WINDOW);

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use atoll_cluster::health::durability::DatedSurvey;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::rpc::calls::VerifyStored;
 use atoll_cluster::state::counterparts::Counterparts;
-use atoll_core::format::durability::{DurabilityRequest, SurveyResult};
+use atoll_core::format::durability::SurveyResult;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::consensus::NodeChange;
 use atoll_core::model::durability::{Check, Intent};
@@ -240,7 +241,7 @@ impl DurabilitySurveyor {
             }
             if intent == Intent::Stop
                 && running.contains(&node)
-                && self.inventory.fails(node, DurabilityRequest::VerifyRootKey).await == Some(true)
+                && self.inventory.fails(node, VerifyStored::RootKey).await == Some(true)
             {
                 reasons.push(format!(
                     "{node} could not decrypt its data after a restart: see `atoll encryption status`"

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use atoll_core::format::durability::DurabilityRequest;
+use atoll_cluster::rpc::broadcast;
+use atoll_cluster::rpc::calls::VerifyStored;
 use atoll_core::model::durability::{Check, Redundancy};
 use atoll_core::model::health::Subject;
 use atoll_core::model::objects::chunk::ChunkId;
 use atoll_core::model::objects::pack::PackId;
-use futures_util::future::join_all;
 
 use crate::admin::durability::census::CensusError;
 use crate::admin::durability::inventory::Inventory;
@@ -40,7 +40,7 @@ impl DurabilityVerifier {
         for ((id, data), location) in chunks.iter().zip(locations) {
             let nodes = check.nodes_to_verify(data);
             for node in nodes.iter().filter(|_| data.subject != Subject::Shards) {
-                reads.push((*node, data.subject, DurabilityRequest::VerifyChunk(*id)));
+                reads.push((*node, data.subject, VerifyStored::Chunk(*id)));
             }
             if let Some((pack, _)) = location
                 && let Some(stripe) = &pack.stripe
@@ -49,17 +49,14 @@ impl DurabilityVerifier {
                 && self.packs.insert(pack.id)
             {
                 for shard in stripe.shards.iter().filter(|shard| nodes.contains(&shard.node)) {
-                    let request = DurabilityRequest::VerifyShard(shard.id, stripe.shard_bytes);
+                    let request = VerifyStored::Shard(shard.id, stripe.shard_bytes);
                     reads.push((shard.node, data.subject, request));
                 }
             }
         }
         for batch in reads.chunks(READS_MAX) {
-            let mut calls = Vec::new();
-            for (node, _, request) in batch {
-                calls.push(inventory.fails(*node, request.clone()));
-            }
-            for (has_failed, (node, subject, _)) in join_all(calls).await.into_iter().zip(batch) {
+            let calls = broadcast(batch, |(node, _, test)| inventory.fails(*node, *test));
+            for ((node, subject, _), has_failed) in calls.all().await {
                 if has_failed.ok_or(CensusError::NodeFailed(*node))? {
                     check.add_corrupt(*subject);
                 }

@@ -5,11 +5,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::query;
-use atoll_coordinator::request::response::decode_call_response;
+use atoll_cluster::rpc::calls::RelayHttp;
+use atoll_cluster::rpc::{CallError, Rpc, query};
 use atoll_core::format::codec;
 use atoll_core::format::relay::{RelayOutcome, RelayedRequest, RelayedResponse};
-use atoll_core::format::requests::{PeerRequest, encode_response};
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_runtime::env::link::Connection;
 use bytes::Bytes;
@@ -40,9 +39,8 @@ pub(crate) async fn exchange(
     let context = request_context(api.data.relay.local(), connection.peer().into());
     for cipher in ciphers(&api.security) {
         let sealed = Bytes::from(cipher.seal(&context, codec::encode(request)));
-        let outcome =
-            query::send_request(connection, PeerRequest::Relay(sealed.clone()).encode(), timeout).await?;
-        match decode_call_response(&outcome)? {
+        let outcome = query::call(connection, RelayHttp(sealed.clone()).encode(), timeout).await;
+        match outcome.map_err(CallError::from)? {
             RelayOutcome::Response(response) => {
                 let opened = cipher.open(&response_context(&sealed), &response);
                 return Ok(opened.and_then(|bytes| codec::decode("a relayed response", &bytes).ok()));
@@ -59,12 +57,12 @@ pub(crate) async fn exchange(
 pub(super) async fn serve(api: &Arc<NativeApi>, from: PeerNode, sealed: &[u8]) -> Bytes {
     let context = request_context(from, api.data.relay.local());
     let Some((request, cipher)) = unseal(&api.security, &context, sealed) else {
-        return encode_response(&RelayOutcome::KeyMismatch);
+        return RelayHttp::respond(&RelayOutcome::KeyMismatch);
     };
     let response = encode_complete(execute(Arc::clone(api), from, request, ArrivalPath::Link).await);
     let sealed = cipher.seal(&response_context(sealed), codec::encode(&response));
     Bytes::from_owner(ChargedOutcome {
-        encoded: encode_response(&RelayOutcome::Response(sealed.into())),
+        encoded: RelayHttp::respond(&RelayOutcome::Response(sealed.into())),
         _body: response.body,
     })
 }

@@ -1,0 +1,205 @@
+//! This node's cache of namespace configurations.
+//!
+//! New writes take their conflict policy from the cache. The code that applies committed changes
+//! never reads the cache (design rule 8).
+
+mod buckets;
+mod generations;
+mod object_lock;
+mod quotas;
+mod records;
+mod tenants;
+
+pub use object_lock::object_lock_error;
+pub use records::stored_home;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use atoll_core::model::ids::{HandlerName, Namespace, Tenant};
+use atoll_core::model::namespaces::binding::{Binding, BindingState};
+use atoll_core::model::namespaces::generations::Generations;
+use atoll_core::model::namespaces::namespace::NamespaceConfiguration;
+use atoll_core::model::objects::bucket;
+use atoll_core::model::objects::chunk::ChunkOwner;
+use atoll_core::model::records::change::ConflictPolicy;
+use atoll_core::model::records::merge::MergeHandler;
+use atoll_core::model::records::record::Version;
+use atoll_core::model::results::{BucketSummary, NamespaceSummary};
+use atoll_core::model::security::policy::Policy;
+use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::store::Store;
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
+use atoll_storage::partition::ReadError;
+use parking_lot::RwLock;
+
+use crate::metadata::bindings::BindingCatalog;
+use crate::metadata::dns_drains::DnsDrains;
+use crate::metadata::link_caps::LinkCaps;
+use crate::metadata::restore::{self, RestoreState};
+use crate::metadata::retention_caps::{self, RetentionCaps};
+use crate::metadata::system_records::{self, read_all};
+use crate::metadata::tenant_names::{self, TenantNames};
+
+/// In-memory cache of all namespace configurations. Holds only the settings of each namespace's
+/// current generation.
+#[derive(Debug, Default)]
+pub struct NamespaceCatalog {
+    /// Configuration used for namespaces that were never configured.
+    defaults: NamespaceConfiguration,
+    configured: RwLock<BTreeMap<Namespace, CatalogEntry>>,
+    /// Buckets and their creation times, indexed by name without the tenant prefix.
+    buckets: RwLock<BTreeMap<Box<str>, BTreeMap<Namespace, WallTime>>>,
+    /// Maps each chunk owner ID back to its tenant or namespace. Contains only owners that have, or
+    /// once had, a byte quota.
+    chunk_owners: RwLock<BTreeMap<ChunkOwner, Namespace>>,
+    /// Deleted buckets that have not been checked for unfinished multipart uploads yet.
+    deleted_buckets: RwLock<BTreeSet<Namespace>>,
+    /// Changed only under the write lock of `configured`, so that no request combines a new
+    /// generation with the home region of the previous generation.
+    generations: RwLock<Generations>,
+    /// Whether the store may still hold settings of dropped generations.
+    pub has_dropped_settings: AtomicBool,
+    /// Whether a generation was dropped, or the rows of a dropped generation have changed, since
+    /// the flag was last cleared.
+    pub has_dropped_rows: AtomicBool,
+    /// Stored names of the generations that only this node's rows prove, and no system record.
+    inferred: RwLock<BTreeSet<Namespace>>,
+    changed: ChangeNotifier,
+    pub bindings: BindingCatalog,
+    /// Set in a placement's engine to the global catalog, which has the settings of tenants.
+    global: Option<Arc<Self>>,
+    pub restore: RestoreState,
+    pub dns_drains: DnsDrains,
+    pub link_caps: LinkCaps,
+    pub tenant_names: TenantNames,
+    pub retention_caps: RetentionCaps,
+}
+
+#[derive(Debug, Default)]
+struct CatalogEntry {
+    /// Version of the home region setting, or `None` if it was never written.
+    home_version: Option<Version>,
+    configuration: NamespaceConfiguration,
+    /// The parsed bucket policy document.
+    policy: Option<Policy>,
+}
+
+impl NamespaceCatalog {
+    /// Reads all configurations from the store.
+    pub fn load(store: &dyn Store) -> Result<Self, ReadError> {
+        // Concurrent changes to an access key are kept as siblings, so a revocation in either
+        // region takes effect.
+        let iam_entry = CatalogEntry {
+            configuration: NamespaceConfiguration {
+                conflict_policy: ConflictPolicy::Siblings,
+                ..NamespaceConfiguration::default()
+            },
+            ..CatalogEntry::default()
+        };
+        let catalog = Self {
+            configured: RwLock::new(BTreeMap::from([(Namespace::iam(), iam_entry)])),
+            ..Self::default()
+        };
+        read_all(&catalog, store)?;
+        for record in system_records::record_ids_with_prefix(store, &Namespace::iam(), restore::KEY)? {
+            system_records::read(&catalog.restore, store, &record)?;
+        }
+        for record in
+            system_records::record_ids_with_prefix(store, &Namespace::iam(), retention_caps::PREFIX)?
+        {
+            system_records::read(&catalog.retention_caps, store, &record)?;
+        }
+        for record in system_records::record_ids_with_prefix(store, &Namespace::iam(), tenant_names::PREFIX)?
+        {
+            system_records::read(&catalog.tenant_names, store, &record)?;
+        }
+        Ok(catalog)
+    }
+
+    /// Makes the catalog read the settings of tenants from `global`.
+    #[must_use]
+    pub fn with_tenants_of(self, global: Option<Arc<Self>>) -> Self {
+        Self { global, ..self }
+    }
+
+    /// Returns a clone of a namespace's configuration, or the defaults if it was never configured.
+    pub fn get(&self, namespace: &Namespace) -> NamespaceConfiguration {
+        self.read(namespace, NamespaceConfiguration::clone)
+    }
+
+    /// Calls `read` with a namespace's configuration, under the read lock.
+    pub fn read<T>(&self, namespace: &Namespace, read: impl FnOnce(&NamespaceConfiguration) -> T) -> T {
+        let global = self.global.as_deref().filter(|_| namespace.is_whole_tenant());
+        let configured = global.unwrap_or(self).configured.read();
+        let entry = configured.get(&namespace.without_generation());
+        read(entry.map_or(&self.defaults, |entry| &entry.configuration))
+    }
+
+    /// Subscribes to changes of this engine's namespace settings, bindings and generations.
+    pub fn subscribe(&self) -> Subscription {
+        self.changed.subscribe()
+    }
+
+    /// Returns the location of a namespace. Only the global engine's catalog has bindings.
+    pub fn binding(&self, namespace: &Namespace) -> Binding {
+        if namespace.is_whole_tenant() {
+            Binding::Global
+        } else {
+            self.bindings.read(namespace, BindingState::binding)
+        }
+    }
+
+    /// Returns the version of a namespace's home region setting, or `None` if it was never written.
+    pub fn home_version(&self, namespace: &Namespace) -> Option<Version> {
+        let configured = self.configured.read();
+        configured.get(namespace).and_then(|entry| entry.home_version)
+    }
+
+    /// Returns whether any setting of the namespace was ever written.
+    pub fn is_configured(&self, namespace: &Namespace) -> bool {
+        self.configured.read().contains_key(namespace)
+    }
+
+    /// Returns the namespaces whose conflict policy uses one of a tenant's uploaded handlers.
+    pub fn using_handler(&self, tenant: Option<Tenant>, name: HandlerName) -> Vec<Namespace> {
+        let configured = self.configured.read();
+        let handler = MergeHandler::Module(name);
+        let using = configured.iter().filter(|(namespace, entry)| {
+            entry.configuration.merge_handler.as_deref() == Some(&handler) && namespace.tenant() == tenant
+        });
+        using.map(|(namespace, _)| namespace.clone()).collect()
+    }
+
+    /// Returns all configured namespaces.
+    pub fn configured(&self) -> Vec<Namespace> {
+        self.configured.read().keys().cloned().collect()
+    }
+
+    /// Returns the configured namespaces of a tenant, or of the whole engine.
+    pub fn summaries(&self, tenant: Option<Tenant>) -> BTreeMap<Namespace, NamespaceSummary> {
+        let configured = self.configured.read();
+        let within = configured
+            .iter()
+            .filter(|(name, _)| tenant.is_none_or(|tenant| name.name_in(tenant).is_some()));
+        let summaries = within.map(|(name, entry)| {
+            let quota = entry.configuration.quota;
+            let bucket = entry.configuration.bucket.as_ref().map(|bucket| BucketSummary {
+                created: bucket.created,
+                location: bucket.documents.get(bucket::LOCATION).cloned(),
+                has_object_lock: bucket.has_object_lock(),
+            });
+            let merge_handler = entry.configuration.merge_handler.as_deref().cloned();
+            (
+                name.clone(),
+                NamespaceSummary {
+                    quota,
+                    bucket,
+                    merge_handler,
+                },
+            )
+        });
+        summaries.collect()
+    }
+}

@@ -8,7 +8,8 @@ use atoll_client::admin::backups::{
 };
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::ids::BackupName;
-use atoll_services::backup::{self, JobProgressTracker, Target};
+use atoll_services::backup::{self, Target};
+use atoll_services::jobs::JobProgressTracker;
 use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, HumanDuration};
 use tokio::time::Instant;

@@ -5,3 +5,4 @@ pub mod health;
 pub mod metadata;
 pub mod rpc;
 pub mod state;
+pub mod tables;

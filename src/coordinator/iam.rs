@@ -2,93 +2,90 @@
 //! jobs and consumers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use atoll_cluster::metadata::iam_values;
+use atoll_cluster::tables::SystemRecord;
+use atoll_cluster::tables::iam::CONSUMERS;
 use atoll_core::format::consumer::{ConsumerId, ConsumerRecord};
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::records::change::Content;
+use atoll_core::model::limits;
 use atoll_core::model::records::record::RecordId;
-use atoll_core::model::records::rows::{RegisterRow, RegisterVersion};
-use atoll_core::model::request::{
-    Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
-};
-use atoll_core::model::results::QueryResult;
+use atoll_core::model::records::rows::RegisterRow;
+use atoll_core::model::request::{Action, BatchRejection, Request, WriteRequest};
 use atoll_core::model::services::feed::Cursor;
 use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use bytes::Bytes;
 
 use crate::request::executor::Executor;
+use crate::system_transaction::SystemTransaction;
 
-/// Reads and conditionally writes `_iam` registers. All writes to the namespace use this type.
+const DEFAULT_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+
+/// Reads `_iam` records from the local quorum, and commits the writes that system tables build.
+///
+/// Bypasses admission limits. Admins must be able to manage access keys under overload, for example
+/// to revoke a stolen key that is causing the load.
 pub struct IamRecords {
     pub clock: Arc<ClusterClock>,
     pub executor: Arc<Executor>,
 }
 
 impl IamRecords {
-    pub async fn read(&self, record: RecordId) -> Result<RegisterRow, RequestError> {
-        self.execute(Action::Get(record.row())).await?.into_register()
-    }
-
-    /// Writes an `_iam` record, provided that its row still matches `expected`.
-    pub async fn write(
-        &self,
-        record: RecordId,
-        payload: Bytes,
-        expected: &RegisterRow,
-    ) -> Result<(), RequestError> {
-        let content = Content {
-            content_type: "application/octet-stream".to_owned(),
-            payload,
-            expires_at: None,
-        };
-        // A concurrent write in another region is kept as a sibling and also takes effect.
-        let context = Some(expected.versions().iter().map(RegisterVersion::version).collect());
-        let precondition = match expected.entity_tag(self.clock.now()) {
-            Some(tag) => Precondition::Matches(vec![tag]),
-            None => Precondition::Absent,
-        };
-        let name = record.key.clone();
-        let operation = Operation::PutRegister { content, context };
-        let write = WriteRequest::new(record.namespace, record.key, precondition, operation);
-        let written = self
-            .execute(Action::Write(Transaction::single(write)))
-            .await?
-            .into_written()?;
-        match written.outcome.map_err(|rejected| rejected.rejection) {
-            Ok(_) => Ok(()),
-            Err(WriteRejection::PreconditionFailed { .. }) => Err(RequestError::Conflict(format!(
-                "key {name} was modified concurrently: nothing was changed; try again"
-            ))),
-            Err(rejection) => Err(RequestError::Internal(rejection.to_string())),
+    pub fn of(executor: &Arc<Executor>) -> Self {
+        Self {
+            clock: Arc::clone(&executor.replicas.clock),
+            executor: Arc::clone(executor),
         }
     }
 
-    /// Replaces the versions in `observed`, or deletes them if `payload` is `None`. Versions that
-    /// were written in the meantime remain as siblings.
-    pub async fn replace(
-        &self,
-        record: RecordId,
-        payload: Option<Bytes>,
-        observed: &RegisterRow,
-    ) -> Result<(), RequestError> {
-        let context = Some(observed.versions().iter().map(RegisterVersion::version).collect());
-        let operation = match payload {
-            Some(payload) => {
-                let content = Content {
-                    content_type: "application/octet-stream".to_owned(),
-                    payload,
-                    expires_at: None,
-                };
-                Operation::PutRegister { content, context }
-            }
-            None => Operation::DeleteRegister { context },
+    /// Reads all versions of a record that the region has committed.
+    pub async fn read(&self, record: &RecordId) -> Result<RegisterRow, RequestError> {
+        let request = Request {
+            consistency: Some(Consistency::LocalQuorum),
+            ..Request::new(Namespace::iam(), Action::Get(record.clone().row()))
         };
-        let write = WriteRequest::new(record.namespace, record.key, Precondition::None, operation);
-        self.write_all(vec![write]).await
+        Box::pin(self.executor.execute_unlimited(request))
+            .await?
+            .into_register()
+    }
+
+    /// Commits one write. A rejection is reported as a conflict.
+    pub fn write(&self, write: WriteRequest) -> impl Future<Output = Result<(), RequestError>> {
+        self.write_all(vec![write])
+    }
+
+    /// Commits writes atomically. A rejection is reported as a conflict.
+    pub async fn write_all(&self, writes: Vec<WriteRequest>) -> Result<(), RequestError> {
+        let outcome = self.try_write_all(writes, DEFAULT_TIMEOUT).await?;
+        outcome.map_err(|rejected| RequestError::Conflict(rejected.to_string()))
+    }
+
+    /// Commits writes atomically, and returns a rejection as the inner error.
+    pub async fn try_write_all(
+        &self,
+        writes: Vec<WriteRequest>,
+        timeout: Duration,
+    ) -> Result<Result<(), BatchRejection>, RequestError> {
+        let admission = self.executor.admitter.admit_unlimited()?;
+        let subrequests = self.executor.subrequests(&admission);
+        Box::pin(transaction(writes, timeout).commit(subrequests)).await
+    }
+
+    /// Stores `value`, provided that the record's row still matches `expected`. A concurrent write
+    /// in another region is kept as a sibling and also takes effect.
+    pub async fn compare_and_set<V: Sync>(
+        &self,
+        record: &SystemRecord<V>,
+        value: &V,
+        expected: &RegisterRow,
+    ) -> Result<(), RequestError> {
+        let writes = vec![record.replace_if_unchanged(value, expected, self.clock.now())];
+        let subject = format!("key {}", record.id().key);
+        let admission = self.executor.admitter.admit_unlimited()?;
+        let subrequests = self.executor.subrequests(&admission);
+        Box::pin(transaction(writes, DEFAULT_TIMEOUT).commit_conditional(&subject, subrequests)).await
     }
 
     /// Stores the cursor of a durable consumer, creating the consumer if necessary.
@@ -98,37 +95,20 @@ impl IamRecords {
         cursor: Cursor,
         updated_at: WallTime,
     ) -> Result<(), RequestError> {
-        self.write_all(vec![iam_values::put(
-            &id.key(),
-            &ConsumerRecord {
-                id,
-                cursor,
-                updated_at,
-            },
-        )])
-        .await
-    }
-
-    /// Applies writes to `_iam` records atomically.
-    pub async fn write_all(&self, writes: Vec<WriteRequest>) -> Result<(), RequestError> {
-        let transaction = Transaction {
-            writes,
-            idempotency: None,
-            bucket: None,
+        let consumer = ConsumerRecord {
+            id,
+            cursor,
+            updated_at,
         };
-        let written = self.execute(Action::Write(transaction)).await?.into_written()?;
-        let outcome = written.outcome.map(drop);
-        outcome.map_err(|rejected| RequestError::Conflict(rejected.to_string()))
+        self.write(CONSUMERS.put(&consumer.id, &consumer)).await
     }
+}
 
-    /// Executes an action on the `_iam` namespace, bypassing admission limits. Admins must be able
-    /// to manage access keys under overload, for example to revoke a stolen key that is causing the
-    /// load.
-    async fn execute(&self, action: Action) -> Result<QueryResult, RequestError> {
-        let request = Request {
-            consistency: Some(Consistency::LocalQuorum),
-            ..Request::new(Namespace::iam(), action)
-        };
-        Box::pin(self.executor.execute_unlimited(request)).await
+fn transaction(writes: Vec<WriteRequest>, timeout: Duration) -> SystemTransaction {
+    SystemTransaction {
+        namespace: Namespace::iam(),
+        writes,
+        idempotency: None,
+        timeout,
     }
 }

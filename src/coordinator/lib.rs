@@ -25,3 +25,4 @@ pub mod iam;
 pub mod namespaces;
 pub mod request;
 pub mod routing;
+mod system_transaction;

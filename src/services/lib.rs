@@ -6,5 +6,6 @@ pub mod access;
 pub mod admin;
 pub mod backup;
 pub mod cdc;
+pub mod jobs;
 pub mod merge_handlers;
 pub mod redaction;

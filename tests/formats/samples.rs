@@ -1,8 +1,8 @@
 //! Handwritten samples of release 1.0.0, for the formats that the sampler cannot generate.
 
 use atoll_auth::audit::AuditLine;
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::metadata::restore::RestoreState;
+use atoll_cluster::tables::SystemTable;
 use atoll_core::format::namespace::StoredSetting;
 use atoll_core::format::values::{decode_conflict_log_entry, encode_conflict_log_entry};
 use data_encoding::HEXLOWER;
@@ -55,6 +55,6 @@ fn conflict_log_entry_with_a_content_type_is_unchanged() {
 fn restore_state_is_unchanged() {
     assert_eq!(
         RestoreState::write(7, true),
-        iam_values::put("restore", &[7_u8, 1])
+        SystemTable::singleton("restore").put(&(), &[7_u8, 1])
     );
 }

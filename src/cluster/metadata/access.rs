@@ -29,7 +29,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::metadata::key_usage::{KeyUsage, TenantUsage};
 use crate::metadata::namespaces::NamespaceCatalog;
 use crate::metadata::revocations::RevocationCatalog;
-use crate::metadata::system_records::{Catalog, read_all};
+use crate::tables::{Catalog, load_catalog};
 
 /// Authentication settings of a node.
 #[derive(Debug, Clone)]
@@ -187,7 +187,7 @@ impl AccessCatalog {
             catalog.users.entry(rule.id).or_insert_with(|| Arc::new(usage));
         }
         catalog.load_accepted_keys(store)?;
-        read_all(&catalog, store)?;
+        load_catalog(&catalog, store)?;
         Ok(catalog)
     }
 

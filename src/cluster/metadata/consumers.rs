@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::consumer::{self, ConsumerId, ConsumerRecord, FeedUser};
+use atoll_core::format::consumer::{ConsumerId, ConsumerRecord, FeedUser};
 use atoll_core::format::keys::log::LogKey;
 use atoll_core::format::values::{decode_commit, is_redacted_commit};
 use atoll_core::model::causality::vector::VersionVector;
@@ -18,8 +18,8 @@ use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{LogTail, NextEntry, ReadError, scan};
 use parking_lot::Mutex;
 
-use crate::metadata::iam_values;
 use crate::state::partition_table::{PartitionTable, PartitionView};
+use crate::tables::iam::{CONSUMERS, FEED_LEASE, FEED_USERS, UNSEALED_DEADLINE};
 
 /// The progress of a consumer in the partitions on this node.
 #[derive(Debug, Clone)]
@@ -125,35 +125,35 @@ impl ConsumerCatalog {
         let digest = self.partitions.read(SYSTEM_PARTITION, |view| view.digest_root);
         let (cached_at, mut consumers) = self.cache.lock().clone();
         if cached_at != digest {
-            consumers = iam_values::all(self.store.as_ref(), consumer::PREFIX)?.into();
+            consumers = CONSUMERS.all(self.store.as_ref())?.into();
             *self.cache.lock() = (digest, Arc::clone(&consumers));
         }
         Ok(consumers)
     }
 
     pub fn get(&self, id: &ConsumerId) -> Result<Option<ConsumerRecord>, ReadError> {
-        let found = iam_values::get::<ConsumerRecord>(self.store.as_ref(), &id.key())?;
+        let found = CONSUMERS.get(self.store.as_ref(), id)?;
         Ok(found.filter(|found| found.cursor.position.len() == self.partitions.ids().count()))
     }
 
     /// Returns the time until which change feeds count as being in use.
     pub fn feed_lease(&self) -> Result<WallTime, ReadError> {
-        Ok(iam_values::get(self.store.as_ref(), consumer::FEED_LEASE)?.unwrap_or_default())
+        Ok(FEED_LEASE.get(self.store.as_ref(), &())?.unwrap_or_default())
     }
 
     /// Returns the time until which unsealed cursors are accepted, if it has been recorded.
     pub fn unsealed_deadline(&self) -> Result<Option<WallTime>, ReadError> {
-        iam_values::get(self.store.as_ref(), consumer::UNSEALED_DEADLINE)
+        UNSEALED_DEADLINE.get(self.store.as_ref(), &())
     }
 
     /// Returns whether a generation of a tenant has ever opened a feed.
     pub fn uses_feeds(&self, tenant: Tenant, generation: Hlc) -> Result<bool, ReadError> {
-        let key = FeedUser { tenant, generation }.key();
-        Ok(iam_values::get::<FeedUser>(self.store.as_ref(), &key)?.is_some())
+        let user = FeedUser { tenant, generation };
+        Ok(FEED_USERS.get(self.store.as_ref(), &user)?.is_some())
     }
 
     pub fn feed_users(&self) -> Result<Vec<FeedUser>, ReadError> {
-        iam_values::all(self.store.as_ref(), consumer::FEED_USER_PREFIX)
+        FEED_USERS.all(self.store.as_ref())
     }
 
     /// Returns whether a consumer needs a redacted change. A sink stores a gap notice instead.

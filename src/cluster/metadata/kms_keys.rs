@@ -10,7 +10,7 @@ use atoll_core::model::security::access::SealedSecret;
 use atoll_runtime::env::store::Store;
 use atoll_storage::partition::ReadError;
 
-use crate::metadata::system_records::{newest_payload, record_ids, record_ids_with_prefix};
+use crate::tables::{RecordCodec, SystemRecord, record_ids};
 
 /// One secret of a KMS key, with its state.
 #[derive(Debug, Clone)]
@@ -27,9 +27,11 @@ pub struct StoredKey {
 pub fn list(store: &dyn Store, prefix: &str) -> Result<Vec<StoredKey>, ReadError> {
     let mut secrets = BTreeMap::new();
     let mut disabled = BTreeSet::new();
-    for record in record_ids_with_prefix(store, &Namespace::system(), prefix)? {
-        let (Some((name, kind)), Some(payload)) = (kms::parse(&record), newest_payload(store, &record)?)
-        else {
+    for record in record_ids(store, &Namespace::system(), prefix)? {
+        let Some((name, kind)) = kms::parse(&record) else {
+            continue;
+        };
+        let Some(payload) = SystemRecord::new(record, RecordCodec::RAW).get(store)? else {
             continue;
         };
         // The marker of a destroyed secret sorts after the secret, and therefore replaces it.
@@ -50,7 +52,7 @@ pub fn list(store: &dyn Store, prefix: &str) -> Result<Vec<StoredKey>, ReadError
 
 /// Returns the tenants that have KMS keys. `None` stands for the buckets without a tenant.
 pub fn tenants(store: &dyn Store) -> Result<BTreeSet<Option<Tenant>>, ReadError> {
-    let records = record_ids(store, &Namespace::system())?;
+    let records = record_ids(store, &Namespace::system(), "")?;
     let records = records.iter().filter(|record| kms::parse(record).is_some());
     Ok(records
         .map(|record| namespace::namespace_of(record)?.tenant())

@@ -10,7 +10,7 @@ use atoll_storage::partition::ReadError;
 
 use crate::metadata::access::AccessCatalog;
 use crate::metadata::namespaces::NamespaceCatalog;
-use crate::metadata::system_records::{Catalog, read, read_all};
+use crate::tables::{Catalog, load_catalog, load_record};
 
 /// Reloads the catalogs after a partition has changed system records.
 pub struct CatalogLoader {
@@ -22,17 +22,8 @@ pub struct CatalogLoader {
 
 impl CatalogLoader {
     fn catalogs(&self) -> impl Iterator<Item = &dyn Catalog> {
-        let namespaces = &*self.namespaces;
-        let own: [&dyn Catalog; 6] = [
-            namespaces,
-            &namespaces.restore,
-            &namespaces.dns_drains,
-            &namespaces.link_caps,
-            &namespaces.tenant_names,
-            &namespaces.retention_caps,
-        ];
         let access = self.access.as_deref().map(|access| access as &dyn Catalog);
-        access.into_iter().chain(own)
+        access.into_iter().chain(self.namespaces.catalogs())
     }
 
     fn flush_access_keys(&self) {
@@ -44,9 +35,8 @@ impl CatalogLoader {
     /// Reloads changed system records into the catalogs.
     pub fn refresh(&self, records: &[RecordId]) {
         for record in records {
-            let catalogs = self.catalogs();
-            for catalog in catalogs.filter(|catalog| catalog.namespace() == record.namespace) {
-                if let Err(error) = read(catalog, self.database.store.as_ref(), record) {
+            for catalog in self.catalogs() {
+                if let Err(error) = load_record(catalog, self.database.store.as_ref(), record) {
                     tracing::error!(key = %record.key, %error, "failed to read system record; the previous value stays in effect");
                 }
             }
@@ -61,7 +51,7 @@ impl CatalogLoader {
     pub fn refresh_partition(&self, partition: PartitionId) -> Result<(), ReadError> {
         if partition == SYSTEM_PARTITION {
             for catalog in self.catalogs() {
-                read_all(catalog, self.database.store.as_ref())?;
+                load_catalog(catalog, self.database.store.as_ref())?;
             }
             self.flush_access_keys();
         }

@@ -12,13 +12,13 @@ use atoll_core::model::records::rows::RegisterRow;
 use atoll_core::model::request::WriteRequest;
 use parking_lot::RwLock;
 
-use crate::metadata::iam_values;
-use crate::metadata::system_records::Catalog;
+use crate::tables::{Catalog, SystemTable};
 
-/// The key of the state of the last restore, and the prefix of the other keys.
-pub(super) const KEY: &str = "restore";
-const HAS_DATA_KEY: &str = "restore:has-data";
-const EXPECTED_PREFIX: &str = "restore:expected:";
+/// The ID of the last restore, and whether it is incomplete. The key is a prefix of the other keys.
+const LAST_RESTORE: SystemTable<(), (u64, bool)> = SystemTable::singleton("restore");
+const HAS_DATA: SystemTable<(), bool> = SystemTable::singleton("restore:has-data");
+const EXPECTS_DATA: SystemTable<PlacementId, (PlacementId, bool)> =
+    SystemTable::new("restore:expected:", PlacementId::to_string);
 
 /// The state of the last restore of the whole cluster.
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub struct RestoreState {
 impl RestoreState {
     /// Returns the write that changes the state in all regions.
     pub fn write(id: u64, is_incomplete: bool) -> WriteRequest {
-        iam_values::put(KEY, &(id, is_incomplete))
+        LAST_RESTORE.put(&(), &(id, is_incomplete))
     }
 
     /// Returns the ID of the restore, or 0 if there was none. It is part of the cluster's identity, so
@@ -49,7 +49,7 @@ impl RestoreState {
 
     /// Returns the write with which a placement's engine records that it has its data.
     pub fn confirm_data() -> WriteRequest {
-        iam_values::put(HAS_DATA_KEY, &true)
+        HAS_DATA.put(&(), &true)
     }
 
     /// Returns whether this engine has confirmed its data, or has started to restore it.
@@ -59,10 +59,7 @@ impl RestoreState {
 
     /// Returns the write with which the global engine changes [`Self::expects_data`].
     pub fn expect_data(placement: PlacementId, is_expected: bool) -> WriteRequest {
-        iam_values::put(
-            &format!("{EXPECTED_PREFIX}{placement}"),
-            &(placement, is_expected),
-        )
+        EXPECTS_DATA.put(&placement, &(placement, is_expected))
     }
 
     /// Returns whether a placement is closed unless its engine [has data](Self::has_data).
@@ -103,17 +100,21 @@ impl Catalog for RestoreState {
         Namespace::iam()
     }
 
+    fn prefix(&self) -> &'static str {
+        LAST_RESTORE.prefix()
+    }
+
     fn apply_record(&self, record: &RecordId, row: &RegisterRow) -> Result<(), DecodeError> {
-        if record.key.as_str() == KEY
-            && let Some((id, is_incomplete)) = iam_values::decode(row)?
+        if record.key.as_str() == LAST_RESTORE.prefix()
+            && let Some((id, is_incomplete)) = LAST_RESTORE.newest(row)?
         {
             self.is_incomplete.store(is_incomplete, Ordering::Release);
             self.id.store(id, Ordering::Release);
-        } else if record.key.as_str() == HAS_DATA_KEY {
+        } else if record.key.as_str() == HAS_DATA.prefix() {
             self.has_data
-                .store(iam_values::decode(row)? == Some(true), Ordering::Release);
-        } else if record.key.as_str().starts_with(EXPECTED_PREFIX)
-            && let Some((placement, is_expected)) = iam_values::decode::<(PlacementId, bool)>(row)?
+                .store(HAS_DATA.newest(row)? == Some(true), Ordering::Release);
+        } else if EXPECTS_DATA.contains(record)
+            && let Some((placement, is_expected)) = EXPECTS_DATA.newest(row)?
         {
             if is_expected {
                 self.expected.write().insert(placement);

@@ -10,6 +10,7 @@ use atoll_cluster::rpc::{Rpc, broadcast, calls, query};
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::tables::settings::vote_record;
 use atoll_core::format::agreement;
 use atoll_core::model::cluster::paxos::{Acceptor, Ballot, Proposal, Vote};
 use atoll_core::model::errors::RequestError;
@@ -21,7 +22,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use crate::consistency::global_quorum::GlobalQuorum;
-use crate::namespaces::settings_store::{SettingsStore, StoredRecord, binary_write, store_settings};
+use crate::namespaces::settings_store::{SettingsStore, StoredRecord, store_settings};
 use crate::request::admitter::Admitter;
 use crate::request::execution::{Execute, Subrequests};
 
@@ -266,23 +267,19 @@ impl Agreement {
                 "this region is recovering its earlier votes from other regions: try again",
             ));
         }
-        let record = agreement::record_of(subject, local);
+        let record = vote_record(subject, local);
         let stored = store.read(&record)?;
         let mut acceptor = decode(stored.as_ref())?;
         let mut replicated = Vec::new();
         // A region that has left may have been part of the majority that chose a value.
         let regions = self.peers.list().entries().iter().map(|entry| entry.id);
         for region in regions.filter(|region| *region != local) {
-            let stored = store.read(&agreement::record_of(subject, region))?;
+            let stored = store.read(&vote_record(subject, region))?;
             replicated.extend(decode(stored.as_ref()).ok());
         }
         let vote = acceptor.vote(proposal, &replicated);
         if matches!(vote, Vote::Granted(_)) {
-            let write = binary_write(
-                record,
-                agreement::encode(&acceptor),
-                stored.map(|stored| stored.tag),
-            );
+            let write = record.put_if(&acceptor, stored.map(|stored| stored.tag));
             let admission = &self.admitter.admit_unlimited()?;
             store_settings(vec![write], None, Subrequests { executor, admission }).await?;
         }

@@ -15,7 +15,8 @@ use std::time::Duration;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
-use atoll_core::format::binding;
+use atoll_cluster::tables::SystemRecord;
+use atoll_cluster::tables::settings::binding_record;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
@@ -25,7 +26,6 @@ use atoll_core::model::namespaces::binding::{Assignment, BindingChange, BindingS
 use atoll_core::model::namespaces::decider::Decider;
 use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration};
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::records::record::RecordId;
 use atoll_core::model::request::{Action, Query, Request, WriteRequest};
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use tokio::time::{Instant, timeout};
@@ -33,7 +33,7 @@ use tokio::time::{Instant, timeout};
 use crate::namespaces::confirmations::Confirmations;
 use crate::namespaces::elections::ArbiterElections;
 use crate::namespaces::settings::{Configured, fraction_of};
-use crate::namespaces::settings_store::{SettingsStore, store_settings, system_write};
+use crate::namespaces::settings_store::{SettingsStore, store_settings};
 use crate::request::execution::{Execution, Subrequests};
 use crate::routing::placements::{PlacementRouter, unknown_placement};
 use crate::routing::regions::ClusterRegions;
@@ -56,7 +56,7 @@ pub struct Bindings {
 
 /// One version of a binding record.
 struct StoredBinding {
-    record: RecordId,
+    record: SystemRecord<BindingState>,
     tag: Option<String>,
     state: BindingState,
 }
@@ -69,7 +69,7 @@ impl StoredBinding {
         claim: Option<WriteRequest>,
         subrequests: Subrequests<'_>,
     ) -> Result<(), RequestError> {
-        let write = system_write(self.record.clone(), binding::encode(next), self.tag.clone(), None);
+        let write = self.record.put_if(next, self.tag.clone());
         let writes = std::iter::once(write).chain(claim).collect();
         match store_settings(writes, None, subrequests).await {
             Err(RequestError::Conflict(_)) => Ok(()),
@@ -133,15 +133,15 @@ impl Bindings {
         let tenant = namespace
             .whole_tenant()
             .map(|tenant| self.namespaces.settings_name(&tenant));
-        let record = binding::record_of(tenant.as_ref(), namespace);
+        let record = binding_record(tenant.as_ref(), namespace);
         let [tag] = self
             .settings_store
-            .system_tags(std::array::from_ref(&record))
+            .system_tags(std::array::from_ref(record.id()))
             .await?;
         let state = self
             .settings_store
             .read(&record)?
-            .map(|stored| binding::decode(&stored.payload));
+            .map(|stored| record.decode(&stored.payload));
         let state = state
             .transpose()
             .map_err(|error| RequestError::Internal(error.to_string()))?;

@@ -8,7 +8,8 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
 use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::{agreement, codec, namespace};
+use atoll_cluster::tables::settings::name_claim_record;
+use atoll_core::format::{agreement, codec};
 use atoll_core::model::cluster::region_list::{Epoch, MemberState};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, RegionId};
@@ -123,7 +124,7 @@ impl ArbiterElections {
         if voters == [self.identity.region] {
             return Ok(());
         }
-        let claim = self.settings_store.read(&namespace::name_claim_of(bucket))?;
+        let claim = self.settings_store.read(&name_claim_record(bucket))?;
         let proposed = BucketNameReservation {
             bucket: bucket.clone(),
             claimed_at: claim.map_or(Hlc::ZERO, |claim| claim.version.hlc),

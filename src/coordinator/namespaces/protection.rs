@@ -121,10 +121,6 @@ impl UnprotectedPlacement {
 
 /// Writes a record, and waits until this node has applied it.
 async fn write(executor: &Arc<Executor>, record: WriteRequest) -> Result<(), RequestError> {
-    let iam = IamRecords {
-        clock: Arc::clone(&executor.replicas.clock),
-        executor: Arc::clone(executor),
-    };
-    iam.write_all(vec![record]).await?;
+    IamRecords::of(executor).write(record).await?;
     executor.replicas.catch_up_with_region(SYSTEM).await
 }

@@ -4,23 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::tables::SystemRecord;
+use atoll_cluster::tables::settings::{
+    drop_record, generation_start_record, name_claim_record, setting_record,
+};
 use atoll_core::format::idempotency::decode_record;
 use atoll_core::format::keys::idempotency::OutcomeKey;
 use atoll_core::format::namespace::{self, Setting, StoredSetting};
-use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::limits;
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::records::change::Content;
 use atoll_core::model::records::idempotency::{Fingerprint, Idempotency};
 use atoll_core::model::records::overlay::RowSource as _;
 use atoll_core::model::records::record::{RecordId, Version};
-use atoll_core::model::records::rows::Row;
-use atoll_core::model::request::{
-    Action, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
-};
+use atoll_core::model::request::WriteRequest;
 use atoll_core::model::time::hlc::Hlc;
 use atoll_replication::partition::PartitionHandle;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
@@ -31,6 +30,7 @@ use bytes::Bytes;
 
 use crate::request::execution::Subrequests;
 use crate::request::replicas::Replicas;
+use crate::system_transaction::SystemTransaction;
 
 /// The ETags of the settings of one generation of a namespace.
 pub struct SettingTags {
@@ -93,13 +93,13 @@ impl SettingsStore {
         }
         let before = self.namespaces.settings_name(namespace);
         let is_retry = self.is_retry(idempotency.as_ref()).await?;
-        touch(namespace::drop_record_of(namespace), idempotency, subrequests).await?;
+        store_settings(vec![drop_record(namespace).put(&())], idempotency, subrequests).await?;
         if is_retry || self.namespaces.settings_name(namespace) != before {
             return Ok(());
         }
         // The current generation was inferred from rows, and its timestamp is ahead of the clock.
         let next = before.with_generation(before.generation().plus(1));
-        let started = touch(namespace::start_record_of(&next), None, subrequests).await;
+        let started = store_settings(vec![generation_start_record(&next).put(&())], None, subrequests).await;
         started.map_err(|error| error.after_commit("the drop was recorded"))
     }
 
@@ -126,12 +126,12 @@ impl SettingsStore {
     /// Returns a write that reserves a bucket's name among all tenants. Concurrent claims for one
     /// name write the same record, so only one of them commits.
     pub async fn claim_global_name(&self, bucket: &Namespace) -> Result<WriteRequest, RequestError> {
-        let record = namespace::name_claim_of(bucket);
-        let [tag] = self.system_tags(std::array::from_ref(&record)).await?;
+        let record = name_claim_record(bucket);
+        let [tag] = self.system_tags(std::array::from_ref(record.id())).await?;
         if self.namespaces.bucket_named(bucket.unqualified_name()).is_some() {
             return Err(name_taken());
         }
-        Ok(system_write(record, b"{}".to_vec(), tag, None))
+        Ok(record.put_if(&(), tag))
     }
 
     /// Waits until this node has the system records that any node of this region has written.
@@ -141,10 +141,8 @@ impl SettingsStore {
     }
 
     /// Reads a system record from this node's store. Returns `None` if it does not exist.
-    pub fn read(&self, record: &RecordId) -> Result<Option<StoredRecord>, RequestError> {
-        let store = self.database.store.as_ref();
-        let partition = SYSTEM_PARTITION;
-        let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.clone().row())? else {
+    pub fn read<V>(&self, record: &SystemRecord<V>) -> Result<Option<StoredRecord>, RequestError> {
+        let Some(row) = record.row(self.database.store.as_ref())? else {
             return Ok(None);
         };
         let now = self.clock.now();
@@ -201,22 +199,9 @@ pub fn setting_write(
     tags: &SettingTags,
     context: Option<Vec<Version>>,
 ) -> WriteRequest {
-    let record = namespace::record_of(&namespace.with_generation(tags.generation), setting.setting());
+    let record = setting_record(&namespace.with_generation(tags.generation), setting.setting());
     let tag = tags.tags[setting.setting() as usize].clone();
-    system_write(record, namespace::encode(setting), tag, context)
-}
-
-/// Unconditionally writes a system record whose key and timestamp are all that matters.
-pub async fn touch(
-    record: RecordId,
-    idempotency: Option<Idempotency>,
-    subrequests: Subrequests<'_>,
-) -> Result<(), RequestError> {
-    let write = WriteRequest {
-        precondition: Precondition::None,
-        ..system_write(record, b"{}".to_vec(), None, None)
-    };
-    store_settings(vec![write], idempotency, subrequests).await
+    record.put_if_with_context(setting, tag, context)
 }
 
 /// Commits conditional writes of settings atomically. Fails with `Conflict` if an ETag has changed.
@@ -225,58 +210,14 @@ pub async fn store_settings(
     idempotency: Option<Idempotency>,
     subrequests: Subrequests<'_>,
 ) -> Result<(), RequestError> {
-    let transaction = Transaction {
+    let transaction = SystemTransaction {
+        namespace: Namespace::system(),
         writes,
         idempotency,
-        bucket: None,
-    };
-    let request = Request {
-        consistency: Some(Consistency::LocalQuorum),
         // The caller enforces the real deadline.
         timeout: Duration::from_millis(limits::REQUEST_TIMEOUT_MS_MAX),
-        ..Request::new(Namespace::system(), Action::Write(transaction))
     };
-    let written = subrequests.execute(request).await?.into_written()?;
-    match written.outcome.map_err(|rejected| rejected.rejection) {
-        Ok(_) => Ok(()),
-        Err(WriteRejection::PreconditionFailed { .. }) => Err(RequestError::Conflict(
-            "the namespace configuration was modified concurrently: nothing was changed; try again"
-                .to_owned(),
-        )),
-        // Other rejections concern counters or siblings, which settings do not use.
-        Err(rejection) => Err(RequestError::Internal(rejection.to_string())),
-    }
-}
-
-/// Builds a conditional write of a JSON system record.
-pub fn system_write(
-    record: RecordId,
-    payload: Vec<u8>,
-    tag: Option<String>,
-    context: Option<Vec<Version>>,
-) -> WriteRequest {
-    conditional_write(record, ("application/json", payload.into()), tag, context)
-}
-
-/// Builds a conditional write of a binary system record.
-pub fn binary_write(record: RecordId, payload: Bytes, tag: Option<String>) -> WriteRequest {
-    conditional_write(record, ("application/octet-stream", payload), tag, None)
-}
-
-/// Builds a write that succeeds only if the record's ETag still equals `tag`, where `None` means
-/// that the record must not exist.
-fn conditional_write(
-    record: RecordId,
-    (content_type, payload): (&str, Bytes),
-    tag: Option<String>,
-    context: Option<Vec<Version>>,
-) -> WriteRequest {
-    let content = Content {
-        content_type: content_type.to_owned(),
-        payload,
-        expires_at: None,
-    };
-    let precondition = tag.map_or(Precondition::Absent, |tag| Precondition::Matches(vec![tag]));
-    let operation = Operation::PutRegister { content, context };
-    WriteRequest::new(record.namespace, record.key, precondition, operation)
+    transaction
+        .commit_conditional("the namespace configuration", subrequests)
+        .await
 }

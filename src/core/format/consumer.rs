@@ -20,12 +20,6 @@ use crate::model::time::hlc::{Hlc, WallTime};
 pub const PREFIX: &str = "consumer:";
 /// Key prefix of [`SinkProgress`] records.
 pub const SINK_PROGRESS_PREFIX: &str = "sink-progress:";
-/// Key prefix of [`FeedUser`] records.
-pub const FEED_USER_PREFIX: &str = "feed-user:";
-/// Key of the record that exists while change feeds are in use. Its value is its expiration time.
-pub const FEED_LEASE: &str = "feed-lease";
-/// Key of the record that holds the time until which unsealed cursors are accepted.
-pub const UNSEALED_DEADLINE: &str = "unsealed-cursors";
 
 /// Maximum memory that decoding needs per character of a cursor, apart from one B-tree node for each
 /// partition.
@@ -46,14 +40,6 @@ pub enum ConsumerId {
     Feed(Namespace, ConsumerName),
 }
 
-impl ConsumerId {
-    /// Returns the key of the consumer's record.
-    #[must_use]
-    pub fn key(&self) -> String {
-        format!("{PREFIX}{self}")
-    }
-}
-
 /// A durable consumer. Every region retains the log entries after its cursor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsumerRecord {
@@ -67,14 +53,6 @@ pub struct ConsumerRecord {
 pub struct FeedUser {
     pub tenant: Tenant,
     pub generation: Hlc,
-}
-
-impl FeedUser {
-    /// Returns the key of the record.
-    #[must_use]
-    pub fn key(&self) -> String {
-        format!("{FEED_USER_PREFIX}{}/{}", self.tenant, self.generation.0)
-    }
 }
 
 /// The deliveries that a sink has completed beyond the position of its [`ConsumerRecord`] (decision 0122).

@@ -8,12 +8,11 @@
 //! - [`messages`], `batch`, [`heartbeat`]: messages between nodes.
 //! - [`group`], [`snapshot`]: Raft group RPCs and partition snapshots.
 //! - [`requests`]: requests between nodes on behalf of clients and operators.
-//! - [`namespace`], [`access_key`], [`audit_head`]: system records.
+//! - [`namespace`], [`access_key`], [`kms`]: system records.
 //! - [`codec`]: the bincode wrapper.
 
 pub mod access_key;
 pub mod agreement;
-pub mod audit_head;
 pub mod batch;
 pub mod binding;
 pub mod bootstrap;

@@ -7,12 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
 use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::redaction;
+use atoll_cluster::tables::iam::PENDING_ERASURES;
 use atoll_core::model::causality::stability::{MemberVector, Stability, are_predecessors_stable};
 use atoll_core::model::causality::vector::VersionVector;
 use atoll_core::model::cluster::region_list::MemberState;
@@ -172,9 +171,7 @@ impl Purger {
             let folds = PurgeScan::folds(partition, self.region, stable.clone());
             let (folds, first) = self.next_batch(partition, folds).await?;
             // A fold could move erased additions into a contribution that no cutoff covers.
-            if first.is_some()
-                && iam_values::count(self.database.store.as_ref(), redaction::PENDING_PREFIX)? == 0
-            {
+            if first.is_some() && PENDING_ERASURES.count(self.database.store.as_ref(), "")? == 0 {
                 self.commit_all(partition, (folds, first)).await?;
             }
         }

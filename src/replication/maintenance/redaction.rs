@@ -4,12 +4,12 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use atoll_cluster::metadata::consumers::ConsumerCatalog;
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::tables::iam::SINK_PROGRESS;
 use atoll_core::config::SinkConfig;
-use atoll_core::format::consumer::{ConsumerId, SINK_PROGRESS_PREFIX, SinkProgress};
+use atoll_core::format::consumer::ConsumerId;
 use atoll_core::model::causality::vector::VersionVector;
 use atoll_core::model::ids::{LogIndex, PartitionId};
 use atoll_core::model::partitions::entry::Redaction;
@@ -169,8 +169,8 @@ fn tenant_position(
     let ConsumerId::Sink(name, region) = id else {
         return Ok(None);
     };
-    let key = format!("{SINK_PROGRESS_PREFIX}{name}/{region}");
-    let Some(progress) = iam_values::get::<SinkProgress>(store, &key)? else {
+
+    let Some(progress) = SINK_PROGRESS.get(store, &(*name, *region))? else {
         return Ok(None);
     };
     let tenant = selection.scope.namespace.tenant();

@@ -14,10 +14,10 @@ use atoll_cluster::metadata::authorizer::Authorizer;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::tables::iam::{access_key_record, revocations_record};
 use atoll_coordinator::consistency::sessions::Sessions;
 use atoll_coordinator::iam::IamRecords;
 use atoll_coordinator::request::replicas::Replicas;
-use atoll_core::format::access_key;
 use atoll_core::model::causality::session::SessionToken;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::errors::RequestError;
@@ -34,8 +34,11 @@ use atoll_core::model::security::access::{
 use atoll_core::model::security::rate_limit::RateLimit;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
+use bytes::Bytes;
 use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::jobs::{LeaderWorker, OnLeader};
 
 /// Interval between checks for access key records that were tampered with and must be restored.
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -295,9 +298,9 @@ impl AccessKeyAdmin {
             sleep_until(time).await;
         }
         *next_write = Some(Instant::now() + REVOCATION_INTERVAL);
-        let record = access_key::revocations_of(scope);
-        let row = self.iam.read(record.clone()).await?;
-        catalog.apply(auth_key, &record, &row);
+        let record = revocations_record(scope);
+        let row = self.iam.read(record.id()).await?;
+        catalog.apply(auth_key, record.id(), &row);
         let mut list = catalog.list(scope);
         list.expire(self.clock.now());
         let batch = catalog.unwritten(scope);
@@ -308,7 +311,7 @@ impl AccessKeyAdmin {
             tokio::task::yield_now().await;
         }
         let payload = SignedRevocations::sign(auth_key, scope, list);
-        self.iam.replace(record, Some(payload.into()), &row).await?;
+        self.iam.write(record.replace(&payload.into(), &row)).await?;
         // The leader may be another node, and the client's next request must already fail here.
         self.replicas
             .catch_up_with_region(PartitionScope::Partition(SYSTEM_PARTITION))
@@ -341,12 +344,17 @@ impl AccessKeyAdmin {
         if self.access.rules.auth_key.is_some() {
             Arc::clone(&self.access.rules.providers).start(supervisor);
             let schedule = Schedule::every(RESTORE_POLL_INTERVAL);
-            supervisor.spawn_periodic(Spec::new("access-keys"), schedule, self, Self::maintain);
+            supervisor.spawn_worker(Spec::new("access-keys"), schedule, move || {
+                OnLeader(AccessKeyWorker {
+                    admin: Arc::clone(&self),
+                    incomplete: Vec::new(),
+                })
+            });
         }
     }
 
-    /// Reports whether the keys are stale, and restores modified key records.
-    async fn maintain(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+    /// Reports to health whether the keys are stale.
+    fn report_staleness(&self) {
         let is_stale = self.authorizer.keys_age() >= Some(STALE_KEYS_AGE);
         let condition = (is_stale && self.authorizer.can_validate_keys()).then(|| Condition {
             subject: Subject::Access,
@@ -359,18 +367,12 @@ impl AccessKeyAdmin {
                     .to_owned(),
         });
         self.conditions.set("access-keys", condition);
-        self.restore().await
     }
 
     /// Restores key records that were modified without `auth.key`.
     ///
     /// Running nodes still have the valid keys in memory, but nodes that start later would not.
-    /// Only the leader of the system partition restores records.
-    async fn restore(&self) -> Result<(), Failure> {
-        let incomplete = self.access.revocations.expire(self.clock.now());
-        if !self.groups.leads(SYSTEM_PARTITION) {
-            return Ok(());
-        }
+    async fn restore(&self, incomplete: Vec<RevocationScope>) -> Result<(), Failure> {
         let mut result = Ok(());
         for scope in incomplete {
             if let Err(error) = Box::pin(self.write_revocations(scope, None)).await {
@@ -409,7 +411,7 @@ impl AccessKeyAdmin {
         id: AccessKeyId,
     ) -> Result<(AccessKeyRecord, RegisterRow), RequestError> {
         self.auth_key()?;
-        let row = self.iam.read(access_key::record_of(id)).await?;
+        let row = self.iam.read(access_key_record(id).id()).await?;
         let key = match self.access.read(id, &row) {
             Ok((key, _)) => key.filter(|key| admin.manages(&key.grant)),
             // The owner of an unreadable record is unknown, so hide the record from tenants.
@@ -453,8 +455,10 @@ impl AccessKeyAdmin {
         key: &AccessKeyRecord,
         expected: &RegisterRow,
     ) -> Result<(), RequestError> {
-        let payload = self.auth_key()?.sign(id, key).into();
-        self.iam.write(access_key::record_of(id), payload, expected).await
+        let payload = Bytes::from(self.auth_key()?.sign(id, key));
+        self.iam
+            .compare_and_set(&access_key_record(id), &payload, expected)
+            .await
     }
 }
 
@@ -476,6 +480,31 @@ fn check_key_limits(admin: &Grant, managed: usize, active: usize) -> Result<(), 
         )));
     }
     Ok(())
+}
+
+/// Expires revocations on every node, and restores modified key records on the leader.
+struct AccessKeyWorker {
+    admin: Arc<AccessKeyAdmin>,
+    /// The scopes whose stored revocation lists are missing entries.
+    incomplete: Vec<RevocationScope>,
+}
+
+impl LeaderWorker for AccessKeyWorker {
+    fn groups(&self) -> &GroupTable {
+        &self.admin.groups
+    }
+
+    async fn prepare(&mut self, _: &Activity) -> Result<(), Failure> {
+        let admin = &self.admin;
+        admin.report_staleness();
+        self.incomplete = admin.access.revocations.expire(admin.clock.now());
+        Ok(())
+    }
+
+    async fn lead(&mut self, _: &Activity) -> Result<Next, Failure> {
+        self.admin.restore(std::mem::take(&mut self.incomplete)).await?;
+        Ok(Next::Scheduled)
+    }
 }
 
 #[cfg(test)]

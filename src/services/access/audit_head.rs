@@ -6,23 +6,17 @@ use std::time::Duration;
 
 use atoll_auth::audit::AuditLog;
 use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::tables::iam::AUDIT_HEADS;
 use atoll_coordinator::iam::IamRecords;
 use atoll_coordinator::request::replicas::Replicas;
-use atoll_core::format::audit_head::{PREFIX, record_of};
-use atoll_core::format::keys::names::Listing;
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::limits;
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::records::overlay::RowSource as _;
-use atoll_core::model::records::record::{RecordId, RecordType};
-use atoll_core::model::records::rows::{RegisterRow, Row};
-use atoll_replication::partition::reading;
+use atoll_core::model::records::rows::RegisterRow;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use atoll_storage::Database;
-use atoll_storage::partition::StoredRows;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(limits::AUDIT_HEAD_INTERVAL_MS);
 
@@ -45,26 +39,9 @@ impl AuditHeadPublisher {
             .catch_up_with_region(PartitionScope::Partition(partition))
             .await;
         let store = self.database.store.as_ref();
-        let namespace = Namespace::iam();
-        let listing = Listing {
-            namespace: &namespace,
-            record_type: RecordType::Register,
-            is_hidden: false,
-            prefix: PREFIX,
-            after: None,
-        };
-        let listed = reading::list(
-            store,
-            &listing,
-            limits::LISTING_MAX,
-            (self.clock.now(), self.identity.partitions),
-            None,
-        )?;
         let mut heads = Vec::new();
-        for listed in listed.keys {
-            let key = Key::new(&listed.key).map_err(|error| RequestError::Internal(error.to_string()))?;
-            let record = RecordId::new(namespace.clone(), RecordType::Register, key);
-            if let Some(Row::Register(row)) = (StoredRows { store, partition }).row(&record.row())? {
+        for record in AUDIT_HEADS.records(store, "")?.iter().take(limits::LISTING_MAX) {
+            if let Some(row) = record.row(store)? {
                 heads.extend(lines_in(&row));
             }
         }
@@ -86,8 +63,8 @@ impl AuditHeadPublisher {
     /// On the first call after startup (`is_first`), also checks that the log still contains the
     /// previously published head, because the files may have changed while the node was down.
     async fn publish(&self, log: &Arc<AuditLog>, line: &str, is_first: bool) -> Result<(), Failure> {
-        let record = record_of(self.identity.node);
-        let row = self.iam.read(record.clone()).await.map_err(external)?;
+        let record = AUDIT_HEADS.record(&self.identity.node);
+        let row = self.iam.read(record.id()).await.map_err(external)?;
         let published = if is_first { lines_in(&row) } else { Vec::new() };
         for published in published {
             let reader = Arc::clone(log);
@@ -102,8 +79,10 @@ impl AuditHeadPublisher {
                 log.record_lost(self.clock.now(), sequence).await;
             }
         }
-        let payload = line.as_bytes().to_vec().into();
-        self.iam.write(record, payload, &row).await.map_err(external)
+        self.iam
+            .compare_and_set(&record, &line.to_owned(), &row)
+            .await
+            .map_err(external)
     }
 }
 
@@ -131,11 +110,6 @@ impl Worker for Publisher {
 /// Returns the audit log lines stored in a node's audit head record. There is more than one line
 /// only if the record was written concurrently in several regions.
 fn lines_in(row: &RegisterRow) -> Vec<String> {
-    let contents = row
-        .versions()
-        .iter()
-        .filter_map(|version| version.content.as_ref());
-    contents
-        .map(|content| String::from_utf8_lossy(&content.payload).into_owned())
-        .collect()
+    let lines = AUDIT_HEADS.siblings(row).expect("lossy decoding cannot fail");
+    lines.into_iter().map(|(line, _)| line).collect()
 }

@@ -9,6 +9,7 @@ use atoll_cluster::health::conditions::Conditions;
 use atoll_cluster::metadata::access::AccessCatalog;
 use atoll_cluster::metadata::kms_keys::{self, StoredKey};
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::tables::settings::kms_record;
 use atoll_coordinator::namespaces::confirmations::Confirmations;
 use atoll_coordinator::namespaces::settings::BEST_EFFORT_TIMEOUT;
 use atoll_coordinator::namespaces::settings_store::{SettingsStore, store_settings};
@@ -21,8 +22,6 @@ use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{KmsKeyName, Namespace, Tenant};
 use atoll_core::model::limits;
 use atoll_core::model::objects::sse::{DEFAULT_KEY, KmsKeyId};
-use atoll_core::model::records::change::Content;
-use atoll_core::model::request::{Operation, Precondition, WriteRequest};
 use atoll_runtime::admission::Admission;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
@@ -429,24 +428,11 @@ impl KmsKeys {
         let prefix = self.namespaces.kms_prefix(tenant);
         let mut writes = Vec::new();
         for (kind, payload) in records {
-            let operation = match payload {
-                Some(payload) => Operation::PutRegister {
-                    content: Content {
-                        content_type: "application/octet-stream".to_owned(),
-                        payload: payload.into(),
-                        expires_at: None,
-                    },
-                    context: None,
-                },
-                None => Operation::DeleteRegister { context: None },
-            };
-            let record = kms::record_of(&prefix, name, kind);
-            writes.push(WriteRequest::new(
-                record.namespace,
-                record.key,
-                Precondition::None,
-                operation,
-            ));
+            let record = kms_record(&prefix, name, kind);
+            writes.push(match payload {
+                Some(payload) => record.put(&payload.into()),
+                None => record.delete(),
+            });
         }
         step(store_settings(writes, None, self.executor.subrequests(admission))).await
     }

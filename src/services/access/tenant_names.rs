@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::metadata::tenant_names::TenantName;
+use atoll_cluster::metadata::tenant_names::{TENANT_NAMES, TenantName};
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Tenant;
 use atoll_core::model::partitions::partition_set::PartitionScope;
@@ -29,24 +28,19 @@ impl AccessKeyAdmin {
 
     /// Invalidates all credentials of a tenant, including those that other regions still issue.
     pub async fn retire_name(&self, tenant: Tenant) -> Result<(), RequestError> {
-        let row = self.iam.read(TenantName::record(tenant)).await?;
+        let record = TENANT_NAMES.record(&tenant);
+        let row = self.iam.read(record.id()).await?;
         let state = TenantName {
             generation: self.authorizer.namespaces.tenant_generation(tenant),
             is_retired: true,
         };
-        self.iam
-            .replace(
-                TenantName::record(tenant),
-                Some(iam_values::encode(&state).into()),
-                &row,
-            )
-            .await?;
-        Ok(())
+        self.iam.write(record.replace(&state, &row)).await
     }
 
     /// Starts a new tenant under a retired name, after the drop has completed.
     pub async fn reuse_name(&self, tenant: Tenant, quotas: &Quotas) -> Result<(), RequestError> {
-        let row = self.iam.read(TenantName::record(tenant)).await?;
+        let record = TENANT_NAMES.record(&tenant);
+        let row = self.iam.read(record.id()).await?;
         if !self.is_name_retired(tenant).await? {
             return Ok(());
         }
@@ -74,14 +68,7 @@ impl AccessKeyAdmin {
             is_retired: false,
         };
         // The write is conditional, because a second release would invalidate the first new keys.
-        let written = self
-            .iam
-            .write(
-                TenantName::record(tenant),
-                iam_values::encode(&state).into(),
-                &row,
-            )
-            .await;
+        let written = self.iam.compare_and_set(&record, &state, &row).await;
         if self.is_name_retired(tenant).await? {
             written
         } else {

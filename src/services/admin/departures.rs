@@ -26,7 +26,7 @@ use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor};
 use atoll_runtime::wait::{Subscription, wait_until_before};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -34,6 +34,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::admin::departure_survey::DepartureSurvey;
 use crate::admin::durability::DurabilitySurveyor;
+use crate::jobs::{LeaderWorker, OnLeader};
 
 /// Interval between checks for unfinished departures. A change of the region list wakes the worker
 /// earlier.
@@ -277,11 +278,13 @@ impl Departures {
         supervisor.spawn_worker(
             Spec::new("departures"),
             Schedule::every(IDLE_INTERVAL),
-            move || DepartureWorker {
-                changes: self.peers.subscribe(),
-                departures: Arc::clone(&self),
-                chunks: ChunkScan::default(),
-                sealed: None,
+            move || {
+                OnLeader(DepartureWorker {
+                    changes: self.peers.subscribe(),
+                    departures: Arc::clone(&self),
+                    chunks: ChunkScan::default(),
+                    sealed: None,
+                })
             },
         );
     }
@@ -413,13 +416,22 @@ struct DepartureWorker {
     sealed: Option<(Epoch, FinalChanges)>,
 }
 
-impl Worker for DepartureWorker {
-    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+impl LeaderWorker for DepartureWorker {
+    fn groups(&self) -> &GroupTable {
+        &self.departures.groups
+    }
+
+    fn stand_by(&mut self, _: &Activity) -> Next {
+        self.departures.departure_survey.obstacles.lock().clear();
+        Next::Scheduled
+    }
+
+    async fn lead(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let departures = Arc::clone(&self.departures);
         let list = departures.peers.list();
         let local = departures.identity.region;
         let mut results = Vec::new();
-        if list.is_voter(&local) && departures.groups.leads(SYSTEM_PARTITION) {
+        if list.is_voter(&local) {
             for entry in list.changing() {
                 let result = match entry.state {
                     MemberState::Leaving if entry.id == local => Box::pin(self.leave(list, activity)).await,

@@ -17,13 +17,14 @@ use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::tables::settings::generation_start_record;
 use atoll_coordinator::consistency::proxied::cleanup::Cleanup;
 use atoll_coordinator::iam::IamRecords;
-use atoll_coordinator::namespaces::settings_store::touch;
+use atoll_coordinator::namespaces::settings_store::store_settings;
 use atoll_coordinator::request::admitter::Admitter;
 use atoll_coordinator::request::executor::Executor;
 use atoll_core::format::keys::row::{KeyRange, RowKey};
-use atoll_core::format::{namespace, values};
+use atoll_core::format::values;
 use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, PartitionId};
@@ -209,8 +210,8 @@ impl DroppedData {
         }
         for stored in self.namespaces.inferred_generations() {
             let admission = self.admitter.admit_unlimited()?;
-            let writing = touch(
-                namespace::start_record_of(&stored),
+            let writing = store_settings(
+                vec![generation_start_record(&stored).put(&())],
                 None,
                 self.executor.subrequests(&admission),
             );

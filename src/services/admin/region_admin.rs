@@ -17,10 +17,12 @@ use atoll_core::model::cluster::region_list::{
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Incarnation, NodeId, RegionId};
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use atoll_runtime::wait::Subscription;
 use futures_util::future::join_all;
 use tokio::time::Instant;
+
+use crate::jobs::{LeaderWorker, OnLeader};
 
 /// Interval between checks while the list is provisional or a region is joining.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -180,24 +182,29 @@ impl RegionAdmin {
     /// Starts the worker that records the first list and promotes learners.
     pub fn start(self: Arc<Self>, supervisor: &Supervisor) {
         let schedule = Schedule::every(POLL_INTERVAL).first_after(Duration::ZERO);
-        supervisor.spawn_worker(Spec::new("promotion"), schedule, move || Promoter {
-            epochs: self.peers.subscribe(),
-            admin: Arc::clone(&self),
+        supervisor.spawn_worker(Spec::new("promotion"), schedule, move || {
+            OnLeader(Promoter {
+                epochs: self.peers.subscribe(),
+                admin: Arc::clone(&self),
+                ready: None,
+                next: Next::Scheduled,
+            })
         });
     }
 
-    /// Promotes `region` if all its partitions are complete. The leader of the system partition
-    /// tries this in every voting region, so that no single region is required.
-    async fn promote(&self, region: RegionId, activity: &Activity) -> Result<(), Failure> {
+    /// Reports the progress of a joining region, and returns whether all its partitions are complete.
+    fn check_progress(&self, region: RegionId, activity: &Activity) -> bool {
         let ready = self
             .peers
             .region(&region)
             .map_or(0, |peer| self.ready_partitions(peer));
         let total = usize::from(self.identity.partitions.get());
         activity.set_progress(ready as u64, Some(total as u64));
-        if ready < total || !self.groups.leads(SYSTEM_PARTITION) || !self.peers.current().is_local_voter() {
-            return Ok(());
-        }
+        ready >= total
+    }
+
+    /// Promotes `region`. Every voting region tries this, so that no single region is required.
+    async fn promote(&self, region: RegionId) -> Result<(), Failure> {
         let deadline = Instant::now() + PROMOTION_TIMEOUT;
         match self
             .membership
@@ -215,19 +222,44 @@ impl RegionAdmin {
 struct Promoter {
     admin: Arc<RegionAdmin>,
     epochs: Subscription,
+    /// The joining region, if all its partitions are complete.
+    ready: Option<RegionId>,
+    next: Next,
 }
 
-impl Worker for Promoter {
-    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+impl LeaderWorker for Promoter {
+    fn groups(&self) -> &GroupTable {
+        &self.admin.groups
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.admin.peers.current().is_local_voter()
+    }
+
+    async fn prepare(&mut self, activity: &Activity) -> Result<(), Failure> {
         self.admin.membership.record_first_list();
         let list = self.admin.peers.list();
         let learner = list.changing().find(|entry| entry.state == MemberState::Joining);
-        match learner.map(|entry| entry.id) {
-            Some(region) => self.admin.promote(region, activity).await?,
-            None if list.is_provisional() => {}
-            None => return Ok(Next::After(IDLE_INTERVAL)),
+        self.ready = learner
+            .map(|entry| entry.id)
+            .filter(|region| self.admin.check_progress(*region, activity));
+        self.next = if learner.is_some() || list.is_provisional() {
+            Next::Scheduled
+        } else {
+            Next::After(IDLE_INTERVAL)
+        };
+        Ok(())
+    }
+
+    async fn lead(&mut self, _: &Activity) -> Result<Next, Failure> {
+        if let Some(region) = self.ready {
+            self.admin.promote(region).await?;
         }
-        Ok(Next::Scheduled)
+        Ok(self.next)
+    }
+
+    fn stand_by(&mut self, _: &Activity) -> Next {
+        self.next
     }
 
     async fn notified(&mut self) {

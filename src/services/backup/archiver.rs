@@ -37,12 +37,12 @@ use crate::backup::chunks::{StoredChunks, references_of};
 use crate::backup::claim::Claim;
 use crate::backup::error::BackupError;
 use crate::backup::image::{END, SnapshotParser};
-use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWriter, RESERVE, Reference};
 use crate::backup::repair::start_verification;
 use crate::backup::service::BackupService;
 use crate::backup::target::Target;
 use crate::cdc::region_log::RegionLogEnds;
+use crate::jobs::JobProgressTracker;
 
 /// Number of missing chunks that are retried per round. Each attempt can end in a timeout.
 const RETRIES_PER_ROUND: usize = 64;

@@ -12,10 +12,10 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 
 use crate::backup::batch::{BatchReader, Blob, BlobKind, ChunkHash, pack_name};
 use crate::backup::error::BackupError;
-use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter, Reference};
 use crate::backup::repair::intact;
 use crate::backup::target::Target;
+use crate::jobs::JobProgressTracker;
 
 /// Number of chunks that are read from the cluster concurrently.
 const READS_IN_FLIGHT: usize = 16;

@@ -36,10 +36,10 @@ use tempfile::TempDir;
 
 use crate::backup::batch::{BatchReader, BlobKind};
 use crate::backup::error::BackupError;
-use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::Manifest;
 use crate::backup::repair::intact;
 use crate::backup::target::{Target, temporary_directory};
+use crate::jobs::JobProgressTracker;
 
 /// The cut that includes every archived change.
 pub(super) const END: Hlc = Hlc(u64::MAX);

@@ -16,11 +16,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::backup::chunks::ChunkReader;
 use crate::backup::error::BackupError;
-use crate::backup::jobs::JobProgressTracker;
 use crate::backup::reconcile::UPLOADS_IN_FLIGHT;
 use crate::backup::restore::{namespaces_with_data, retry};
 use crate::backup::rows::{live_pages, row_name};
 use crate::backup::service::BackupService;
+use crate::jobs::JobProgressTracker;
 
 /// Number of chunks of one object that are checked concurrently.
 const CHECKS_IN_FLIGHT: usize = 4;

@@ -50,7 +50,7 @@ mod worker;
 
 pub use cold::S3ColdStore;
 pub use error::BackupError;
-pub use jobs::{BackupJobRecord, JobKind, JobProgressTracker, Jobs, Report};
+pub use jobs::{BackupJobRecord, JobKind, Jobs};
 pub use manifest::Manifest;
 pub use owned_cold::OwnedColdStore;
 pub use restore::{RestorePoint, RestoreRequest, RestoreScope};

@@ -9,10 +9,11 @@ use atoll_runtime::env::clock::format_wall_time;
 use object_store::ObjectStoreExt as _;
 
 use crate::backup::error::BackupError;
-use crate::backup::jobs::{BackupJobRecord, JobId, JobProgressTracker};
+use crate::backup::jobs::BackupJobRecord;
 use crate::backup::manifest::{Manifest, ROOT};
 use crate::backup::service::BackupService;
 use crate::backup::target::Target;
+use crate::jobs::{JobId, JobProgressTracker};
 
 /// Time between the loss of a cluster and its recovery that needs no confirmation.
 const OUTAGE_MAX: Duration = Duration::from_secs(24 * 3600);

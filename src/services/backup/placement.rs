@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use atoll_cluster::metadata::restore::RestoreState;
-use atoll_cluster::metadata::system_records;
+use atoll_cluster::tables::{RecordCodec, SystemRecord, record_ids};
 use atoll_core::format::agreement;
 use atoll_core::format::region_list::decode_region_list;
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord, Transit};
@@ -176,7 +176,7 @@ impl PlacementPlan {
             .collect();
         for name in used {
             let expectation = RestoreState::expect_data(admin.get(name)?.id, true);
-            backups.jobs.iam.write_all(vec![expectation]).await?;
+            backups.jobs.iam.write(expectation).await?;
         }
         for (name, assignment) in &self.bindings {
             assign(backups, name, assignment.clone()).await?;
@@ -188,9 +188,10 @@ impl PlacementPlan {
 /// Returns the placements in the newest region list for which a backup has a vote.
 fn definitions(store: &dyn Store) -> Result<Vec<PlacementRecord>, BackupError> {
     let mut newest = None;
-    for record in system_records::record_ids(store, &Namespace::system())? {
-        if agreement::is_region_list_vote(&record)
-            && let Some(payload) = system_records::newest_payload(store, &record)?
+    for id in record_ids(store, &Namespace::system(), "")? {
+        // Decoding is separate, so that an unknown format is not reported as a storage failure.
+        if agreement::is_region_list_vote(&id)
+            && let Some(payload) = SystemRecord::new(id, RecordCodec::RAW).get(store)?
         {
             newest = newest.max(agreement::decode(&payload)?.into_accepted());
         }

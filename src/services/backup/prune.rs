@@ -12,9 +12,9 @@ use crate::backup::archiver::Archiver;
 use crate::backup::batch::{BatchReader, Blob, ChunkHash};
 use crate::backup::chunks::{hash_of, indexes};
 use crate::backup::error::BackupError;
-use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::{FILES_IN_FLIGHT, Manifest, ManifestWriter};
 use crate::backup::repair::{intact, remove_replaced_chunks, verify_batch};
+use crate::jobs::JobProgressTracker;
 
 /// Share of unreferenced data above which a batch of chunks is rewritten. It bounds both the wasted
 /// space and the write amplification.

@@ -463,7 +463,7 @@ impl Reconciler<'_> {
     }
 
     /// Gives a row the value in `event`. Idempotent.
-    pub(super) async fn write(&self, event: &Event) -> Result<(), BackupError> {
+    async fn write(&self, event: &Event) -> Result<(), BackupError> {
         let key = &event.row.record.key;
         if let Some(Value::Object(object)) = &event.value {
             // Caches compare modification times, so the time of a live object must not decrease.

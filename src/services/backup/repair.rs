@@ -18,9 +18,9 @@ use crate::backup::archiver::{Archiver, Snapshots};
 use crate::backup::batch::{self, BatchReader, Blob, pack_name};
 use crate::backup::chunks::{StoredChunks, hash_of};
 use crate::backup::error::BackupError;
-use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::Manifest;
 use crate::backup::prune::{referenced_chunks, remove_batches};
+use crate::jobs::JobProgressTracker;
 
 /// Lists the target, and verifies the batches whose size has changed.
 pub(super) async fn check_sizes(

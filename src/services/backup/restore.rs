@@ -8,10 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::restore::RestoreState;
-use atoll_core::format::redaction;
+use atoll_cluster::tables::iam::ERASURE_RECEIPTS;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::errors::RequestError;
@@ -32,7 +31,7 @@ use tokio::time::Instant;
 use crate::backup::chunks::ChunkReader;
 use crate::backup::error::BackupError;
 use crate::backup::image::{END, Image, ImageContents};
-use crate::backup::jobs::{BackupJobRecord, JobProgressTracker};
+use crate::backup::jobs::BackupJobRecord;
 use crate::backup::lost_objects::ObjectRepair;
 use crate::backup::manifest::Manifest;
 use crate::backup::outdated::check_current;
@@ -42,6 +41,8 @@ use crate::backup::restore_point::{Cut, find_restore_point};
 use crate::backup::service::BackupService;
 use crate::backup::settings::{SettingsPlan, differences};
 use crate::backup::target::Target;
+use crate::jobs::JobProgressTracker;
+use crate::redaction::ERASURE_JOBS;
 
 /// Time for which a request is repeated before the whole job is retried.
 pub(super) const RETRY_TIME: Duration = Duration::from_secs(30);
@@ -475,7 +476,7 @@ impl<'a> Restore<'a> {
         if closes_cluster {
             // Clients may have written since the request.
             self.request.check_destination(self.backups).await?;
-            iam.write_all(vec![RestoreState::write(job.id.0, true)]).await?;
+            iam.write(RestoreState::write(job.id.0, true)).await?;
             self.wait_for_replication().await?;
             self.restore_handlers().await?;
         }
@@ -498,14 +499,14 @@ impl<'a> Restore<'a> {
         Box::pin(self.restore_tenants()).await?;
         Box::pin(placements.apply(self)).await?;
         for key in keys {
-            self.system_reconciler().write(&key).await?;
+            self.restore_access_key(&key).await?;
         }
         self.progress
             .start("waiting for the other regions to receive the data", 0);
         self.wait_for_replication().await?;
         // An open cluster would report the missing data as nonexistent.
         if self.progress.total("missing") == 0 || self.request.is_forced {
-            iam.write_all(vec![RestoreState::write(job.id.0, false)]).await?;
+            iam.write(RestoreState::write(job.id.0, false)).await?;
             self.move_homes(reconcilers).await;
             self.wait_for_replication().await?;
         }
@@ -640,8 +641,7 @@ impl<'a> Restore<'a> {
 
 /// Returns the scopes of the erasures that had not completed at `at`.
 fn erasures_after(store: &dyn Store, at: Hlc) -> Result<Vec<(ErasureId, ErasureScope)>, BackupError> {
-    let mut parts: Vec<(ErasureId, ErasurePart)> = iam_values::all(store, redaction::PENDING_PREFIX)?;
-    parts.extend(iam_values::all(store, redaction::RECEIPT_PREFIX)?);
+    let parts = ERASURE_JOBS.all(store)?;
     let scopes = parts.into_iter().filter_map(|(id, part)| match part {
         ErasurePart::Job(job) if job.is_repeat() => None,
         ErasurePart::Receipt(receipt) if receipt.job.is_repeat() => None,
@@ -668,7 +668,7 @@ fn not_reflected(
 ) -> Result<Vec<ErasureScope>, BackupError> {
     let mut scopes = Vec::new();
     for (id, scope) in erasures {
-        let receipt = iam_values::row(store, &format!("{}{id}", redaction::RECEIPT_PREFIX))?;
+        let receipt = ERASURE_RECEIPTS.record(&id).row(store)?;
         let is_reflected = receipt.is_some_and(|row| {
             row.versions()
                 .iter()

@@ -12,11 +12,12 @@ use tokio::time::Instant;
 
 use crate::backup::error::BackupError;
 use crate::backup::image::END;
-use crate::backup::jobs::{BackupJobRecord, JobKind, JobProgressTracker, JobState};
+use crate::backup::jobs::{BackupJobRecord, JobKind};
 use crate::backup::manifest::Manifest;
 use crate::backup::restore::RestorePoint;
 use crate::backup::service::BackupService;
 use crate::backup::target::Target;
+use crate::jobs::{JobProgressTracker, JobState};
 
 /// Time for which a restore waits for recent changes to be archived.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,6 +10,7 @@ use atoll_cluster::metadata::access::AccessCatalog;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::scope::EngineScope;
 use atoll_cluster::rpc::fetch_rows::RowFetcher;
+use atoll_cluster::state::group_table::GroupTable;
 use atoll_coordinator::iam::IamRecords;
 use atoll_coordinator::namespaces::protection::UnprotectedPlacement;
 use atoll_coordinator::request::admitter::Admitter;
@@ -20,10 +21,9 @@ use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{BackupName, Namespace, RegionId};
 use atoll_core::model::namespaces::binding::location_name;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_objects::Objects;
 use atoll_replication::multiraft::RaftHandles;
-use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use atoll_runtime::telemetry::counts::NodeCounters;
 use atoll_storage::Database;
 
@@ -32,7 +32,7 @@ use crate::admin::placement_admin::PlacementAdmin;
 use crate::backup::archiver::Archiver;
 use crate::backup::claim::{Claim, Purpose};
 use crate::backup::error::BackupError;
-use crate::backup::jobs::{BackupJobRecord, JobKind, JobProgressTracker, Jobs};
+use crate::backup::jobs::{BackupJobRecord, JobKind, Jobs};
 use crate::backup::manifest::Manifest;
 use crate::backup::owned_cold::ColdClaim;
 use crate::backup::placement::check_source;
@@ -42,6 +42,7 @@ use crate::backup::target::Target;
 use crate::backup::verify::verify;
 use crate::backup::worker::ArchiveWorker;
 use crate::cdc::region_log::RegionLog;
+use crate::jobs::{JobProgressTracker, LeaderWorker, OnLeader, is_region_leader};
 use crate::merge_handlers::registry::MergeHandlers;
 
 /// Interval between checks for jobs and for leadership.
@@ -86,19 +87,20 @@ impl BackupService {
         let schedule = Schedule::every(POLL_INTERVAL);
         let is_own = |config: &BackupConfig| config.placement == self.scope.name();
         if self.configs.iter().any(is_own) {
-            supervisor.spawn_periodic(Spec::new("jobs"), schedule, Arc::clone(self), Self::run_next_job);
+            let backups = Arc::clone(self);
+            supervisor.spawn_worker(Spec::new("jobs"), schedule, move || {
+                OnLeader(RestoreWorker(Arc::clone(&backups)))
+            });
         }
         let weak = Arc::downgrade(self);
         self.conditions
             .add_probe(move || weak.upgrade()?.unrestored_condition());
         if !self.configs.is_empty() || self.scope.placement.is_some() {
             let schedule = Schedule::every(GUARD_INTERVAL);
-            supervisor.spawn_periodic(
-                Spec::new("restore-guard"),
-                schedule,
-                Arc::clone(self),
-                Self::guard,
-            );
+            let backups = Arc::clone(self);
+            supervisor.spawn_worker(Spec::new("restore-guard"), schedule, move || {
+                OnLeader(RestoreGuardWorker(Arc::clone(&backups)))
+            });
         }
         for config in self.configs.iter().filter(|config| config.region.is_some()) {
             // The global engine reports every backup, so that a backup without an engine is stale.
@@ -109,7 +111,7 @@ impl BackupService {
                 let backups = Arc::clone(self);
                 let config = config.clone();
                 supervisor.spawn_worker(Spec::new("archive").key(config.name), schedule, move || {
-                    ArchiveWorker::new(&backups, &config)
+                    OnLeader(ArchiveWorker::new(&backups, &config))
                 });
             }
         }
@@ -297,26 +299,16 @@ impl BackupService {
     }
 
     pub(super) fn is_leader(&self) -> bool {
-        self.log.groups.leads(SYSTEM_PARTITION) && self.log.peers.local_state() == Some(MemberState::Active)
+        is_region_leader(&self.log.groups) && self.is_active()
     }
 
-    async fn guard(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
-        self.report_uncovered_placements();
-        self.report_removed_writers();
-        self.confirm_closure().await;
-        if self.is_leader()
-            && let Some(placement) = UnprotectedPlacement::find(&self.jobs.iam.executor)
-        {
-            placement.protect().await.map_err(external)?;
-        }
-        Ok(())
+    /// Returns whether this region is an active member of the cluster.
+    pub(super) fn is_active(&self) -> bool {
+        self.log.peers.local_state() == Some(MemberState::Active)
     }
 
     /// Runs the oldest restore or verification of this region.
-    async fn run_next_job(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
-        if !self.is_leader() {
-            return Ok(());
-        }
+    async fn run_next_job(self: &Arc<Self>) -> Result<(), Failure> {
         let mut pending = self.jobs.pending().map_err(external)?.into_iter();
         let Some(job) =
             pending.find(|job| job.region == self.log.identity.region && !job.kind.changes_backup())
@@ -326,9 +318,9 @@ impl BackupService {
         let progress = &JobProgressTracker::default();
         let operation = Box::pin(async {
             let target = Target::open(&self.config(job.backup)?.target).await?;
-            check_source(&self, &Manifest::load(&target).await?)?;
+            check_source(self, &Manifest::load(&target).await?)?;
             match &job.kind {
-                JobKind::Restore(request) => Restore::run(&self, &job, request, &target, progress).await,
+                JobKind::Restore(request) => Restore::run(self, &job, request, &target, progress).await,
                 _ => self.verify(job.backup, &target, progress).await,
             }
         });
@@ -337,5 +329,50 @@ impl BackupService {
             .await
             .map(drop)
             .map_err(external)
+    }
+}
+
+/// Runs the jobs that only read a backup: restores and verifications.
+struct RestoreWorker(Arc<BackupService>);
+
+impl LeaderWorker for RestoreWorker {
+    fn groups(&self) -> &GroupTable {
+        &self.0.log.groups
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.0.is_active()
+    }
+
+    async fn lead(&mut self, _: &Activity) -> Result<Next, Failure> {
+        self.0.run_next_job().await?;
+        Ok(Next::Scheduled)
+    }
+}
+
+/// Reports missing backups, and protects the placements that have come into use.
+struct RestoreGuardWorker(Arc<BackupService>);
+
+impl LeaderWorker for RestoreGuardWorker {
+    fn groups(&self) -> &GroupTable {
+        &self.0.log.groups
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.0.is_active()
+    }
+
+    async fn prepare(&mut self, _: &Activity) -> Result<(), Failure> {
+        self.0.report_uncovered_placements();
+        self.0.report_removed_writers();
+        self.0.confirm_closure().await;
+        Ok(())
+    }
+
+    async fn lead(&mut self, _: &Activity) -> Result<Next, Failure> {
+        if let Some(placement) = UnprotectedPlacement::find(&self.0.jobs.iam.executor) {
+            placement.protect().await.map_err(external)?;
+        }
+        Ok(Next::Scheduled)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use atoll_cluster::metadata::iam_values;
+use atoll_cluster::tables::SystemTable;
 use atoll_coordinator::iam::IamRecords;
 use atoll_core::config::NodeConfig;
 use atoll_core::model::cluster::region_list::MemberState;
@@ -22,7 +22,8 @@ use tokio::time::Instant;
 use crate::backup::claim::Claim;
 use crate::cdc::region_log::RegionLog;
 
-const PREFIX: &str = "site:";
+pub(super) const SITES: SystemTable<SiteId, Site> =
+    SystemTable::new("site:", |id: &SiteId| format!("{:016x}", id.0));
 /// Interval between checks for new sites and for due renewals.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between marks. Any copy of a disk is outdated after this time.
@@ -45,10 +46,6 @@ pub struct Sites {
     /// The last mark that this run has committed, and the time of the commit.
     mark: tokio::sync::Mutex<Option<(Mark, Instant)>>,
     pub(super) claims: Mutex<Vec<Weak<Claim>>>,
-}
-
-fn key(site: &Site) -> String {
-    format!("{PREFIX}{:016x}", site.id.0)
 }
 
 impl Sites {
@@ -116,7 +113,7 @@ impl Sites {
 
     /// Returns the records in the local replica, oldest first.
     pub(super) async fn stored(&self) -> Result<Vec<Site>, RequestError> {
-        let reading = self.log.database.run(|store| iam_values::all(store, PREFIX));
+        let reading = self.log.database.run(|store| SITES.all(store));
         let mut sites: Vec<Site> = reading.await??;
         sites.sort_by_key(Site::epoch);
         Ok(sites)
@@ -147,14 +144,14 @@ impl Sites {
             epoch: sites.last().map_or(0, Site::epoch) + 1,
         };
         let site = self.record(&sites, mark);
-        let mut writes = vec![iam_values::put(&key(&site), &site)];
+        let mut writes = vec![SITES.put(&site.id, &site)];
         writes.extend(
             sites
                 .iter()
                 .rev()
                 .filter(|other| other.node == site.node && other.id != site.id)
                 .skip(SITES_PER_NODE_MAX)
-                .map(|other| iam_values::delete(&key(other))),
+                .map(|other| SITES.delete(&other.id)),
         );
         self.iam.write_all(writes).await?;
         *last = Some((mark, Instant::now()));

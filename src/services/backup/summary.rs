@@ -7,8 +7,8 @@ use atoll_core::config::BackupConfig;
 use atoll_runtime::env::clock::format_wall_time;
 use futures_util::future::join_all;
 
-use crate::backup::jobs::JobState;
-use crate::backup::{BackupError, JobKind, Manifest, Report, Target};
+use crate::backup::{BackupError, JobKind, Manifest, Target};
+use crate::jobs::{JobState, Report};
 
 /// Describes each backup, with the state of its target if `should_read` returns true.
 pub async fn describe_backups(

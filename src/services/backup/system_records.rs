@@ -3,41 +3,48 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_auth::AuthKey;
+use atoll_cluster::metadata::dns_drains::DNS_DRAINS;
+use atoll_cluster::metadata::kms_keys;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::retention_caps::{self, RetentionCaps};
-use atoll_cluster::metadata::tenant_names::{self, TenantName};
-use atoll_cluster::metadata::{iam_values, kms_keys, system_records};
-use atoll_coordinator::consistency::proxied;
-use atoll_core::format::{access_key, audit_head, merge_handler, namespace};
+use atoll_cluster::metadata::retention_caps::{RETENTION_CAPS, RetentionCaps};
+use atoll_cluster::metadata::tenant_names::{TENANT_NAMES, TenantName};
+use atoll_cluster::tables::iam::{AUDIT_HEADS, SINK_PROGRESS, access_key_record};
+use atoll_cluster::tables::record_ids;
+use atoll_cluster::tables::settings::merge_handler_record;
+use atoll_coordinator::consistency::proxied::record::DEPENDENCIES;
+use atoll_core::format::{access_key, merge_handler, namespace};
 use atoll_core::model::ids::{HandlerName, Namespace, Tenant};
 use atoll_core::model::namespaces::generations::Generations;
 use atoll_core::model::namespaces::namespace::NamespaceChange;
 use atoll_core::model::records::change::ConflictPolicy;
 use atoll_core::model::records::merge::MergeHandler;
 use atoll_core::model::services::feed::{Event, Selector, Value};
+use atoll_core::model::services::restore::transactions;
 use futures_util::TryStreamExt as _;
 
 use crate::access::kms_keys::identity;
 use crate::backup::error::BackupError;
 use crate::backup::image::{END, Image, ImageContents};
-use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::Manifest;
 use crate::backup::reconcile::Reconciler;
-use crate::backup::restore::{Restore, RestoreScope};
+use crate::backup::restore::{RETRY_TIME, Restore, RestoreScope};
+use crate::backup::rows::size_of_data;
+use crate::backup::sites::SITES;
 use crate::backup::target::Target;
+use crate::jobs::JobProgressTracker;
 
 /// Prefixes of the `_iam` records that only describe the operation of the original cluster.
 const OPERATIONAL_PREFIXES: [&str; 10] = [
-    audit_head::PREFIX,
+    AUDIT_HEADS.prefix(),
     "backup-job:",
     "consumer:backup/",
     "consumer:sink/",
-    "dns-drain/",
+    DNS_DRAINS.prefix(),
     "feed-",
-    proxied::PREFIX,
+    DEPENDENCIES.prefix(),
     "restore",
-    "sink-progress:",
-    "site:",
+    SINK_PROGRESS.prefix(),
+    SITES.prefix(),
 ];
 
 /// Names an access key or KMS key in a global backup that cannot be used with `auth_key`.
@@ -60,9 +67,9 @@ pub async fn find_unusable_key(
     let search = image.run(move |image| {
         let store = &image.store;
         let auth_key = auth_key.as_ref();
-        for record in system_records::record_ids(store, &Namespace::iam())? {
+        for record in record_ids(store, &Namespace::iam(), "")? {
             if let Some(id) = access_key::id_of(&record)
-                && let Some(payload) = system_records::newest_payload(store, &record)?
+                && let Some(payload) = access_key_record(id).get(store)?
                 && auth_key.is_none_or(|auth_key| auth_key.verify(id, &payload).is_err())
             {
                 return Ok(Some(format!("access key {id}")));
@@ -94,8 +101,8 @@ impl Restore<'_> {
                 let key = event.row.record.key.as_str();
                 let is_operational = OPERATIONAL_PREFIXES.iter().any(|prefix| key.starts_with(prefix));
                 let is_restored = access_key::is_key(&event.row.record)
-                    || key.starts_with(retention_caps::PREFIX)
-                    || key.starts_with(tenant_names::PREFIX);
+                    || RETENTION_CAPS.contains(&event.row.record)
+                    || TENANT_NAMES.contains(&event.row.record);
                 if !is_operational && !is_restored {
                     let kind = key.split([':', '/']).next().unwrap_or(key);
                     *counts.entry(kind.to_owned()).or_default() += 1;
@@ -191,19 +198,32 @@ impl Restore<'_> {
                 generation: generation(tenant),
                 is_retired: self.settings.is_retired(tenant),
             };
-            let write = iam_values::put(TenantName::record(tenant).key.as_str(), &state);
-            self.backups.global_iam.write_all(vec![write]).await?;
+            let write = TENANT_NAMES.put(&tenant, &state);
+            self.backups.global_iam.write(write).await?;
         }
         for tenant in self.settings.retention_caps.tenants() {
             if let Some(days) = self.settings.max_retention_days(tenant) {
                 let write = RetentionCaps::write(tenant, generation(tenant), days);
-                self.backups.global_iam.write_all(vec![write]).await?;
+                self.backups.global_iam.write(write).await?;
             }
         }
         Ok(())
     }
 
-    pub(super) fn system_reconciler(&self) -> Reconciler<'_> {
+    /// Writes the record of an access key or of a revocation list, with all its siblings.
+    pub(super) async fn restore_access_key(&self, event: &Event) -> Result<(), BackupError> {
+        let iam = &self.backups.jobs.iam;
+        for writes in transactions(&Namespace::iam(), event) {
+            if let Err(rejected) = iam.try_write_all(writes, RETRY_TIME).await? {
+                let reason = format!("cannot write {}: {}", event.row.record, rejected.rejection);
+                return Err(BackupError::Rejected(reason));
+            }
+        }
+        self.progress.add_bytes(size_of_data(event));
+        Ok(())
+    }
+
+    fn system_reconciler(&self) -> Reconciler<'_> {
         let source = Selector {
             namespace: Namespace::iam(),
             prefix: String::new(),
@@ -258,7 +278,7 @@ impl Restore<'_> {
     pub(super) async fn restore_handlers(&self) -> Result<(), BackupError> {
         let listing = self
             .image
-            .run(|image| Ok(system_records::record_ids(&image.store, &Namespace::system())?));
+            .run(|image| Ok(record_ids(&image.store, &Namespace::system(), "")?));
         for record in listing.await? {
             if let Some(name) = merge_handler::name_of(&record) {
                 let tenant = namespace::namespace_of(&record).and_then(|owner| owner.tenant());
@@ -300,10 +320,8 @@ impl Restore<'_> {
         from: Option<Tenant>,
         to: Option<Tenant>,
     ) -> Result<bool, BackupError> {
-        let record = merge_handler::record_of(&self.settings.handler_prefix(from), name);
-        let reading = self
-            .image
-            .run(move |image| Ok(system_records::newest_payload(&image.store, &record)?));
+        let record = merge_handler_record(&self.settings.handler_prefix(from), name);
+        let reading = self.image.run(move |image| Ok(record.get(&image.store)?));
         let Some(module) = reading.await? else {
             return Ok(false);
         };

@@ -10,9 +10,9 @@ use crate::backup::batch::{self, BatchReader, Blob, INDEX, LocalBatchCopy, merkl
 use crate::backup::chunks::hash_of;
 use crate::backup::error::BackupError;
 use crate::backup::image::Image;
-use crate::backup::jobs::JobProgressTracker;
 use crate::backup::manifest::Manifest;
 use crate::backup::target::Target;
+use crate::jobs::JobProgressTracker;
 
 /// Maximum number of problems in the error message.
 const PROBLEMS_SHOWN_MAX: usize = 20;

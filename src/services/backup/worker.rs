@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::state::group_table::GroupTable;
 use atoll_core::config::BackupConfig;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::services::backup::BatchKind;
 use atoll_core::model::time::hlc::Hlc;
 use atoll_runtime::env::clock::{Clock as _, format_wall_time};
-use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
+use atoll_runtime::supervision::{Activity, Failure, Next, external};
 use atoll_runtime::wait::RetryPolicy;
 use indicatif::HumanBytes;
 use tokio::time::Instant;
@@ -16,11 +17,12 @@ use tokio::time::Instant;
 use crate::backup::archiver::{Archiver, Snapshots};
 use crate::backup::claim::Claim;
 use crate::backup::error::BackupError;
-use crate::backup::jobs::{BackupJobRecord, JobKind, JobProgressTracker};
+use crate::backup::jobs::{BackupJobRecord, JobKind};
 use crate::backup::manifest::Manifest;
 use crate::backup::prune::prune;
 use crate::backup::repair;
 use crate::backup::service::BackupService;
+use crate::jobs::{JobProgressTracker, LeaderWorker};
 
 /// Maximum delay before a failed round of archiving is repeated.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
@@ -63,14 +65,23 @@ enum Step {
     },
 }
 
-impl Worker for ArchiveWorker {
-    async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+impl LeaderWorker for ArchiveWorker {
+    fn groups(&self) -> &GroupTable {
+        &self.backups.log.groups
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.backups.is_active() && self.backups.check_restored().is_ok()
+    }
+
+    fn stand_by(&mut self, activity: &Activity) -> Next {
+        self.close();
+        activity.set_retry_pending(false);
+        Next::Scheduled
+    }
+
+    async fn lead(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let backups = Arc::clone(&self.backups);
-        if !backups.is_leader() || backups.check_restored().is_err() {
-            self.stand_by();
-            activity.set_retry_pending(false);
-            return Ok(Next::Scheduled);
-        }
         let progress = &JobProgressTracker::default();
         let pending = self.pending_jobs()?;
         if let Some(job) = pending
@@ -177,7 +188,7 @@ impl ArchiveWorker {
     }
 
     /// Closes the backup and withdraws this node's reports about it.
-    fn stand_by(&mut self) {
+    fn close(&mut self) {
         self.archiver = None;
         self.archive_at = Instant::now();
         self.report("written", false);

@@ -5,21 +5,20 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::merge_handlers::{self, StoredHandler};
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::system_records::newest_payload;
+use atoll_cluster::tables::SystemRecord;
+use atoll_cluster::tables::settings::merge_handler_record;
 use atoll_coordinator::namespaces::confirmations::Confirmations;
 use atoll_coordinator::namespaces::settings::BEST_EFFORT_TIMEOUT;
 use atoll_coordinator::namespaces::settings_store::{SettingsStore, store_settings};
 use atoll_coordinator::request::executor::Executor;
 use atoll_coordinator::request::response::no_response_error;
-use atoll_core::format::merge_handler::{CONTENT_TYPE_PREFIX, record_of};
+use atoll_core::format::merge_handler::CONTENT_TYPE_PREFIX;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{HandlerName, Namespace, Tenant};
 use atoll_core::model::limits;
 use atoll_core::model::namespaces::usage::allowance;
-use atoll_core::model::records::change::Content;
 use atoll_core::model::records::merge::{MergeError, MergeFailure, MergeHandler};
-use atoll_core::model::records::record::RecordId;
-use atoll_core::model::request::{Operation, Precondition, Query, WriteRequest};
+use atoll_core::model::request::Query;
 use atoll_core::model::results::QueryResult;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::Queue;
@@ -97,7 +96,8 @@ impl MergeHandlers {
             let program = match handler {
                 MergeHandler::BuiltIn(built_in) => Ok(Program::BuiltIn(built_in)),
                 MergeHandler::Module(name) => {
-                    load(store.as_ref(), &compiled, tenant, &record_of(&prefix, name))?.map(Program::Module)
+                    let record = merge_handler_record(&prefix, name);
+                    load(store.as_ref(), &compiled, tenant, &record)?.map(Program::Module)
                 }
             };
             Ok(program.map(|program| work(&program)))
@@ -268,20 +268,14 @@ impl MergeHandlers {
         module: Option<Bytes>,
         admission: &Admission,
     ) -> Result<(), RequestError> {
-        let content = module.map(|payload| Content {
-            content_type: format!("{CONTENT_TYPE_PREFIX}{}", super::digest(&payload)),
-            payload,
-            expires_at: None,
-        });
-        let operation = match content {
-            Some(content) => Operation::PutRegister {
-                content,
-                context: None,
-            },
-            None => Operation::DeleteRegister { context: None },
+        let record = merge_handler_record(&self.namespaces.handler_prefix(tenant), name);
+        let write = match module {
+            Some(module) => {
+                let digest = super::digest(&module);
+                record.put_as(&module, format!("{CONTENT_TYPE_PREFIX}{digest}"))
+            }
+            None => record.delete(),
         };
-        let record = record_of(&self.namespaces.handler_prefix(tenant), name);
-        let write = WriteRequest::new(record.namespace, record.key, Precondition::None, operation);
         store_settings(vec![write], None, self.executor.subrequests(admission)).await
     }
 }
@@ -291,14 +285,14 @@ fn load(
     store: &dyn Store,
     compiled: &ModuleCache,
     tenant: Option<Tenant>,
-    record: &RecordId,
+    record: &SystemRecord<Bytes>,
 ) -> Result<Result<Module, MergeError>, ReadError> {
     if let Some(module) =
-        merge_handlers::find(store, record)?.and_then(|stored| compiled.get(tenant, &stored.sha256))
+        merge_handlers::find(store, record.id())?.and_then(|stored| compiled.get(tenant, &stored.sha256))
     {
         return Ok(Ok(module));
     }
-    Ok(match newest_payload(store, record)? {
+    Ok(match record.get(store)? {
         Some(bytes) => compiled.compile(tenant, &bytes),
         None => Err(MergeFailure::MissingHandler
             .because("no module with that name exists (upload it with `atoll handler add`)")),

@@ -8,7 +8,6 @@ use atoll_cluster::metadata::scope::EngineScope;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_coordinator::request::replicas::Replicas;
 use atoll_coordinator::request::writer::Writer;
-use atoll_core::format::redaction::key_of;
 use atoll_core::model::cluster::placement::PlacementRecord;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, RegionId, Tenant};
@@ -23,12 +22,13 @@ use atoll_core::model::services::redaction::{
 use atoll_core::model::time::hlc::Hlc;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::entropy::Entropy;
-use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
+use atoll_runtime::supervision::{Activity, Failure, Next, external};
 use atoll_runtime::telemetry::counts::NodeCounters;
 use atoll_storage::NodeChunks;
 use tokio::sync::Notify;
 
-use crate::redaction::records::ErasureRecords;
+use crate::jobs::LeaderWorker;
+use crate::redaction::records::{ErasureRecords, Pending};
 
 /// Maximum number of obsolete records deleted per run, which keeps the transaction small.
 const OBSOLETE_RECORDS_MAX: usize = 256;
@@ -158,7 +158,7 @@ impl ErasureService {
             let placements = self.records.peers.list().placements().iter();
             parts.extend(placements.map(|placement| ErasurePart::Placement(placement.id, None)));
         }
-        self.records.write(id, &parts, &[]).await?;
+        self.records.write(id, &parts).await?;
         parts.into_iter().for_each(|part| erasure.add(part));
         Ok(self.view(&erasure))
     }
@@ -172,7 +172,7 @@ impl ErasureService {
             regions: BTreeSet::new(),
         };
         let id = ErasureId::new(job.requested_at, self.entropy.next_u64());
-        self.records.write(id, &[ErasurePart::Job(job)], &[]).await?;
+        self.records.write(id, &[ErasurePart::Job(job)]).await?;
         Ok(id)
     }
 
@@ -247,7 +247,7 @@ impl ErasureService {
             }
             if let Some((_, receipt)) = self.records.receipt(id)? {
                 global
-                    .write(id, &[ErasurePart::Placement(placement, Some(receipt))], &[])
+                    .write(id, &[ErasurePart::Placement(placement, Some(receipt))])
                     .await?;
             } else if pending.iter().all(|started| started.id != id)
                 && self
@@ -312,10 +312,7 @@ impl ErasureService {
                 .all(|placement| placement.created <= epoch)
             && self.awaited_placements(erasure).is_empty();
         if let Some(receipt) = erasure.receipt(&members).filter(|_| may_complete) {
-            let job = key_of(erasure.id, &ErasurePart::Job(erasure.job.clone()));
-            self.records
-                .write(erasure.id, &[ErasurePart::Receipt(receipt)], &[job])
-                .await?;
+            self.records.finish(erasure.id, receipt).await?;
             tracing::info!(region = %local, erasure = %erasure.id, "completed an erasure in all regions");
             return Ok(());
         }
@@ -335,7 +332,7 @@ impl ErasureService {
         if parts.is_empty() {
             Ok(())
         } else {
-            self.records.write(erasure.id, &parts, &[]).await
+            self.records.write(erasure.id, &parts).await
         }
     }
 
@@ -406,37 +403,59 @@ fn check_limits(
 }
 
 /// Polls for pending erasures. The leader of the system partition also writes the region's records.
-#[derive(Clone)]
 pub(super) struct JobWorker {
     pub(super) erasures: Arc<ErasureService>,
     /// Wakes the other workers while an erasure is pending.
     pub(super) workers: [Arc<Notify>; 2],
+    /// The records as of the start of the current run.
+    pub(super) pending: Pending,
 }
 
-impl Worker for JobWorker {
-    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
-        let erasures = &self.erasures;
-        // Store failures have their own health checks.
-        let mut pending = erasures.records.pending().map_err(external)?;
-        erasures.publish(&pending.erasures);
-        if !erasures.records.is_active() {
-            return Ok(Next::Scheduled);
-        }
-        let mut result = Ok(());
-        if erasures.groups.leads(SYSTEM_PARTITION) {
-            for erasure in &pending.erasures {
-                result = result.and(erasures.advance(erasure).await);
-            }
-            result = result.and(erasures.repeat_global(&pending.erasures).await);
-            pending.obsolete.truncate(OBSOLETE_RECORDS_MAX);
-            if !pending.obsolete.is_empty() {
-                result = result.and(erasures.records.delete(&pending.obsolete).await);
-            }
-        }
-        if !pending.erasures.is_empty() {
+impl JobWorker {
+    fn wake_workers(&self) {
+        if !self.pending.erasures.is_empty() {
             self.workers.iter().for_each(|worker| worker.notify_one());
         }
+    }
+}
+
+impl LeaderWorker for JobWorker {
+    fn groups(&self) -> &GroupTable {
+        &self.erasures.groups
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.erasures.records.is_active()
+    }
+
+    async fn prepare(&mut self, _: &Activity) -> Result<(), Failure> {
+        // Store failures have their own health checks.
+        self.pending = self.erasures.records.pending().map_err(external)?;
+        self.pending.obsolete.truncate(OBSOLETE_RECORDS_MAX);
+        self.erasures.publish(&self.pending.erasures);
+        Ok(())
+    }
+
+    async fn lead(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let erasures = &self.erasures;
+        let pending = &self.pending;
+        let mut result = Ok(());
+        for erasure in &pending.erasures {
+            result = result.and(erasures.advance(erasure).await);
+        }
+        result = result.and(erasures.repeat_global(&pending.erasures).await);
+        if !pending.obsolete.is_empty() {
+            result = result.and(erasures.records.delete(&pending.obsolete).await);
+        }
+        self.wake_workers();
         result.map(|()| Next::Scheduled).map_err(external)
+    }
+
+    fn stand_by(&mut self, _: &Activity) -> Next {
+        if self.is_enabled() {
+            self.wake_workers();
+        }
+        Next::Scheduled
     }
 }
 

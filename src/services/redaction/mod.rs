@@ -23,9 +23,12 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use crate::jobs::OnLeader;
+
 pub use deleter::Deleter;
 pub use jobs::{ErasureService, ErasureView};
 pub use purger::ErasurePurger;
+pub(crate) use records::ERASURE_JOBS;
 pub use records::ErasureRecords;
 pub use repeater::{Repeater, track_rollbacks};
 
@@ -50,12 +53,13 @@ pub fn start(
     supervisor: &Supervisor,
 ) {
     let [delete, purge] = [(); 2].map(|()| Arc::new(Notify::new()));
-    let jobs = jobs::JobWorker {
-        erasures,
-        workers: [Arc::clone(&delete), Arc::clone(&purge)],
-    };
+    let workers = [Arc::clone(&delete), Arc::clone(&purge)];
     supervisor.spawn_worker(Spec::new("jobs"), Schedule::every(POLL_INTERVAL), move || {
-        jobs.clone()
+        OnLeader(jobs::JobWorker {
+            erasures: Arc::clone(&erasures),
+            workers: workers.clone(),
+            pending: records::Pending::default(),
+        })
     });
     let deleter = deleter::DeleteWorker {
         deleter: Arc::new(deleter),

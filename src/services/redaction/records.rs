@@ -3,19 +3,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::tables::SystemRecord;
+use atoll_cluster::tables::iam::{ERASURE_RECEIPTS, PENDING_ERASURES, erasure_part_record};
 use atoll_coordinator::iam::IamRecords;
 use atoll_core::format::keys::row::RowKey;
-use atoll_core::format::redaction::{self, PENDING_PREFIX, RECEIPT_PREFIX};
+use atoll_core::format::redaction::StoredPart;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::ids::{Key, NodeId, PartitionId, RegionId};
+use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
 use atoll_core::model::records::record::RowId;
 use atoll_core::model::records::rows::Row;
-use atoll_core::model::request::{Precondition, WriteRequest};
 use atoll_core::model::security::access::Grant;
 use atoll_core::model::services::redaction::{
     ErasureId, ErasureJob, ErasurePart, ErasureScope, PendingErasure, Receipt,
@@ -27,13 +27,21 @@ use atoll_runtime::supervision::Failure;
 use atoll_storage::Database;
 use atoll_storage::partition::{ReadError, erasable_rows};
 
+use crate::jobs::JobStore;
+
+/// The parts of pending erasures, and the receipts of completed erasures.
+pub(crate) const ERASURE_JOBS: JobStore<ErasureId, StoredPart> = JobStore {
+    pending: PENDING_ERASURES,
+    finished: ERASURE_RECEIPTS,
+};
+
 /// The records of pending erasures.
 #[derive(Default)]
 pub(super) struct Pending {
     /// The erasures, oldest first.
     pub(super) erasures: Vec<PendingErasure>,
-    /// Keys of the parts that belong to completed erasures.
-    pub(super) obsolete: Vec<Key>,
+    /// The parts that belong to completed erasures.
+    pub(super) obsolete: Vec<SystemRecord<StoredPart>>,
 }
 
 /// Access to the state of erasures, and to the members that must complete them.
@@ -83,7 +91,7 @@ impl ErasureRecords {
     /// Reads the pending erasures from this node's replica.
     pub fn pending(&self) -> Result<Pending, ReadError> {
         let mut pending = Pending::default();
-        for (id, part) in self.read(PENDING_PREFIX, None, usize::MAX, |_| true)? {
+        for (id, part) in PENDING_ERASURES.all(self.database.store.as_ref())? {
             let current = pending.erasures.last_mut().filter(|erasure| erasure.id == id);
             match (part, current) {
                 (ErasurePart::Job(job), _) => {
@@ -92,7 +100,7 @@ impl ErasureRecords {
                         .push(PendingErasure::new(id, job, self.identity.partitions))
                 }
                 (part, Some(erasure)) => erasure.add(part),
-                (part, None) => pending.obsolete.push(redaction::key_of(id, &part)),
+                (part, None) => pending.obsolete.push(erasure_part_record(id, &part)),
             }
         }
         Ok(pending)
@@ -105,15 +113,20 @@ impl ErasureRecords {
         after: Option<ErasureId>,
         limit: usize,
     ) -> Result<Vec<(ErasureId, Receipt)>, ReadError> {
-        let after = after.map(|id| format!("{RECEIPT_PREFIX}{id}"));
-        let is_visible = |part: &ErasurePart| matches!(part, ErasurePart::Receipt(receipt) if receipt.job.is_visible_to(admin));
-        let parts = self.read(RECEIPT_PREFIX, after.as_deref(), limit, is_visible)?;
+        let is_visible = |(_, part): &StoredPart| matches!(part, ErasurePart::Receipt(receipt) if receipt.job.is_visible_to(admin));
+        let parts = ERASURE_RECEIPTS.page(
+            self.database.store.as_ref(),
+            "",
+            after.as_ref(),
+            limit,
+            &is_visible,
+        )?;
         Ok(parts.into_iter().filter_map(as_receipt).collect())
     }
 
     pub(super) fn receipt(&self, id: ErasureId) -> Result<Option<(ErasureId, Receipt)>, ReadError> {
-        let parts = self.read(&format!("{RECEIPT_PREFIX}{id}"), None, 1, |_| true)?;
-        Ok(parts.into_iter().find_map(as_receipt))
+        let part = ERASURE_RECEIPTS.get(self.database.store.as_ref(), &id)?;
+        Ok(part.and_then(as_receipt))
     }
 
     /// Returns the time at which the erasure that `job` repeats was completed, or `None` if `job` is
@@ -122,7 +135,7 @@ impl ErasureRecords {
         if !job.is_repeat() {
             return Ok(None);
         }
-        let read = |store: &dyn Store| iam_values::all(store, RECEIPT_PREFIX);
+        let read = |store: &dyn Store| ERASURE_RECEIPTS.all(store);
         let receipts = self.database.run(read).await??.into_iter().filter_map(as_receipt);
         let originals =
             receipts.filter(|(_, receipt)| receipt.job.scope == job.scope && !receipt.job.is_repeat());
@@ -134,21 +147,6 @@ impl ErasureRecords {
     pub(super) async fn commit_locally(&self, set: WriteSet) -> Result<(), Failure> {
         commit(self.database.committer.as_ref(), set, Durability::Synced).await?;
         Ok(())
-    }
-
-    fn read(
-        &self,
-        prefix: &str,
-        after: Option<&str>,
-        limit: usize,
-        filter: impl Fn(&ErasurePart) -> bool,
-    ) -> Result<Vec<(ErasureId, ErasurePart)>, ReadError> {
-        iam_values::page(
-            self.database.store.as_ref(),
-            (prefix, after),
-            limit,
-            |(_, part)| filter(part),
-        )
     }
 
     /// Returns whether any local row of a partition is in the scope and matches `filter`.
@@ -172,36 +170,31 @@ impl ErasureRecords {
         Ok(false)
     }
 
-    /// Atomically writes `parts` and deletes the records in `deleted`.
-    pub(super) async fn write(
-        &self,
-        id: ErasureId,
-        parts: &[ErasurePart],
-        deleted: &[Key],
-    ) -> Result<(), RequestError> {
-        let puts = parts.iter().map(|part| {
-            // A cutoff must never move, or it would cover writes that were promised to survive.
-            let precondition = match part {
-                ErasurePart::Job(_) | ErasurePart::Cutoff(..) => Precondition::Absent,
-                _ => Precondition::None,
-            };
-            let stored: redaction::StoredPart = (id, part.clone());
-            WriteRequest {
-                precondition,
-                ..iam_values::put(redaction::key_of(id, part).as_str(), &stored)
-            }
-        });
-        let writes = puts.chain(deleted.iter().map(delete)).collect();
+    /// Atomically writes parts of a pending erasure.
+    pub(super) async fn write(&self, id: ErasureId, parts: &[ErasurePart]) -> Result<(), RequestError> {
+        let mut writes = Vec::new();
+        for part in parts {
+            let record = erasure_part_record(id, part);
+            let stored = (id, part.clone());
+            writes.push(match part {
+                // A cutoff must never move, or it would cover writes that were promised to survive.
+                ErasurePart::Job(_) | ErasurePart::Cutoff(..) => record.put_if(&stored, None),
+                _ => record.put(&stored),
+            });
+        }
         self.iam.write_all(writes).await
     }
 
-    pub(super) async fn delete(&self, keys: &[Key]) -> Result<(), RequestError> {
-        self.iam.write_all(keys.iter().map(delete).collect()).await
+    /// Replaces an erasure's job with a permanent receipt, which makes the other parts obsolete.
+    pub(super) async fn finish(&self, id: ErasureId, receipt: Receipt) -> Result<(), RequestError> {
+        let writes = ERASURE_JOBS.finish(&id, &(id, ErasurePart::Receipt(receipt)), None);
+        self.iam.write_all(writes).await
     }
-}
 
-fn delete(key: &Key) -> WriteRequest {
-    iam_values::delete(key.as_str())
+    pub(super) async fn delete(&self, parts: &[SystemRecord<StoredPart>]) -> Result<(), RequestError> {
+        let writes = parts.iter().map(SystemRecord::delete).collect();
+        self.iam.write_all(writes).await
+    }
 }
 
 fn as_receipt((id, part): (ErasureId, ErasurePart)) -> Option<(ErasureId, Receipt)> {

@@ -8,11 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::health::conditions::Conditions;
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::tables::iam::{ERASURE_RECEIPTS, PENDING_ERASURES};
 use atoll_coordinator::cluster::rollback_survey::RollbackSurvey;
 use atoll_core::format::keys::meta;
-use atoll_core::format::redaction::{PENDING_PREFIX, RECEIPT_PREFIX};
 use atoll_core::model::causality::vector::VersionVector;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::health::{Condition, Severity, Subject};
@@ -47,11 +46,11 @@ pub fn track_rollbacks(store: &dyn Store, identity: &NodeIdentity) -> Result<(),
     if is_empty {
         return Ok(());
     }
-    let mut parts: Vec<(ErasureId, ErasurePart)> = iam_values::all(store, PENDING_PREFIX)?;
+    let mut parts: Vec<(ErasureId, ErasurePart)> = PENDING_ERASURES.all(store)?;
     parts.retain(|(_, part)| {
         matches!(part, ErasurePart::Node(node, progress) if *node == identity.node && progress.stage == Stage::Compacted)
     });
-    parts.extend(iam_values::all(store, RECEIPT_PREFIX)?);
+    parts.extend(ERASURE_RECEIPTS.all(store)?);
     let mut set = markers(parts.iter().map(|(id, _)| *id));
     set.put(Family::Meta, &meta::erasure_tracking(), &[]);
     Ok(store.write(&[set], Durability::Synced)?)
@@ -74,7 +73,7 @@ pub(super) fn markers(erasures: impl IntoIterator<Item = ErasureId>) -> WriteSet
 /// Returns the completed erasures that have no marker.
 fn undone_erasures(store: &dyn Store) -> Result<Vec<(ErasureId, ErasureScope)>, ReadError> {
     let mut undone = Vec::new();
-    for (id, part) in iam_values::all(store, RECEIPT_PREFIX)? {
+    for (id, part) in ERASURE_RECEIPTS.all(store)? {
         if let ErasurePart::Receipt(receipt) = part
             && store.get(Family::Meta, &meta::erasure_marker(id))?.is_none()
         {

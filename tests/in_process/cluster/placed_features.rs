@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_auth::AuthKey;
-use atoll_cluster::metadata::iam_values;
+use atoll_cluster::tables::{RecordCodec, SystemRecord};
 use atoll_core::config::ObjectsOptions;
 use atoll_core::format::access_key;
 use atoll_core::model::security::access::AccessKeyId;
@@ -98,7 +98,7 @@ async fn keys_quotas_and_rate_limits_are_shared() {
     engine
         .coordinator
         .iam
-        .write_all(vec![iam_values::put(record.key.as_str(), &0)])
+        .write_all(vec![SystemRecord::new(record, RecordCodec::VERSIONED).put(&0)])
         .await
         .unwrap();
     assert!(de.handles().access.keys_to_rewrite().is_empty());

@@ -2,11 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_coordinator::consistency::proxied::PREFIX;
 use atoll_coordinator::consistency::proxied::cleanup::delete_orphans;
-use atoll_coordinator::consistency::proxied::record::{Dependencies, record_id};
+use atoll_coordinator::consistency::proxied::record::{DEPENDENCIES, Dependencies, record_id};
 use futures_util::future::join_all;
 
 use crate::api::placement_routing::{Fixture, unreadable_body};
@@ -390,7 +388,7 @@ async fn lagging_catalog_does_not_delete_markers_or_dependencies() {
         (&us.coordinator().iam, &us.disk),
     ] {
         Box::pin(delete_orphans(iam, &lagging)).await.unwrap();
-        assert_eq!(iam_values::count(disk.store.as_ref(), PREFIX).unwrap(), 1);
+        assert_eq!(DEPENDENCIES.count(disk.store.as_ref(), "").unwrap(), 1);
     }
     drop(engine);
     fixture.finish().await;
@@ -417,12 +415,12 @@ async fn lock_holders_writes_reach_two_members_and_leave_no_records() {
 
     us.set_partitioned("fr", false).await;
     let placed = de.disk.placement("eu").unwrap();
-    assert_eq!(iam_values::count(placed.store.as_ref(), PREFIX).unwrap(), 1);
+    assert_eq!(DEPENDENCIES.count(placed.store.as_ref(), "").unwrap(), 1);
     for target in ["DELETE /state/file", "DELETE /state/lock", "DELETE /state"] {
         us.s3(target, &[], "").await.expect(204);
     }
     for disk in [&us.disk, &placed] {
-        until(async || iam_values::count(disk.store.as_ref(), PREFIX).unwrap() == 0).await;
+        until(async || DEPENDENCIES.count(disk.store.as_ref(), "").unwrap() == 0).await;
     }
     fixture.finish().await;
 }

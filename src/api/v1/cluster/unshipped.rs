@@ -2,8 +2,9 @@
 
 use atoll_client::admin::unshipped::UnshippedPage;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_coordinator::consistency::proxied;
-use atoll_core::format::{agreement, audit_head};
+use atoll_cluster::tables::iam::AUDIT_HEADS;
+use atoll_coordinator::consistency::proxied::record::DEPENDENCIES;
+use atoll_core::format::agreement;
 use atoll_core::model::causality::vector::Dot;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Incarnation, Namespace, PartitionId, RegionId, ReplicaId};
@@ -100,8 +101,8 @@ fn writes(commit: &Commit, namespaces: &NamespaceCatalog) -> impl Iterator<Item 
 
 fn write(Change { record, delta }: &Change, version: Version) -> Option<Map<String, Value>> {
     let (change, fields) = match record.namespace == Namespace::iam() {
-        true if record.key.as_str().starts_with(audit_head::PREFIX) => return None,
-        true if record.key.as_str().starts_with(proxied::PREFIX) => return None,
+        true if AUDIT_HEADS.contains(record) => return None,
+        true if DEPENDENCIES.contains(record) => return None,
         // The operator needs to know that an access key changed, but not its stored form.
         true => ("update", json!({})),
         false if agreement::is_vote(&record.namespace, &record.key) => return None,

@@ -37,10 +37,10 @@ use parking_lot::RwLock;
 use crate::metadata::bindings::BindingCatalog;
 use crate::metadata::dns_drains::DnsDrains;
 use crate::metadata::link_caps::LinkCaps;
-use crate::metadata::restore::{self, RestoreState};
-use crate::metadata::retention_caps::{self, RetentionCaps};
-use crate::metadata::system_records::{self, read_all};
-use crate::metadata::tenant_names::{self, TenantNames};
+use crate::metadata::restore::RestoreState;
+use crate::metadata::retention_caps::RetentionCaps;
+use crate::metadata::tenant_names::TenantNames;
+use crate::tables::{Catalog, load_catalog};
 
 /// In-memory cache of all namespace configurations. Holds only the settings of each namespace's
 /// current generation.
@@ -102,20 +102,22 @@ impl NamespaceCatalog {
             configured: RwLock::new(BTreeMap::from([(Namespace::iam(), iam_entry)])),
             ..Self::default()
         };
-        read_all(&catalog, store)?;
-        for record in system_records::record_ids_with_prefix(store, &Namespace::iam(), restore::KEY)? {
-            system_records::read(&catalog.restore, store, &record)?;
-        }
-        for record in
-            system_records::record_ids_with_prefix(store, &Namespace::iam(), retention_caps::PREFIX)?
-        {
-            system_records::read(&catalog.retention_caps, store, &record)?;
-        }
-        for record in system_records::record_ids_with_prefix(store, &Namespace::iam(), tenant_names::PREFIX)?
-        {
-            system_records::read(&catalog.tenant_names, store, &record)?;
+        for part in catalog.catalogs() {
+            load_catalog(part, store)?;
         }
         Ok(catalog)
+    }
+
+    /// Returns this catalog and the table caches that it contains.
+    pub(super) fn catalogs(&self) -> [&dyn Catalog; 6] {
+        [
+            self,
+            &self.restore,
+            &self.dns_drains.0,
+            &self.link_caps.0,
+            &self.tenant_names.0,
+            &self.retention_caps.0,
+        ]
     }
 
     /// Makes the catalog read the settings of tenants from `global`.

@@ -16,7 +16,7 @@ use atoll_core::model::security::policy::Policy;
 use atoll_core::model::time::hlc::WallTime;
 
 use crate::metadata::namespaces::NamespaceCatalog;
-use crate::metadata::system_records::Catalog;
+use crate::tables::Catalog;
 
 impl NamespaceCatalog {
     /// Loads the binding of `namespace`, unless the record belongs to a dropped tenant.

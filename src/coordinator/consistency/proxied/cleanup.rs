@@ -6,12 +6,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::system_records::record_ids_with_prefix;
+use atoll_cluster::tables::SystemRecord;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::ids::Namespace;
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_core::model::records::record::RecordId;
@@ -19,9 +17,8 @@ use atoll_core::model::records::rows::RegisterRow;
 use atoll_runtime::env::store::Store;
 use tokio::time::{Instant, timeout};
 
-use crate::consistency::proxied::PREFIX;
-use crate::consistency::proxied::member::{acknowledged_by_all, marker_key, sync_with_all};
-use crate::consistency::proxied::record::{Dependencies, bucket_prefix};
+use crate::consistency::proxied::member::{MARKERS, acknowledged_by_all, marker_of, sync_with_all};
+use crate::consistency::proxied::record::{DEPENDENCIES, Dependencies, bucket_prefix};
 use crate::iam::IamRecords;
 use crate::request::executor::Executor;
 
@@ -54,17 +51,18 @@ impl Cleanup {
 /// Deletes the markers of deleted buckets, and the dependencies of names that left a placement.
 pub async fn delete_orphans(iam: &IamRecords, cached: &NamespaceCatalog) -> Result<(), RequestError> {
     let executor = iam.executor.as_ref();
-    let records = record_ids_with_prefix(store(executor), &Namespace::iam(), PREFIX)?;
+    // The scan also finds markers, which have the same prefix.
+    let records = DEPENDENCIES.records(store(executor), "")?;
     if records.is_empty() {
         return Ok(());
     }
     let cached_owners = owners(executor, cached);
     let mut candidates = Vec::new();
-    for id in records {
-        if !cached_owners.contains(owner_of(&id))
-            && let Some(row) = iam_values::row(store(executor), id.key.as_str())?
+    for record in records {
+        if !cached_owners.contains(owner_of(record.id()))
+            && let Some(row) = record.row(store(executor))?
         {
-            candidates.push((id, row));
+            candidates.push((record, row));
         }
     }
     if !candidates.is_empty()
@@ -83,20 +81,19 @@ async fn settle_replicated(executor: &Executor, global: &IamRecords) -> Result<(
     let Some(placement) = executor.scope.name() else {
         return Ok(());
     };
-    let prefix = format!("{PREFIX}{placement}/");
-    let records = record_ids_with_prefix(store(&global.executor), &Namespace::iam(), &prefix)?;
+    let records = DEPENDENCIES.records(store(&global.executor), &format!("{placement}/"))?;
     if records.is_empty() {
         return Ok(());
     }
     let frontiers = &executor.forwarder.barriers.frontiers;
     let ordered = ordered_buckets(executor, placement, &executor.namespaces)?;
     let mut candidates = Vec::new();
-    for id in records {
-        let Some(row) = iam_values::row(store(&global.executor), id.key.as_str())? else {
+    for record in records {
+        let Some(row) = record.row(store(&global.executor))? else {
             continue;
         };
         let mut dependencies = Dependencies::decode(&row)?;
-        let is_kept = dependencies.is_ordered && ordered.contains(owner_of(&id));
+        let is_kept = dependencies.is_ordered && ordered.contains(owner_of(record.id()));
         if (is_kept && dependencies.holder.is_none())
             || acknowledged_by_all(executor, &dependencies.frontier) != dependencies.frontier
             || !frontiers.missing(&dependencies.frontier).await?.is_empty()
@@ -105,11 +102,11 @@ async fn settle_replicated(executor: &Executor, global: &IamRecords) -> Result<(
         }
         if is_kept {
             dependencies.holder = None;
-            global.replace(id, Some(dependencies.encode()), &row).await?;
+            global.write(record.replace(&dependencies, &row)).await?;
         } else if dependencies.is_ordered {
-            candidates.push((id, row));
+            candidates.push((record, row));
         } else {
-            global.replace(id, None, &row).await?;
+            global.write(record.delete_observed(&row)).await?;
         }
     }
     if !candidates.is_empty()
@@ -140,12 +137,12 @@ async fn current_catalog(executor: &Executor) -> Result<Option<Box<NamespaceCata
 
 async fn delete_unowned(
     iam: &IamRecords,
-    records: Vec<(RecordId, RegisterRow)>,
+    records: Vec<(SystemRecord<Dependencies>, RegisterRow)>,
     owners: &BTreeSet<String>,
 ) -> Result<(), RequestError> {
-    for (id, row) in records {
-        if !owners.contains(owner_of(&id)) {
-            iam.replace(id, None, &row).await?;
+    for (record, row) in records {
+        if !owners.contains(owner_of(record.id())) {
+            iam.write(record.delete_observed(&row)).await?;
         }
     }
     Ok(())
@@ -163,7 +160,8 @@ fn owners(executor: &Executor, catalog: &NamespaceCatalog) -> BTreeSet<String> {
         let names = catalog.configured();
         return names
             .iter()
-            .filter_map(|name| marker_key(catalog, name))
+            .filter_map(|name| marker_of(catalog, name))
+            .map(|marker| marker.id().key.as_str().to_owned())
             .collect();
     }
     let bindings = catalog.bindings.all();
@@ -179,10 +177,12 @@ fn ordered_buckets(
     placement: PlacementName,
     catalog: &NamespaceCatalog,
 ) -> Result<BTreeSet<String>, RequestError> {
-    let markers = record_ids_with_prefix(store(executor), &Namespace::iam(), PREFIX)?;
-    let keys: BTreeSet<&str> = markers.iter().map(|id| id.key.as_str()).collect();
+    let markers = MARKERS.records(store(executor), "")?;
+    let keys: BTreeSet<&str> = markers.iter().map(|marker| marker.id().key.as_str()).collect();
     let mut names = catalog.configured();
-    names.retain(|name| marker_key(catalog, name).is_some_and(|key| keys.contains(key.as_str())));
+    names.retain(|name| {
+        marker_of(catalog, name).is_some_and(|marker| keys.contains(marker.id().key.as_str()))
+    });
     Ok(names.iter().map(|name| bucket_prefix(placement, name)).collect())
 }
 

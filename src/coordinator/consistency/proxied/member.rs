@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::peer_region::PeerRegion;
+use atoll_cluster::tables::{SystemRecord, SystemTable};
 use atoll_core::model::causality::frontier::Frontier;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::errors::RequestError;
@@ -172,17 +172,13 @@ pub async fn prepare_conditional_write(
             executor.identity.region
         )));
     }
-    let Some(key) = marker_key(&executor.namespaces, bucket) else {
+    let Some(marker) = marker_of(&executor.namespaces, bucket) else {
         return Ok(());
     };
     if has_marker(executor, bucket)? || !executor.forwarder.barriers.is_enabled(STEP_TIMEOUT).await {
         return Ok(());
     }
-    let iam = IamRecords {
-        clock: Arc::clone(&executor.replicas.clock),
-        executor: Arc::clone(executor),
-    };
-    let written = iam.write_all(vec![iam_values::put(&key, &())]).await;
+    let written = IamRecords::of(executor).write(marker.put(&())).await;
     written.map_err(|error| {
         RequestError::unavailable(format!(
             "cannot prepare the bucket for conditional writes ({}): nothing was changed; try again",
@@ -191,20 +187,23 @@ pub async fn prepare_conditional_write(
     })
 }
 
-/// Returns the key of the record that marks `bucket` as ordered, or `None` if there is no such bucket.
-pub(super) fn marker_key(catalog: &NamespaceCatalog, bucket: &Namespace) -> Option<String> {
+/// The markers of ordered buckets, by bucket ID.
+pub(super) const MARKERS: SystemTable<u64, ()> = SystemTable::new(PREFIX, u64::to_string);
+
+/// Returns the record that marks `bucket` as ordered, or `None` if there is no such bucket.
+pub(super) fn marker_of(catalog: &NamespaceCatalog, bucket: &Namespace) -> Option<SystemRecord<()>> {
     let id = catalog.read(bucket, |config| {
         config.bucket.as_ref().map(|settings| settings.id)
     })?;
-    Some(format!("{PREFIX}{id}"))
+    Some(MARKERS.record(&id))
 }
 
 fn has_marker(executor: &Executor, bucket: &Namespace) -> Result<bool, RequestError> {
-    let Some(key) = marker_key(&executor.namespaces, bucket) else {
+    let Some(marker) = marker_of(&executor.namespaces, bucket) else {
         return Ok(false);
     };
     let store = executor.forwarder.barriers.frontiers.database.store.as_ref();
-    Ok(iam_values::get::<()>(store, &key)?.is_some())
+    Ok(marker.get(store)?.is_some())
 }
 
 /// Returns the entries of `frontier` that all other members have applied.

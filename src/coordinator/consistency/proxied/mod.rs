@@ -14,4 +14,4 @@ pub mod record;
 
 /// Key prefix of this module's `_iam` records. The global engine stores the dependencies of
 /// proxies, and a placement's engine stores a marker for each ordered bucket.
-pub const PREFIX: &str = "proxied:";
+const PREFIX: &str = "proxied:";

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use atoll_cluster::tables::{RecordCodec, SystemTable};
 use atoll_core::format::codec;
 use atoll_core::model::causality::frontier::Frontier;
 use atoll_core::model::causality::releases::INCARNATIONS_MAX;
@@ -12,10 +13,9 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Key, Namespace, RegionId};
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::record::RecordId;
 use atoll_core::model::records::rows::RegisterRow;
 use atoll_runtime::wait::wait_until_before;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -26,6 +26,17 @@ use crate::iam::IamRecords;
 const FORMAT: u8 = 1;
 /// Maximum wait for the records that a restored disk has lost. Covers the rollback check at startup.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The dependencies of each outside region in each placed bucket.
+pub const DEPENDENCIES: SystemTable<(PlacementName, Namespace, RegionId), Dependencies> =
+    SystemTable::with_codec(
+        PREFIX,
+        |(placement, bucket, region)| format!("{placement}/{bucket}/{region}"),
+        RecordCodec::binary(
+            |value| codec::encode_versioned(FORMAT, value).into(),
+            |payload| codec::decode_versioned("a proxy's dependencies", FORMAT, payload),
+        ),
+    );
 
 /// Changes that a region's clients have written or read, and that some member may be missing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,25 +58,16 @@ impl Dependencies {
         if !wait_until_before(deadline, changes, has_recovered).await {
             return Err(RequestError::unavailable("recovering from a disk rollback"));
         }
-        Self::decode(&iam.read(id.clone()).await?)
+        Self::decode(&iam.read(id).await?)
     }
 
     /// Decodes a record, and merges the siblings that concurrent updates have left.
     pub(super) fn decode(row: &RegisterRow) -> Result<Self, RequestError> {
         let mut merged = Self::default();
-        for content in row
-            .versions()
-            .iter()
-            .filter_map(|version| version.content.as_ref())
-        {
-            let sibling: Self = codec::decode_versioned("a proxy's dependencies", FORMAT, &content.payload)?;
+        for (sibling, _) in DEPENDENCIES.siblings(row)? {
             merged.merge(&sibling);
         }
         Ok(merged)
-    }
-
-    pub(super) fn encode(&self) -> Bytes {
-        Bytes::from(codec::encode_versioned(FORMAT, self))
     }
 
     fn merge(&mut self, newer: &Self) {
@@ -108,9 +110,10 @@ pub(super) fn bucket_prefix(placement: PlacementName, bucket: &Namespace) -> Str
 
 /// Returns the ID of the record in which `region` stores its dependencies in a bucket.
 pub fn record_id(placement: PlacementName, bucket: &Namespace, region: RegionId) -> RecordId {
-    let key = format!("{}/{region}", bucket_prefix(placement, bucket));
-    let key = Key::new(&key).expect("short names form valid record keys");
-    RecordId::new(Namespace::iam(), RecordType::Register, key)
+    DEPENDENCIES
+        .record(&(placement, bucket.clone(), region))
+        .id()
+        .clone()
 }
 
 /// The concurrent updates of one record on this node, which share commits.
@@ -139,7 +142,7 @@ impl Recorder {
         if !update.is_needed_after(&committed) {
             return Ok(());
         }
-        let row = iam.read(id.clone()).await?;
+        let row = iam.read(id).await?;
         let mut value = Dependencies::decode(&row)?;
         // The bucket may have become ordered since the member computed the update.
         if update.has_lost_changes || !value.is_ordered {
@@ -149,7 +152,8 @@ impl Recorder {
         value.merge(&update.added);
         let pending = std::mem::take(&mut *batch.pending.lock());
         value.merge(&pending);
-        iam.replace(id.clone(), Some(value.encode()), &row).await?;
+        iam.write(DEPENDENCIES.record_at(id.clone()).replace(&value, &row))
+            .await?;
         *committed = value;
         Ok(())
     }

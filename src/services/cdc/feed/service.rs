@@ -8,9 +8,10 @@ use atoll_auth::token::{self, OpenError};
 use atoll_cluster::health::monitor::HealthMonitor;
 use atoll_cluster::metadata::access::AccessCatalog;
 use atoll_cluster::metadata::consumers::{ConsumerCatalog, ConsumerStatus};
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::scope::EngineScope;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::tables::iam::{CONSUMERS, FEED_LEASE, FEED_USERS, UNSEALED_DEADLINE};
 use atoll_coordinator::iam::IamRecords;
 use atoll_core::format::consumer::{self, ConsumerId, ConsumerRecord, FeedUser};
 use atoll_core::model::causality::vector::VersionVector;
@@ -18,13 +19,13 @@ use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::placement::PlacementId;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{ConsumerName, Namespace};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_core::model::services::feed::Cursor;
 use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use parking_lot::Mutex;
 
 use crate::cdc::region_log::{RegionLog, RegionLogEnds};
+use crate::jobs::{LeaderWorker, OnLeader, is_region_leader};
 
 /// Interval at which resolved timestamps advance.
 const FRONTIER_INTERVAL: Duration = Duration::from_millis(500);
@@ -68,44 +69,16 @@ impl Feeds {
         let create = move || FrontierWorker(Arc::clone(&feeds));
         supervisor.spawn_worker(Spec::new("frontier"), Schedule::every(FRONTIER_INTERVAL), create);
         let schedule = Schedule::every(STATUS_INTERVAL);
-        supervisor.spawn_periodic(
-            Spec::new("consumers"),
-            schedule,
-            Arc::clone(self),
-            Self::check_consumers,
-        );
-    }
-
-    /// Updates the consumer metrics, and deletes the consumers of dropped namespaces.
-    async fn check_consumers(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
-        let consumers = Arc::clone(&self.consumers);
-        let refreshing = self
-            .log
-            .database
-            .blocking
-            .run(move || consumers.refresh_statuses().and_then(|()| consumers.all()));
-        for ConsumerRecord { id, cursor, .. } in refreshing.await?.map_err(external)?.iter() {
-            if let ConsumerId::Feed(namespace, _) = id
-                && self.log.groups.leads(SYSTEM_PARTITION)
-                && self
-                    .namespaces
-                    .is_dropped(&namespace.with_generation(cursor.generation))
-            {
-                self.iam
-                    .write_all(vec![iam_values::delete(&id.key())])
-                    .await
-                    .map_err(external)?;
-            }
-        }
-        Box::pin(self.unregister_dropped_tenants())
-            .await
-            .map_err(external)
+        let feeds = Arc::clone(self);
+        supervisor.spawn_worker(Spec::new("consumers"), schedule, move || {
+            OnLeader(ConsumerWorker {
+                feeds: Arc::clone(&feeds),
+                consumers: Arc::default(),
+            })
+        });
     }
 
     async fn unregister_dropped_tenants(&self) -> Result<(), RequestError> {
-        if !self.log.groups.leads(SYSTEM_PARTITION) {
-            return Ok(());
-        }
         let consumers = Arc::clone(&self.consumers);
         let users = self
             .log
@@ -115,7 +88,7 @@ impl Feeds {
             .await??;
         for user in users {
             if user.generation < self.namespaces.tenant_generation(user.tenant) {
-                self.iam.write_all(vec![iam_values::delete(&user.key())]).await?;
+                self.iam.write(FEED_USERS.delete(&user)).await?;
             }
         }
         Ok(())
@@ -131,27 +104,22 @@ impl Feeds {
             return Ok(());
         }
         let user = FeedUser { tenant, generation };
-        self.iam
-            .write_all(vec![iam_values::put(&user.key(), &user)])
-            .await
+        self.iam.write(FEED_USERS.put(&user, &user)).await
     }
 
     /// Makes all regions retain their logs for at least the retention period from now on.
     pub(super) async fn renew_lease(&self) -> Result<(), RequestError> {
         // The deadline depends on whether a lease existed before sealing started.
         if self.sealing_key().is_some() && self.consumers.unsealed_deadline()?.is_none() {
-            let record = iam_values::put(consumer::UNSEALED_DEADLINE, &self.unsealed_deadline()?);
-            Box::pin(self.iam.write_all(vec![record])).await?;
+            let record = UNSEALED_DEADLINE.put(&(), &self.unsealed_deadline()?);
+            Box::pin(self.iam.write(record)).await?;
         }
         let needed = self.log.clock.latest_time().plus(self.retention);
         if self.retention.is_zero() || self.consumers.feed_lease()? > needed {
             return Ok(());
         }
         self.iam
-            .write_all(vec![iam_values::put(
-                consumer::FEED_LEASE,
-                &needed.plus(self.retention / 2),
-            )])
+            .write(FEED_LEASE.put(&(), &needed.plus(self.retention / 2)))
             .await
     }
 
@@ -332,9 +300,7 @@ impl Feeds {
             .await?
             .pop()
             .ok_or(missing)?;
-        self.iam
-            .write_all(vec![iam_values::delete(&found.id.key())])
-            .await
+        self.iam.write(CONSUMERS.delete(&found.id)).await
     }
 }
 
@@ -371,5 +337,47 @@ impl Worker for FrontierWorker {
             self.0.renew_lease().await.map_err(external)?;
         }
         Ok(next)
+    }
+}
+
+/// Updates the consumer metrics. The leader also deletes the consumers of dropped namespaces.
+struct ConsumerWorker {
+    feeds: Arc<Feeds>,
+    consumers: Arc<[ConsumerRecord]>,
+}
+
+impl LeaderWorker for ConsumerWorker {
+    fn groups(&self) -> &GroupTable {
+        &self.feeds.log.groups
+    }
+
+    async fn prepare(&mut self, _: &Activity) -> Result<(), Failure> {
+        let catalog = Arc::clone(&self.feeds.consumers);
+        let database = &self.feeds.log.database;
+        let refreshing = database
+            .blocking
+            .run(move || catalog.refresh_statuses().and_then(|()| catalog.all()));
+        self.consumers = refreshing.await?.map_err(external)?;
+        Ok(())
+    }
+
+    async fn lead(&mut self, _: &Activity) -> Result<Next, Failure> {
+        let feeds = &self.feeds;
+        for consumer in self.consumers.iter() {
+            if is_dropped(&feeds.namespaces, consumer) {
+                feeds
+                    .iam
+                    .write(CONSUMERS.delete(&consumer.id))
+                    .await
+                    .map_err(external)?;
+                if !is_region_leader(self.groups()) {
+                    return Ok(Next::Scheduled);
+                }
+            }
+        }
+        Box::pin(feeds.unregister_dropped_tenants())
+            .await
+            .map_err(external)?;
+        Ok(Next::Scheduled)
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_cluster::metadata::iam_values;
+use atoll_cluster::tables::SystemTable;
 use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::log_requests::LogRequest;
 use atoll_core::model::errors::RequestError;
@@ -85,9 +85,9 @@ impl DeadLetterRecord {
     }
 }
 
-fn key(sink: SinkName, id: &str) -> String {
-    format!("dead-letter:{sink}:{id}")
-}
+/// The dead letters, by sink and ID.
+const DEAD_LETTERS: SystemTable<(SinkName, String), DeadLetterRecord> =
+    SystemTable::new("dead-letter:", |(sink, id)| format!("{sink}:{id}"));
 
 /// Enforces the limit on each tenant's dead letters.
 #[derive(Default)]
@@ -151,13 +151,14 @@ impl SinkService {
         sink: SinkName,
         letter: DeadLetterRecord,
     ) -> Result<(), RequestError> {
-        let write = iam_values::put(&key(sink, &letter.id), &letter)
+        let write = DEAD_LETTERS
+            .put(&(sink, letter.id.clone()), &letter)
             .expiring_at(Some(letter.failed_at.plus(RETENTION)));
-        self.iam.write_all(vec![write]).await
+        self.iam.write(write).await
     }
 
     pub async fn count_dead_letters(&self, sink: SinkName) -> Result<usize, RequestError> {
-        self.read(move |store| iam_values::count(store, &key(sink, "")))
+        self.read(move |store| DEAD_LETTERS.count(store, &format!("{sink}:")))
             .await
     }
 
@@ -169,16 +170,16 @@ impl SinkService {
         limit: usize,
     ) -> Result<Vec<DeadLetterRecord>, RequestError> {
         self.config(sink)?;
-        let after = after.map(|after| key(sink, after));
+        let after = after.map(|after| (sink, after.to_owned()));
         let Some(id) = only else {
             return self
                 .read(move |store| {
-                    iam_values::page(store, (&key(sink, ""), after.as_deref()), limit, |_| true)
+                    DEAD_LETTERS.page(store, &format!("{sink}:"), after.as_ref(), limit, &|_| true)
                 })
                 .await;
         };
-        let key = key(sink, id);
-        let found = self.read(move |store| iam_values::get(store, &key)).await?;
+        let key = (sink, id.to_owned());
+        let found = self.read(move |store| DEAD_LETTERS.get(store, &key)).await?;
         Ok(vec![found.ok_or_else(|| {
             RequestError::NotFound(format!("sink {sink} has no dead letter {id:?}"))
         })?])
@@ -192,7 +193,7 @@ impl SinkService {
             .write_all(
                 letters
                     .iter()
-                    .map(|letter| iam_values::delete(&key(sink, &letter.id)))
+                    .map(|letter| DEAD_LETTERS.delete(&(sink, letter.id.clone())))
                     .collect(),
             )
             .await

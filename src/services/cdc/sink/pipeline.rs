@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::state::log_watchers::Watch;
+use atoll_cluster::tables::SystemRecord;
+use atoll_cluster::tables::iam::{CONSUMERS, SINK_PROGRESS};
 use atoll_core::config::{Delivery, SinkConfig};
-use atoll_core::format::consumer::{ConsumerId, ConsumerRecord, SINK_PROGRESS_PREFIX, SinkProgress};
+use atoll_core::format::consumer::{ConsumerId, ConsumerRecord, SinkProgress};
 use atoll_core::format::log_requests::{LogFilter, LogPage, LogRequest};
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::causality::vector::VersionVector;
@@ -106,16 +107,14 @@ impl<'a> Pipeline<'a> {
         Ok(pipeline)
     }
 
-    fn progress_key(&self) -> String {
-        format!("{SINK_PROGRESS_PREFIX}{}/{}", self.config.name, self.region)
+    fn progress_record(&self) -> SystemRecord<SinkProgress> {
+        SINK_PROGRESS.record(&(self.config.name, self.region))
     }
 
     /// Advances each tenant from the consumer's position to its own.
     async fn resume(&mut self) -> Result<(), RequestError> {
-        let key = self.progress_key();
-        let reading = self
-            .sinks
-            .read(move |store| iam_values::get::<SinkProgress>(store, &key));
+        let record = self.progress_record();
+        let reading = self.sinks.read(move |store| record.get(store));
         let Some(progress) = reading.await? else {
             return Ok(());
         };
@@ -430,9 +429,9 @@ impl<'a> Pipeline<'a> {
             }
             behind.push((tenant, cursor));
         }
-        let mut writes = vec![iam_values::put(&consumer.id.key(), &consumer)];
+        let mut writes = vec![CONSUMERS.put(&consumer.id, &consumer)];
         if self.sinks.log.peers.levels.active() >= FeatureLevel::V3 {
-            let write = iam_values::put(&self.progress_key(), &SinkProgress { read, behind });
+            let write = self.progress_record().put(&SinkProgress { read, behind });
             writes.push(write.expiring_at(Some(consumer.updated_at.plus(PROGRESS_RETENTION))));
         }
         self.sinks.iam.write_all(writes).await

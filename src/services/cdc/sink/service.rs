@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atoll_cluster::metadata::consumers::ConsumerCatalog;
-use atoll_cluster::metadata::iam_values;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::tables::iam::CONSUMERS;
 use atoll_coordinator::iam::IamRecords;
 use atoll_coordinator::request::admitter::Admitter;
 use atoll_core::config::{Delivery, SinkConfig};
@@ -16,15 +17,15 @@ use atoll_core::model::cluster::placement::PlacementId;
 use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{RegionId, SinkName};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_objects::Objects;
-use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use atoll_runtime::telemetry::counts::NodeCounters;
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
 use crate::cdc::region_log::RegionLog;
 use crate::cdc::sink::pipeline::Pipeline;
+use crate::jobs::{LeaderWorker, OnLeader, is_region_leader};
 
 /// Interval between checks of which deliveries this node is responsible for.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,13 +47,13 @@ impl SinkService {
     pub fn start(self: &Arc<Self>, supervisor: &Supervisor) {
         for config in &self.configs {
             let spec = Spec::new("sink").key(config.name);
-            let argument = (Arc::clone(self), config.clone());
-            supervisor.spawn_periodic(
-                spec,
-                Schedule::every(POLL_INTERVAL),
-                argument,
-                |(sinks, config), activity| async move { sinks.deliver(&config, &activity).await },
-            );
+            let worker = SinkWorker {
+                sinks: Arc::clone(self),
+                config: config.clone(),
+            };
+            supervisor.spawn_worker(spec, Schedule::every(POLL_INTERVAL), move || {
+                OnLeader(worker.clone())
+            });
         }
     }
 
@@ -68,12 +69,6 @@ impl SinkService {
     /// Delivers events until this node's responsibilities change.
     async fn deliver(&self, config: &SinkConfig, activity: &Activity) -> Result<(), Failure> {
         let regions = self.regions(config).map_err(external)?;
-        if regions.is_empty() {
-            let counts = self.counters.sinks.get(config.name);
-            counts.oldest_age_ms.store(0, Ordering::Relaxed);
-            counts.lagging_tenants.store(0, Ordering::Relaxed);
-            counts.dead_letters.store(0, Ordering::Relaxed);
-        }
         let pipelines = regions.iter().map(|&region| async move {
             let is_inherited = region != self.log.identity.region;
             if !is_inherited || config.delivery == Delivery::Origin {
@@ -83,9 +78,7 @@ impl SinkService {
                     .await?;
             }
             self.iam
-                .write_all(vec![iam_values::delete(
-                    &ConsumerId::Sink(config.name, region).key(),
-                )])
+                .write(CONSUMERS.delete(&ConsumerId::Sink(config.name, region)))
                 .await
         });
         let changed = async {
@@ -105,7 +98,7 @@ impl SinkService {
     fn regions(&self, config: &SinkConfig) -> Result<BTreeSet<RegionId>, RequestError> {
         let list = self.log.peers.list();
         let local = self.log.identity.region;
-        if !self.log.groups.leads(SYSTEM_PARTITION) || !list.is_voter(&local) {
+        if !is_region_leader(&self.log.groups) || !list.is_voter(&local) {
             return Ok(BTreeSet::new());
         }
         let mut regions = BTreeSet::from([local]);
@@ -124,5 +117,36 @@ impl SinkService {
             }
         }
         Ok(regions)
+    }
+}
+
+/// Delivers the events of one sink.
+#[derive(Clone)]
+struct SinkWorker {
+    sinks: Arc<SinkService>,
+    config: SinkConfig,
+}
+
+impl LeaderWorker for SinkWorker {
+    fn groups(&self) -> &GroupTable {
+        &self.sinks.log.groups
+    }
+
+    fn is_enabled(&self) -> bool {
+        let log = &self.sinks.log;
+        log.peers.list().is_voter(&log.identity.region)
+    }
+
+    async fn lead(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        self.sinks.deliver(&self.config, activity).await?;
+        Ok(Next::Scheduled)
+    }
+
+    fn stand_by(&mut self, _: &Activity) -> Next {
+        let counts = self.sinks.counters.sinks.get(self.config.name);
+        counts.oldest_age_ms.store(0, Ordering::Relaxed);
+        counts.lagging_tenants.store(0, Ordering::Relaxed);
+        counts.dead_letters.store(0, Ordering::Relaxed);
+        Next::Scheduled
     }
 }

@@ -1,7 +1,7 @@
 //! Injects panics into supervised activities, and checks that the activities recover and do not
 //! crash for any other reason.
 
-use atoll_node::Handles;
+use atoll_cluster::engine_state::EngineState;
 use atoll_runtime::supervision::{
     ActivityState, ActivityStatus, FAILING_THRESHOLD, INJECTED_PANIC, Registry,
 };
@@ -84,7 +84,7 @@ pub fn check_restarted(world: &World) -> Result<(), String> {
 fn statuses(
     world: &World,
     site: Site,
-    handles: &Handles,
+    handles: &EngineState,
     select: fn(&Registry) -> Vec<ActivityStatus>,
 ) -> Vec<ActivityStatus> {
     world.enter(site, || select(&handles.workers)).unwrap_or_default()

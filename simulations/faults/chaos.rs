@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use atoll_cluster::engine_state::EngineState;
 use atoll_core::model::ids::RegionId;
-use atoll_node::Handles;
 use atoll_runtime::supervision::INJECTED_PANIC;
 use atoll_storage::FailedWrite;
 use axum::body::Body;
@@ -402,7 +402,7 @@ fn command(world: &World, site: Site, peer: RegionId, verb: &'static str) {
 ///
 /// A higher count means that it either overreported or replaced rows that were never deliberately
 /// corrupted, which would mask the cause of a divergence.
-pub fn check_repairs(world: &World, site: Site, handles: &Handles) {
+pub fn check_repairs(world: &World, site: Site, handles: &EngineState) {
     let repaired = handles.scrub.progress().repaired;
     let removed = world.machine(site).disk.stray_rows_removed();
     if repaired > removed {

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::s3::S3Port;
+use atoll_cluster::engine_state::EngineState;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits::OBJECT_INLINE_BYTES_MAX;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_node::Handles;
 use axum::body::Body;
 use axum::http::{Method, Request, StatusCode, header};
 use bytes::Bytes;
@@ -251,7 +251,7 @@ impl Uploads {
             configure_in(world, regions[0], set_quota);
         }
         wait_until(world, |world| {
-            let has_bucket = |handles: &Handles| handles.namespaces.bucket_named(BUCKET).is_some();
+            let has_bucket = |handles: &EngineState| handles.namespaces.bucket_named(BUCKET).is_some();
             let members = world.members_serving();
             members.is_ok_and(|members| members.iter().all(|(_, handles)| has_bucket(handles)))
         });

@@ -3,11 +3,11 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_cluster::engine_state::EngineState;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_core::model::consensus::raft::RaftNodeId;
 use atoll_core::model::consensus::{GroupId, Layout, MembershipPlan, REGION_GROUP, SplitLevel};
 use atoll_core::model::ids::RegionId;
-use atoll_node::Handles;
 use atoll_runtime::env::store::Family;
 
 use crate::monitors::members::members_seen_by;
@@ -19,7 +19,7 @@ use crate::world::site::Site;
 pub const BALANCED_NODES: u64 = 9;
 
 /// Records the partitions that a node leads, and checks that a deposed leader holds no lease.
-pub fn sample_leaders(world: &World, site: Site, handles: &Handles) {
+pub fn sample_leaders(world: &World, site: Site, handles: &EngineState) {
     let recorder = world.recorder();
     for (partition, term) in handles.groups.led() {
         let has_lease = || world.enter(site, || handles.groups.leads_by_lease(partition)) == Some(true);

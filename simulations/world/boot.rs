@@ -1,4 +1,4 @@
-//! The main task of a simulated process, which runs the production node assembly on simulated
+//! The main task of a simulated process, which runs the production node core on simulated
 //! ports.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use atoll_cluster::state::continuity::Continuity;
 use atoll_coordinator::request::executor::Executor;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::consensus::REGION_GROUP;
-use atoll_node::{CommitGate, Engine, NodeHooks, NodePorts, ReloadableServer};
+use atoll_node::{CommitGate, NodeCore, NodeHooks, NodePorts, ReloadableServer};
 use atoll_replication::maintenance::watch::IgnoreLag;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::clock::Clock as _;
@@ -62,15 +62,15 @@ pub struct Boot {
 /// The client-facing service. Passes direct requests to the executor and all others to the API.
 #[derive(Clone)]
 struct Frontend {
-    surface: ApiService,
+    http_service: ApiService,
     executor: Arc<Executor>,
 }
 
 impl Frontend {
-    fn new(assembly: &Engine) -> Self {
+    fn new(core: &NodeCore) -> Self {
         Self {
-            surface: assembly.surface(),
-            executor: Arc::clone(assembly.executor()),
+            http_service: core.http_service(),
+            executor: Arc::clone(core.executor()),
         }
     }
 }
@@ -86,7 +86,7 @@ impl Service<Request<Body>> for Frontend {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let Some(DirectRequest(direct)) = request.extensions_mut().remove::<DirectRequest>() else {
-            return self.surface.call(request);
+            return self.http_service.call(request);
         };
         let executor = Arc::clone(&self.executor);
         Box::pin(async move {
@@ -101,7 +101,7 @@ impl Service<Request<Body>> for Frontend {
 /// A node's components, and the fence that blocks their disk writes once they are replaced.
 struct Components {
     continuity: Arc<Continuity>,
-    assembly: Engine,
+    core: NodeCore,
     fence: Arc<CommitGate>,
 }
 
@@ -125,8 +125,8 @@ impl Boot {
             Ok(components) => components,
             Err(detail) => return self.fail(&detail).await,
         };
-        self.publish(&components.assembly);
-        let server = ReloadableServer::new(Frontend::new(&components.assembly));
+        self.publish(&components.core);
+        let server = ReloadableServer::new(Frontend::new(&components.core));
         let serving = tokio::spawn(serve(Arc::clone(&server), incoming, pending_replies));
         loop {
             tokio::select! {
@@ -147,12 +147,12 @@ impl Boot {
                         Ok(components) => components,
                         Err(detail) => return self.fail(&detail).await,
                     };
-                    self.publish(&components.assembly);
-                    server.open(Frontend::new(&components.assembly));
+                    self.publish(&components.core);
+                    server.open(Frontend::new(&components.core));
                 }
             }
         }
-        stop_gracefully(components.assembly).await;
+        stop_gracefully(components.core).await;
         serving.abort();
         supervisor.stop().await;
         self.log_event("stopped");
@@ -175,8 +175,8 @@ impl Boot {
         self.exit(ExitReason::StartupFailed).await;
     }
 
-    fn publish(&self, assembly: &Engine) {
-        self.status.lock().handles = Some(Arc::clone(assembly.handles()));
+    fn publish(&self, core: &NodeCore) {
+        self.status.lock().handles = Some(Arc::clone(core.handles()));
         self.log_event("is serving");
     }
 
@@ -215,7 +215,7 @@ impl Boot {
     ) -> Result<Components, String> {
         self.log_event("is reloading its configuration");
         self.status.lock().handles = None;
-        stop_gracefully(components.assembly).await;
+        stop_gracefully(components.core).await;
         components
             .fence
             .close()
@@ -293,7 +293,6 @@ impl Boot {
         let placement = self.machine.placement.as_ref();
         let ports = NodePorts {
             placements: placement.map(|disk| disk.mount(Arc::new(self.clock()))),
-            parent: None,
             supervisor: Arc::clone(supervisor),
             clock: Arc::new(self.clock()),
             entropy: Arc::clone(&self.entropy),
@@ -317,7 +316,7 @@ impl Boot {
             audit: None,
         };
         let far_future = SystemTime::UNIX_EPOCH + Duration::from_secs(4_000_000_000);
-        let surface = NodeHooks {
+        let hooks = NodeHooks {
             credentials: Arc::new(move || TlsCredentialStatus::expiring_at(far_future)),
             render_metrics: Box::new(|_| String::new()),
             requests: Arc::new(IgnoreRequests),
@@ -328,23 +327,23 @@ impl Boot {
                 since: SystemTime::UNIX_EPOCH,
             }),
         };
-        let assembly = Engine::start(&cluster, &identity, ports, surface).await;
-        let assembly = assembly.map_err(|error| error.to_string())?;
+        let core = NodeCore::start(&cluster, &identity, ports, hooks).await;
+        let core = core.map_err(|error| error.to_string())?;
         Ok(Components {
             continuity,
-            assembly,
+            core,
             fence,
         })
     }
 }
 
-async fn stop_gracefully(assembly: Engine) {
-    assembly.stop_admitting();
+async fn stop_gracefully(core: NodeCore) {
+    core.stop_admitting();
     let deadline = Instant::now() + Duration::from_secs(2);
-    while assembly.requests_in_flight() > 0 && Instant::now() < deadline {
+    while core.requests_in_flight() > 0 && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assembly.stop(deadline).await;
+    core.stop(deadline).await;
 }
 
 async fn serve(

@@ -26,9 +26,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::engine_state::EngineState;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::ids::RegionId;
-use atoll_node::Handles;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
@@ -209,7 +209,7 @@ impl World {
     }
 
     /// Returns a node's shared handles, or `None` if the node is not serving.
-    pub fn handles(&self, site: Site) -> Option<Arc<Handles>> {
+    pub fn handles(&self, site: Site) -> Option<Arc<EngineState>> {
         self.with_status(site, |status| status.handles.clone()).flatten()
     }
 
@@ -219,7 +219,7 @@ impl World {
 
     /// Returns the handles of every member. The error identifies the first member that is not
     /// serving.
-    pub fn members_serving(&self) -> Result<Vec<(Site, Arc<Handles>)>, String> {
+    pub fn members_serving(&self) -> Result<Vec<(Site, Arc<EngineState>)>, String> {
         let members = self
             .sites()
             .into_iter()

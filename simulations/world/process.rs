@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
+use atoll_cluster::engine_state::EngineState;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_node::Handles;
 use atoll_storage::MemoryCold;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Runtime;
@@ -71,7 +71,7 @@ pub enum ExitReason {
 /// The process state that is visible to the driver.
 pub struct ProcessStatus {
     /// The node's handles, or `None` if it is not serving.
-    pub handles: Option<Arc<Handles>>,
+    pub handles: Option<Arc<EngineState>>,
     /// The active configuration.
     pub cluster: Arc<ClusterConfig>,
     /// Number of configuration reloads.

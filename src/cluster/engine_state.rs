@@ -32,11 +32,13 @@ use crate::health::scrub::ScrubState;
 use crate::health::status::StatusReporter;
 use crate::metadata::access::{AccessCatalog, AccessRules};
 use crate::metadata::authorizer::Authorizer;
+use crate::metadata::cluster_catalogs::ClusterCatalogs;
 use crate::metadata::consumers::ConsumerCatalog;
 use crate::metadata::homes::Homes;
 use crate::metadata::namespaces::NamespaceCatalog;
 use crate::metadata::quotas::Quotas;
 use crate::metadata::scope::EngineScope;
+use crate::rpc::fetch_rows::RowFetcher;
 use crate::rpc::request_handler::RequestHandlerSlot;
 use crate::rpc::serve_rows::RowServer;
 use crate::state::continuity::Continuity;
@@ -50,11 +52,24 @@ use crate::state::pauses::PauseTable;
 use crate::state::peer_regions::PeerRegions;
 use crate::state::salvage::SalvageRequests;
 
+/// Creates a shared component in a crate's constructor. Each field is cloned from the
+/// [`EngineState`] field or the local variable of the same name.
+#[macro_export]
+macro_rules! component {
+    ($name:ident: $node:ident.{$($handle:ident),*} $(, $local:ident)*) => {
+        ::std::sync::Arc::new($name {
+            $($handle: Clone::clone(&$node.$handle),)*
+            $($local: Clone::clone(&$local),)*
+        })
+    };
+}
+
 /// The shared handles of one engine. A component receives only the fields that it uses
 /// (decision 0062). Every field is cheap to clone.
 pub struct EngineState {
     pub identity: NodeIdentity,
     pub scope: EngineScope,
+    pub cluster: Arc<ClusterCatalogs>,
     pub clock: Arc<ClusterClock>,
     pub hybrid_clock: Arc<HybridClock>,
     pub database: Database,
@@ -124,21 +139,103 @@ pub struct EngineStateParts {
     pub replication: ReplicationOptions,
     pub health: HealthThresholds,
     pub tracing: TraceOptions,
-    pub access: AccessRules,
-    pub audit: Option<Arc<AuditLog>>,
     pub workers: Registry,
 }
 
+/// The handles that the global engine and a placement's engine create differently.
+struct ScopedHandles {
+    placement: Option<PlacementId>,
+    cluster: Arc<ClusterCatalogs>,
+    namespaces: Arc<NamespaceCatalog>,
+    partitions: Arc<PartitionTable>,
+    admissions: Arc<Admissions>,
+    quotas: Arc<Quotas>,
+    violations: Arc<Violations>,
+    pending_placements: PendingPlacements,
+}
+
 impl EngineState {
-    /// Loads the catalogs and creates all handles. A handle refers only to handles created before
-    /// it, so there are no reference cycles. For a placement's engine, `parent` holds the
-    /// placement's ID and the state of the global engine.
-    #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
-    pub fn new(
+    /// Loads the state of the global engine, including the node's [`ClusterCatalogs`].
+    ///
+    /// # Errors
+    /// Fails if a catalog is unreadable.
+    pub fn global(
         parts: EngineStateParts,
-        parent: Option<(PlacementId, &Self)>,
+        rules: AccessRules,
+        audit: Option<Arc<AuditLog>>,
         pending_placements: PendingPlacements,
     ) -> Result<Self, ReadError> {
+        let store = parts.database.store.as_ref();
+        let count = parts.identity.partitions;
+        let violations = Arc::new(Violations::default());
+        let namespaces = Arc::new(NamespaceCatalog::load(store)?);
+        let access = AccessCatalog::load(store, rules, parts.started_at, Arc::clone(&violations))?;
+        let cluster = Arc::new(ClusterCatalogs {
+            clock: Arc::clone(&parts.clock),
+            database: parts.database.clone(),
+            peers: Arc::clone(&parts.peers),
+            nodes: Arc::clone(&parts.nodes),
+            groups: Arc::clone(&parts.groups),
+            partitions: Arc::new(PartitionTable::new(count)),
+            namespaces: Arc::clone(&namespaces),
+            access: Arc::new(access.with_tenants_of(Arc::clone(&namespaces))),
+            admissions: Arc::default(),
+            quotas: Arc::new(Quotas::new(Arc::clone(&namespaces), count, None)),
+            audit,
+        });
+        let scoped = ScopedHandles {
+            placement: None,
+            partitions: Arc::clone(&cluster.partitions),
+            admissions: Arc::clone(&cluster.admissions),
+            quotas: Arc::clone(&cluster.quotas),
+            cluster,
+            namespaces,
+            violations,
+            pending_placements,
+        };
+        Ok(Self::new(parts, scoped))
+    }
+
+    /// Loads the state of the engine of placement `id`.
+    ///
+    /// # Errors
+    /// Fails if the namespace catalog is unreadable.
+    pub fn for_placement(
+        parts: EngineStateParts,
+        id: PlacementId,
+        cluster: &Arc<ClusterCatalogs>,
+    ) -> Result<Self, ReadError> {
+        let count = parts.identity.partitions;
+        let stored = NamespaceCatalog::load(parts.database.store.as_ref())?;
+        let namespaces = Arc::new(stored.with_tenants_of(Some(Arc::clone(&cluster.namespaces))));
+        let quotas = Quotas::new(Arc::clone(&namespaces), count, Some((id.name, &*cluster.quotas)));
+        let scoped = ScopedHandles {
+            placement: Some(id),
+            cluster: Arc::clone(cluster),
+            namespaces,
+            partitions: Arc::new(PartitionTable::new(count)),
+            admissions: Arc::new(cluster.admissions.for_placement()),
+            quotas: Arc::new(quotas),
+            violations: Arc::default(),
+            pending_placements: Box::new(Vec::new),
+        };
+        Ok(Self::new(parts, scoped))
+    }
+
+    /// Creates the remaining handles. A handle refers only to handles created before it, so there
+    /// are no reference cycles.
+    #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
+    fn new(parts: EngineStateParts, scoped: ScopedHandles) -> Self {
+        let ScopedHandles {
+            placement,
+            cluster,
+            namespaces,
+            partitions,
+            admissions,
+            quotas,
+            violations,
+            pending_placements,
+        } = scoped;
         let identity = parts.identity;
         let clock = parts.clock;
         let database = parts.database;
@@ -151,17 +248,12 @@ impl EngineState {
             Arc::<ClusterClock>::clone(&clock),
             Arc::clone(&parts.entropy),
         );
-        let violations = Arc::new(Violations::default());
-        let global = parent.map(|(_, global)| global);
-        let admissions = global.map(|global| global.admissions.for_placement());
-        let admissions = Arc::new(admissions.unwrap_or_default());
         let chunks = Arc::new(NodeChunks::new(
             parts.chunks,
             database.clone(),
             Arc::<ClusterClock>::clone(&clock),
             parts.quarantine,
         ));
-        let partitions = Arc::new(PartitionTable::new(identity.partitions));
         let peers = parts.peers;
         let local_replica = LocalReplica::new(
             identity,
@@ -173,36 +265,20 @@ impl EngineState {
             Arc::clone(&partitions),
         );
         let local_replica = Arc::new(local_replica.with_continuity(parts.continuity));
-        let store = database.store.as_ref();
-        let tenants = global.map(|global| Arc::clone(&global.namespaces));
-        let namespaces = Arc::new(NamespaceCatalog::load(store)?.with_tenants_of(tenants));
-        let scope = match parent {
-            Some((id, global)) => EngineScope {
-                placement: Some(id),
-                ..global.scope.clone()
-            },
-            None => EngineScope {
-                placement: None,
-                global_namespaces: Arc::clone(&namespaces),
-                global_peers: Arc::clone(&peers),
-            },
+        let scope = EngineScope {
+            placement,
+            global_namespaces: Arc::clone(&cluster.namespaces),
+            global_peers: Arc::clone(&cluster.peers),
         };
-        let access = match global {
-            Some(global) => Arc::clone(&global.access),
-            None => Arc::new(
-                AccessCatalog::load(store, parts.access, started_at, Arc::clone(&violations))?
-                    .with_tenants_of(Arc::clone(&namespaces)),
-            ),
-        };
-        let global_quotas = scope.name().zip(global.map(|global| &*global.quotas));
+        let access = Arc::clone(&cluster.access);
         // Bucket policies belong to this engine, but the global engine replicates access keys.
         let authorizer = Arc::new(Authorizer {
             namespaces: Arc::clone(&namespaces),
             access: Arc::clone(&access),
-            clock: Arc::clone(global.map_or(&clock, |global| &global.clock)),
+            clock: Arc::clone(&cluster.clock),
             peers: Arc::clone(&scope.global_peers),
-            groups: Arc::clone(global.map_or(&groups, |global| &global.groups)),
-            partitions: Arc::clone(global.map_or(&partitions, |global| &global.partitions)),
+            groups: Arc::clone(&cluster.groups),
+            partitions: Arc::clone(&cluster.partitions),
         });
         let keys = Arc::clone(&authorizer);
         let checker = Arc::new(HealthChecker {
@@ -225,7 +301,7 @@ impl EngineState {
             resync_progress: Arc::default(),
             log_retention_bytes: parts.replication.log_retention_bytes,
         });
-        Ok(Self {
+        Self {
             pauses: Arc::new(PauseTable::new(
                 parts.pauses,
                 identity,
@@ -239,11 +315,7 @@ impl EngineState {
                 Arc::clone(&database.store),
                 Arc::clone(&partitions),
             )),
-            quotas: Arc::new(Quotas::new(
-                Arc::clone(&namespaces),
-                identity.partitions,
-                global_quotas,
-            )),
+            quotas,
             homes: Arc::new(Homes::new(
                 identity,
                 Arc::clone(&namespaces),
@@ -284,10 +356,11 @@ impl EngineState {
             tracer: Arc::new(tracer),
             entropy: parts.entropy,
             replication: parts.replication,
-            audit: global.map_or(parts.audit, |global| global.audit.clone()),
+            audit: cluster.audit.clone(),
+            cluster,
             workers: parts.workers,
             membership: parts.membership.map(Arc::new),
-        })
+        }
     }
 }
 
@@ -301,6 +374,17 @@ impl From<&EngineState> for RowServer {
             groups: Arc::clone(&node.groups),
             scrub: Arc::clone(&node.scrub),
             admissions: Arc::clone(&node.admissions),
+        }
+    }
+}
+
+impl From<&EngineState> for RowFetcher {
+    fn from(node: &EngineState) -> Self {
+        Self {
+            clock: Arc::clone(&node.clock),
+            entropy: Arc::clone(&node.entropy),
+            blocking: node.database.blocking,
+            partition_count: node.identity.partitions,
         }
     }
 }

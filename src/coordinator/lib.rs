@@ -14,13 +14,14 @@
 //! write was applied. It never succeeds with a weaker guarantee.
 //!
 //! Access keys, audit log heads, operator queries and peer requests are built on the executor.
-//! Object chunks bypass it. `node/wiring/coordinator.rs` creates all components in dependency
+//! Object chunks bypass it. [`construction`] creates all components in dependency
 //! order, and their fields are visible to the crate only for that purpose.
 // Proving that a future is `Send` descends through every component that it references.
 #![recursion_limit = "256"]
 
 pub mod cluster;
 pub mod consistency;
+pub mod construction;
 pub mod iam;
 pub mod namespaces;
 pub mod request;

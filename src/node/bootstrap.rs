@@ -36,8 +36,9 @@ use atoll_runtime::env::store::{Durability, Family, Store, WriteSet, commit};
 use atoll_storage::partition::{ReadError, is_synced, set_all_synced};
 use atoll_storage::{IDENTITY_KEY, Identity};
 
+use crate::engine::EngineSeed;
 use crate::peers::load_regions;
-use crate::ports::NodePorts;
+use crate::ports::EnginePorts;
 use crate::start_error::StartError;
 
 /// State of a node that has joined its region.
@@ -65,16 +66,16 @@ pub struct Joined {
 pub async fn join_region(
     cluster: &ClusterConfig,
     identity: &Identity,
-    ports: &NodePorts,
+    ports: &EnginePorts,
+    seed: &EngineSeed,
 ) -> Result<Joined, StartError> {
     let targets = region_peers(cluster, identity)?;
     let nodes = Arc::new(NodeTable::new(targets.iter().map(|target| target.node)));
-    let first_nodes = ports
-        .parent
-        .as_ref()
-        .and_then(|parent| parent.first_nodes.clone())
+    let first_nodes = seed
+        .first_nodes
+        .clone()
         .unwrap_or_else(|| nodes.ids().chain([identity.node]).collect());
-    let stored = prepare_store(cluster, identity, ports, first_nodes.len()).await?;
+    let stored = prepare_store(cluster, identity, ports, seed, first_nodes.len()).await?;
     let is_single_node = targets.is_empty() && matches!(stored, BootstrapState::NoRecord(_));
 
     let cluster_clock = Arc::new(ClusterClock::new(
@@ -85,7 +86,7 @@ pub async fn join_region(
     if let Some(checkpoint) = checkpoint.and_then(|bytes| meta::decode_steady_time(&bytes).ok()) {
         cluster_clock.resume(checkpoint);
     }
-    let regions = load_regions(cluster, identity, ports, &cluster_clock).await?;
+    let regions = load_regions(cluster, identity, ports, seed, &cluster_clock).await?;
     let local = introduction(identity, ports);
     let boot_id = local.boot_id;
     let member = local.member();
@@ -136,7 +137,8 @@ pub async fn join_region(
 pub async fn prepare_store(
     cluster: &ClusterConfig,
     identity: &Identity,
-    ports: &NodePorts,
+    ports: &EnginePorts,
+    seed: &EngineSeed,
     first_nodes: usize,
 ) -> Result<BootstrapState, StartError> {
     let stored = stored_bootstrap(ports.store.as_ref())?;
@@ -147,7 +149,7 @@ pub async fn prepare_store(
     }
     let is_single_node = cluster.region(&identity.region)?.nodes().len() == 1;
     if !has_data {
-        mark_for_resync(cluster, ports, is_single_node).await?;
+        mark_for_resync(cluster, ports, seed, is_single_node).await?;
     }
     if is_single_node || (!has_data && first_nodes > 1) {
         return Ok(stored);
@@ -165,15 +167,13 @@ pub async fn prepare_store(
 /// receives the actual resync state from its region.
 async fn mark_for_resync(
     cluster: &ClusterConfig,
-    ports: &NodePorts,
+    ports: &EnginePorts,
+    seed: &EngineSeed,
     is_single_node: bool,
 ) -> Result<(), StartError> {
     let marker = ports.store.get(Family::Meta, &meta::synced(REGION_GROUP.first))?;
     let is_first_start = marker.is_none() && ports.store.get(Family::Meta, &meta::region_list())?.is_none();
-    let parent = ports.parent.as_ref();
-    let regions = parent.map_or(cluster.regions().len(), |parent| {
-        parent.first_list.entries().len()
-    });
+    let regions = seed.first_list.entries().len();
     if !is_single_node || (is_first_start && regions > 1) {
         let markers = set_all_synced(cluster.partitions, false);
         commit(ports.committer.as_ref(), markers, Durability::Synced).await?;
@@ -181,7 +181,7 @@ async fn mark_for_resync(
     Ok(())
 }
 
-fn introduction(identity: &Identity, ports: &NodePorts) -> Introduction {
+fn introduction(identity: &Identity, ports: &EnginePorts) -> Introduction {
     Introduction {
         protocol_min: FeatureLevel::OLDEST.protocol_version(),
         protocol_max: ports.supported_level.protocol_version(),
@@ -192,7 +192,7 @@ fn introduction(identity: &Identity, ports: &NodePorts) -> Introduction {
         partitions: identity.partitions,
         incarnation: identity.incarnation,
         boot_id: ports.entropy.next_u64(),
-        auth_key: ports.access.auth_key_fingerprint(),
+        auth_key: ports.auth_key,
         regions: None,
     }
 }
@@ -244,7 +244,10 @@ fn check_members(cluster: &ClusterConfig, local: &Identity, store: &dyn Store) -
 /// Converts a single-node region so that nodes can be added. Each Raft group is created with
 /// this node as its only member. The first entry of each Raft log is marked as purged, which forces
 /// every new member to receive a full snapshot.
-async fn convert_to_multi_node(identity: &Identity, ports: &NodePorts) -> Result<BootstrapState, StartError> {
+async fn convert_to_multi_node(
+    identity: &Identity,
+    ports: &EnginePorts,
+) -> Result<BootstrapState, StartError> {
     let local = MemberId {
         node: identity.node,
         incarnation: identity.incarnation,

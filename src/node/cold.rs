@@ -69,14 +69,14 @@ pub(super) async fn validate(
     Ok(())
 }
 
-/// Gives the global engine's ports the configured cold store, which placements inherit. The store
+/// Gives the node's ports the configured cold store, which all of its engines share. The store
 /// is read-only until it is [claimed](OwnedColdStore::claim).
 pub(super) async fn attach(
     cluster: &ClusterConfig,
     region: RegionId,
     ports: &mut NodePorts,
 ) -> Result<Option<Arc<OwnedColdStore>>, StartError> {
-    let (None, Some(config)) = (&ports.parent, &cluster.region(&region)?.cold) else {
+    let Some(config) = &cluster.region(&region)?.cold else {
         return Ok(None);
     };
     let store = S3ColdStore::open(&config.target, cluster.cluster, region).await?;

@@ -1,17 +1,31 @@
 //! The composition root, which assembles a node from its configuration, runs it and stops it. Lower
 //! layers do not depend on the choice of port implementations, so the simulator can run the same
 //! components.
+//!
+//! ```text
+//! Node                     listeners, transport, open stores, keys, audit log (start.rs)
+//! └─ NodeCore              rebuilt by a reload, and run directly by tests (node_core.rs)
+//!    ├─ ApiService         handles the HTTP requests for all engines
+//!    ├─ ClusterMetadata    catalogs and services that all engines share
+//!    ├─ Engine             the global engine (engine/)
+//!    └─ PlacementHost      one more Engine for each placement (placements/)
+//! ```
+//!
+//! The coordinator, objects and services crates create their components and start their workers in
+//! `construction.rs`. `wiring/` connects the remaining layers. See decision 0125.
 // Proving that a future is `Send` descends through every component that it references.
 #![recursion_limit = "256"]
 
 mod access;
-mod assemble;
 pub mod bootstrap;
 mod cold;
 mod configuration;
 mod encryption;
+mod engine;
 mod fence;
+mod hooks;
 pub mod metrics;
+mod node_core;
 mod open;
 mod open_files;
 mod options;
@@ -30,20 +44,21 @@ pub mod test_kit;
 pub mod verify;
 pub mod wiring;
 
-pub use assemble::{Engine, NodeHooks};
 pub use atoll_api::DevCluster;
 pub use configuration::{ConfigFile, LoadConfig, version_of};
 pub use encryption::{KeyError, add_root_key, load_cipher};
+pub use engine::{EngineComponents, EngineSeed};
 pub use fence::CommitGate;
+pub use hooks::NodeHooks;
+pub use node_core::NodeCore;
 pub use options::NodeOptions;
 pub use otlp::{OtlpError, OtlpSink};
-pub use placements::{EngineStorage, ParentEngine, PlacementStorage};
+pub use placements::{EngineStorage, PlacementStorage};
 pub use ports::NodePorts;
 pub use reloadable_server::ReloadableServer;
 pub use start::Node;
 pub use start_error::StartError;
 pub use telemetry::{LogGuard, init_telemetry};
-pub use wiring::handles::Handles;
 
 /// The parts of a node's HTTP server that development tools reuse.
 pub mod http {

@@ -2,18 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::path::Path;
 use std::sync::Arc;
 
-use atoll_cluster::state::feature_levels::FeatureLevels;
 use atoll_cluster::state::region_table::{RegionTable, RegionTableParts};
-use atoll_core::config::{ClusterConfig, NodeConfig, RegionConfig};
+use atoll_core::config::{ClusterConfig, NodeConfig};
 use atoll_core::format::keys::meta;
 use atoll_core::format::pauses::decode_pause;
 use atoll_core::format::region_list::{decode_region_list, encode_region_list};
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::cluster::pauses::{LinkPause, LinkPauses};
-use atoll_core::model::cluster::region_list::{NodeAddress, RegionList};
+use atoll_core::model::cluster::region_list::NodeAddress;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::clock::ClusterClock;
@@ -21,42 +19,31 @@ use atoll_runtime::env::store::{Durability, Family, Store, WriteSet, commit};
 use atoll_storage::Identity;
 use atoll_storage::partition::{ReadError, is_synced};
 
-use crate::ports::NodePorts;
+use crate::engine::EngineSeed;
+use crate::ports::EnginePorts;
 use crate::start_error::StartError;
 
-/// Loads the stored region list, or creates a list from `regions.toml` on a new node.
+/// Loads the stored region list, or stores the first list of a new engine.
 ///
-/// The file can replace a stored list only while the list is provisional and the node has never
+/// The first list replaces a stored list only while that is provisional and the node has never
 /// been able to serve a request.
 pub(super) async fn load_regions(
     cluster: &ClusterConfig,
     identity: &Identity,
-    ports: &NodePorts,
+    ports: &EnginePorts,
+    seed: &EngineSeed,
     clock: &Arc<ClusterClock>,
 ) -> Result<Arc<RegionTable>, StartError> {
-    let address = |node: &NodeConfig| NodeAddress {
-        node: node.id,
-        address: node.quic.to_string(),
-    };
-    let nodes = |region: &RegionConfig| (region.id, region.nodes().iter().map(address).collect::<Vec<_>>());
-    let configured = || cluster.regions().iter().map(nodes);
     let stored = ports.store.get(Family::Meta, &meta::region_list())?;
     let stored = stored
         .map(|bytes| decode_region_list(&bytes))
         .transpose()
         .map_err(ReadError::from)?;
     let can_serve = is_synced(ports.store.as_ref(), SYSTEM_PARTITION)?;
-    let initial = || {
-        if let Some(parent) = &ports.parent {
-            return parent.first_list.clone();
-        }
-        let list = RegionList::provisional(configured()).with_secondaries(cluster.secondaries.clone());
-        list.expect("the parser has checked the roles")
-    };
     let list = match stored.clone() {
         Some(list) if can_serve || !list.is_provisional() => list.recorded(),
-        None if can_serve => initial().recorded(),
-        _ => initial(),
+        None if can_serve => seed.first_list.clone().recorded(),
+        _ => seed.first_list.clone(),
     };
     if list.secondary(&identity.region) != cluster.secondaries.get(&identity.region).copied() {
         tracing::warn!(%list, "this region's role in regions.toml differs from the region list, which takes \
@@ -73,11 +60,11 @@ pub(super) async fn load_regions(
             region: identity.region,
             node: identity.node,
         },
-        configured: configured().collect(),
+        configured: configured_regions(cluster).collect(),
         hubs: cluster.hubs.clone(),
-        is_placement: ports.parent.is_some(),
+        is_placement: seed.is_placement,
         start_empty: ports.start_empty,
-        levels: load_levels(identity, ports)?,
+        levels: Arc::clone(&seed.levels),
         partitions: cluster.partitions,
         heartbeat_interval: cluster.replication.heartbeat_interval,
         clock: Arc::clone(clock),
@@ -94,14 +81,18 @@ pub(super) async fn load_regions(
     Ok(Arc::new(table))
 }
 
-fn load_levels(identity: &Identity, ports: &NodePorts) -> Result<Arc<FeatureLevels>, StartError> {
-    if let Some(parent) = &ports.parent {
-        return Ok(Arc::clone(&parent.handles.peers.levels));
-    }
-    // After a configuration reload, the stored identity can have a higher level than `identity`.
-    let stored = atoll_storage::read(ports.store.as_ref(), Path::new("of this node"))?;
-    let level = stored.as_ref().unwrap_or(identity).level();
-    Ok(Arc::new(FeatureLevels::new(level, ports.supported_level)))
+/// Returns the regions in `regions.toml` with the addresses of their nodes.
+pub(super) fn configured_regions(
+    cluster: &ClusterConfig,
+) -> impl Iterator<Item = (RegionId, Vec<NodeAddress>)> {
+    let address = |node: &NodeConfig| NodeAddress {
+        node: node.id,
+        address: node.quic.to_string(),
+    };
+    cluster
+        .regions()
+        .iter()
+        .map(move |region| (region.id, region.nodes().iter().map(address).collect()))
 }
 
 /// Loads the persisted pause state of the link to each region.
@@ -163,7 +154,11 @@ mod tests {
             Arc::clone(&ports.clock),
             std::time::Duration::ZERO,
         ));
-        let regions = load_regions(&cluster, &identity, &ports, &clock).await.unwrap();
+        let ports = ports.for_global_engine();
+        let seed = EngineSeed::global(&cluster, &identity, &ports).unwrap();
+        let regions = load_regions(&cluster, &identity, &ports, &seed, &clock)
+            .await
+            .unwrap();
         let links: Vec<String> = regions
             .peers
             .iter()

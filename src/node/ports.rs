@@ -19,7 +19,7 @@ use atoll_runtime::supervision::Supervisor;
 use atoll_runtime::telemetry::tracer::TraceOptions;
 use atoll_storage::{Database, DirectoryFingerprint};
 
-use crate::placements::{ParentEngine, PlacementStorage};
+use crate::placements::PlacementStorage;
 
 /// External dependencies and startup options of a node.
 #[derive(Clone)]
@@ -70,11 +70,61 @@ pub struct NodePorts {
     pub fingerprint: DirectoryFingerprint,
     /// Storage for the engines of placements. If `None`, no such engines are started.
     pub placements: Option<Arc<dyn PlacementStorage>>,
-    /// The node's global engine, if these are the ports of a placement's engine.
-    pub parent: Option<Arc<ParentEngine>>,
 }
 
 impl NodePorts {
+    /// Returns the ports of the global engine.
+    pub fn for_global_engine(&self) -> EnginePorts {
+        EnginePorts {
+            supervisor: Arc::clone(&self.supervisor),
+            clock: Arc::clone(&self.clock),
+            entropy: Arc::clone(&self.entropy),
+            store: Arc::clone(&self.store),
+            committer: Arc::clone(&self.committer),
+            chunks: Arc::clone(&self.chunks),
+            shards: Arc::clone(&self.shards),
+            cold: self.cold.clone(),
+            network: Arc::clone(&self.network),
+            blocking: self.blocking,
+            raft_entries_kept: self.raft_entries_kept,
+            supported_level: self.supported_level,
+            start_empty: self.start_empty,
+            is_replica_id_confirmed: self.is_replica_id_confirmed,
+            continuity: Arc::clone(&self.continuity),
+            new_incarnation: self.new_incarnation,
+            tracing: self.tracing.clone(),
+            scratch: self.scratch.clone(),
+            auth_key: self.access.auth_key_fingerprint(),
+        }
+    }
+}
+
+/// The ports of one engine. The fields have the same meaning as in [`NodePorts`].
+#[derive(Clone)]
+pub struct EnginePorts {
+    pub(crate) supervisor: Arc<Supervisor>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) entropy: Arc<dyn Entropy>,
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) committer: Arc<dyn Committer>,
+    pub(crate) chunks: Arc<dyn ChunkStore>,
+    pub(crate) shards: Arc<dyn ShardStore>,
+    pub(crate) cold: Option<ColdTier>,
+    pub(crate) network: Arc<dyn Network>,
+    pub(crate) blocking: BlockingWork,
+    pub(crate) raft_entries_kept: u64,
+    pub(crate) supported_level: FeatureLevel,
+    pub(crate) start_empty: bool,
+    pub(crate) is_replica_id_confirmed: bool,
+    pub(crate) continuity: Arc<Continuity>,
+    pub(crate) new_incarnation: bool,
+    pub(crate) tracing: TraceOptions,
+    pub(crate) scratch: PathBuf,
+    /// Fingerprint of `auth.key`, which is sent in handshakes.
+    pub(crate) auth_key: Option<[u8; 32]>,
+}
+
+impl EnginePorts {
     pub(super) fn database(&self) -> Database {
         Database {
             store: Arc::clone(&self.store),

@@ -28,11 +28,12 @@ use atoll_storage::{
 };
 
 use crate::access::access_rules;
-use crate::assemble::{Engine, NodeHooks};
 use crate::cold;
 use crate::encryption::ActiveDataKey;
 use crate::fence::CommitGate;
+use crate::hooks::NodeHooks;
 use crate::metrics::NodeMetrics;
+use crate::node_core::NodeCore;
 use crate::open::{SCRATCH_DIRECTORY, open_store, retire_incarnation};
 use crate::options::NodeOptions;
 use crate::placements::DiskStorage;
@@ -72,7 +73,7 @@ struct NodeResources {
 /// The node components that a configuration reload rebuilds, and the fence that blocks their writes
 /// once they are stopped.
 struct Components {
-    assembly: Engine,
+    core: NodeCore,
     fence: Arc<CommitGate>,
 }
 
@@ -175,7 +176,7 @@ impl Node {
             https,
         };
         let components = resources.assemble(cluster, network, access).await?;
-        let server = ReloadableServer::new(components.assembly.surface());
+        let server = ReloadableServer::new(components.core.http_service());
         let https = resources.https.as_ref();
         let servers = Servers::start(listeners, &limits, https, &server, &resources.supervisor);
         Ok(Self {
@@ -201,7 +202,7 @@ impl Node {
     pub async fn reload(&mut self, cluster: &ClusterConfig, new_incarnation: bool) -> Result<(), StartError> {
         let access = access_rules(cluster, &self.resources.options, self.http_address)?;
         if let (Some(running), Some(auth_key)) = (&self.components, &access.auth_key) {
-            let lost = running.assembly.kms_keys().find_lost_with(auth_key).await;
+            let lost = running.core.metadata().kms_keys.find_lost_with(auth_key).await;
             if let Some(name) = with_component("the check of auth.key", lost)? {
                 return Err(StartError::AuthKeyInUse(name));
             }
@@ -210,12 +211,11 @@ impl Node {
         let deadline = tokio::time::Instant::now() + self.grace;
         self.server.close(deadline).await;
         if let Some(components) = self.components.take() {
-            finish_requests(&components.assembly, self.id(), deadline).await;
+            finish_requests(&components.core, self.id(), deadline).await;
             // Reject forwarded requests, so that other nodes retry them on the next leader.
-            components.assembly.stop_admitting();
-            self.resources.is_replica_id_confirmed |=
-                components.assembly.handles().local_replica.is_confirmed();
-            components.assembly.stop(deadline).await;
+            components.core.stop_admitting();
+            self.resources.is_replica_id_confirmed |= components.core.handles().local_replica.is_confirmed();
+            components.core.stop(deadline).await;
             self.unflushed = Some(components.fence);
         }
         if let Some(fence) = &self.unflushed {
@@ -229,7 +229,7 @@ impl Node {
         }
         let network = rebind(cluster, &self.resources.options, &self.resources.supervisor).await?;
         let components = self.resources.assemble(cluster, network, access).await?;
-        self.server.open(components.assembly.surface());
+        self.server.open(components.core.http_service());
         self.components = Some(components);
         self.servers
             .set_limits(cluster, self.resources.options.nodes_in_process);
@@ -246,7 +246,7 @@ impl Node {
         let engines = self
             .components
             .iter()
-            .flat_map(|running| running.assembly.handles().engines.running());
+            .flat_map(|running| running.core.placement_engines().running());
         stores.extend(engines.map(|engine| (Some(engine.copy), Arc::clone(&engine.handles.database.store))));
         cold::validate(cluster, &resources.options, &stores).await?;
         let disks = resources.disks.clone();
@@ -263,14 +263,14 @@ impl Node {
         let Some(components) = &self.components else {
             return;
         };
-        let result = components.assembly.reload_configuration();
+        let result = components.core.reload_configuration();
         let call = AuditCall {
             who: "node".to_owned(),
             action: "config.reload".to_owned(),
             parameters: [("signal".to_owned(), "SIGHUP".to_owned())].into(),
             ..AuditCall::default()
         };
-        let now = components.assembly.handles().clock.now();
+        let now = components.core.handles().clock.now();
         self.resources
             .audit
             .record_optional(now, call, if result.is_ok() { 200 } else { 400 });
@@ -303,7 +303,7 @@ impl Node {
     /// traffic away. Call this before [`Self::stop`] if the node is behind a load balancer.
     pub async fn drain(&self) {
         if let Some(components) = self.components.as_ref().filter(|_| !self.drain.is_zero()) {
-            components.assembly.leave();
+            components.core.leave();
             self.servers.leave();
             tokio::time::sleep(self.drain).await;
         }
@@ -314,10 +314,10 @@ impl Node {
         let id = self.id();
         let deadline = tokio::time::Instant::now() + self.grace;
         if let Some(components) = self.components {
-            components.assembly.stop_admitting();
+            components.core.stop_admitting();
             self.servers.stop();
-            finish_requests(&components.assembly, id, deadline).await;
-            components.assembly.stop(deadline).await;
+            finish_requests(&components.core, id, deadline).await;
+            components.core.stop(deadline).await;
         }
         self.servers.finish(deadline).await;
         // Flush the last audit log entries.
@@ -384,7 +384,6 @@ impl NodeResources {
                 DirectoryFingerprint::read(&self.options.data),
             )?,
             placements: Some(Arc::<DiskStorage>::clone(&self.placements)),
-            parent: None,
         };
         let metrics = Arc::clone(&self.metrics);
         let store = Arc::clone(&self.store);
@@ -395,10 +394,10 @@ impl NodeResources {
         let hooks = NodeHooks {
             credentials,
             encryption: encryption.clone().map(|encryption| encryption as _),
-            render_metrics: Box::new(move |handles| {
+            render_metrics: Box::new(move |engine| {
                 let encryption = encryption.as_deref().map(EncryptionAdmin::view);
                 metrics.render(
-                    handles,
+                    engine,
                     &store,
                     &read_credentials(),
                     https.as_deref(),
@@ -412,16 +411,16 @@ impl NodeResources {
         // Reread the identity, because a new incarnation may have started since the store was
         // opened.
         let identity = read_identity(self.store.as_ref(), &self.options.data)?.unwrap_or(self.identity);
-        let started = Engine::start(cluster, &identity, ports, hooks).await;
+        let started = NodeCore::start(cluster, &identity, ports, hooks).await;
         if started.is_err() {
             // Accepted connections would otherwise keep the port bound.
             network.shutdown().await;
         }
-        let assembly = started?;
+        let core = started?;
         if let Some(dev_cluster) = &self.options.dev_cluster {
-            dev_cluster.register(&assembly.surface());
+            dev_cluster.register(&core.http_service());
         }
-        Ok(Components { assembly, fence })
+        Ok(Components { core, fence })
     }
 }
 
@@ -437,11 +436,11 @@ fn audit_log(options: &NodeOptions, store: &Arc<RocksStore>) -> std::io::Result<
 }
 
 /// Waits until all admitted requests complete or `deadline` passes.
-async fn finish_requests(assembly: &Engine, node: NodeId, deadline: tokio::time::Instant) {
-    while assembly.requests_in_flight() > 0 && tokio::time::Instant::now() < deadline {
+async fn finish_requests(core: &NodeCore, node: NodeId, deadline: tokio::time::Instant) {
+    while core.requests_in_flight() > 0 && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let unfinished = assembly.requests_in_flight();
+    let unfinished = core.requests_in_flight();
     if unfinished > 0 {
         tracing::warn!(%node, unfinished, "requests did not finish within shutdown_grace_ms");
     }

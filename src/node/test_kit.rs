@@ -31,7 +31,8 @@ use atoll_storage::partition::set_all_synced;
 use atoll_storage::{ExpectedIdentity, MemoryChunks, MemoryShards, MemoryStore, check_or_create, read};
 use tokio::time::Instant;
 
-use crate::assemble::{Engine, NodeHooks};
+use crate::hooks::NodeHooks;
+use crate::node_core::NodeCore;
 use crate::ports::NodePorts;
 
 /// A clock driven by Tokio's time, starting in June 2025.
@@ -103,12 +104,11 @@ pub fn ports_on(store: &Arc<MemoryStore>) -> NodePorts {
         access: AccessRules::default(),
         audit: None,
         placements: None,
-        parent: None,
     }
 }
 
-/// Returns a stub surface that discards metrics.
-pub fn surface() -> NodeHooks {
+/// Returns hooks that discard metrics.
+pub fn hooks() -> NodeHooks {
     let until = SystemTime::now() + Duration::from_secs(3600);
     NodeHooks {
         credentials: Arc::new(move || TlsCredentialStatus::expiring_at(until)),
@@ -123,7 +123,7 @@ pub fn surface() -> NodeHooks {
     }
 }
 
-pub async fn start(cluster: &ClusterConfig, node: &str, ports: NodePorts, surface: NodeHooks) -> Engine {
+pub async fn start(cluster: &ClusterConfig, node: &str, ports: NodePorts, hooks: NodeHooks) -> NodeCore {
     let node: NodeId = node.parse().expect("the node ID is valid");
     let store = Arc::clone(&ports.store);
     let dir = Path::new("memory");
@@ -147,6 +147,6 @@ pub async fn start(cluster: &ClusterConfig, node: &str, ports: NodePorts, surfac
         written.expect("the store is writable");
     }
     // Boxed, since nearly every test awaits it.
-    let starting = Box::pin(Engine::start(cluster, &identity, ports, surface));
+    let starting = Box::pin(NodeCore::start(cluster, &identity, ports, hooks));
     starting.await.expect("the node starts")
 }

@@ -19,6 +19,7 @@
 #![recursion_limit = "256"]
 
 pub mod chunks;
+pub mod construction;
 pub mod erasure_coding;
 mod expirer;
 mod exposure;

@@ -227,8 +227,6 @@ impl TestNode {
             continuity: Arc::new(Continuity::new_store()),
             is_replica_id_confirmed: true,
             tracing: TraceOptions::default(),
-            access: AccessRules::default(),
-            audit: None,
             workers: Registry::default(),
             clock: cluster_clock,
             entropy: Arc::new(SeededEntropy::new(1)),
@@ -255,7 +253,9 @@ impl TestNode {
             membership: None,
             groups: Arc::new(groups),
         };
-        let handles = Arc::new(EngineState::new(parts, None, Box::new(Default::default)).unwrap());
+        let handles = Arc::new(
+            EngineState::global(parts, AccessRules::default(), None, Box::new(Default::default)).unwrap(),
+        );
         let queues: Arc<[PartitionHandle]> = partitions
             .ids()
             .map(|id| PartitionHandle::new(id, &handles.partitions))

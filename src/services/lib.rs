@@ -7,5 +7,7 @@ pub mod admin;
 pub mod backup;
 pub mod cdc;
 pub mod jobs;
+pub mod cluster_metadata;
+pub mod construction;
 pub mod merge_handlers;
 pub mod redaction;

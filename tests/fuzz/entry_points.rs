@@ -18,7 +18,7 @@ use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll_core::model::records::record::Version;
 use atoll_core::model::request::Operation;
 use atoll_core::model::security::access::{Grant, Role};
-use atoll_node::{Engine, NodePorts, test_kit};
+use atoll_node::{NodeCore, NodePorts, test_kit};
 use atoll_replication::partition::conflict_log;
 use atoll_runtime::env::entropy::SeededEntropy;
 use atoll_storage::{Identity, TruncatedTail};
@@ -93,7 +93,7 @@ pub fn conflict_log_start(cursor: &str) -> Option<Vec<u8>> {
 
 /// Starts a single-node cluster with an in-memory store. Responses are deterministic on a runtime
 /// with paused time.
-pub async fn node() -> Engine {
+pub async fn node() -> NodeCore {
     const CLUSTER: &str = "
         cluster = 'test'
         partitions = 1
@@ -104,7 +104,7 @@ pub async fn node() -> Engine {
         entropy: Arc::new(SeededEntropy::new(1)),
         ..test_kit::ports_on(&Arc::default())
     };
-    test_kit::start(&cluster, "us-east-1", ports, test_kit::surface()).await
+    test_kit::start(&cluster, "us-east-1", ports, test_kit::hooks()).await
 }
 
 /// Decodes a data directory's identity.

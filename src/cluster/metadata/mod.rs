@@ -6,6 +6,7 @@
 pub mod access;
 pub mod authorizer;
 pub mod bindings;
+pub mod cluster_catalogs;
 pub mod consumers;
 pub mod dns_drains;
 mod fence;

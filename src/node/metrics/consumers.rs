@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use atoll_cluster::engine_state::EngineState;
 use atoll_cluster::metadata::consumers::ConsumerStatus;
 use atoll_core::format::consumer::ConsumerId;
 use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::telemetry::counts::ByName;
 
 use crate::metrics::page::{MetricsPage, label};
-use crate::wiring::handles::Handles;
 
 /// Groups consumers by metric label. Metrics are public, so all feed consumers share the label
 /// `feed`, which describes the consumer that retains the most and is invalidated if any is.
@@ -31,7 +31,7 @@ fn by_label(statuses: &[ConsumerStatus]) -> BTreeMap<String, ConsumerStatus> {
     groups
 }
 
-pub fn render_consumers(page: &mut MetricsPage, node: &Handles) {
+pub fn render_consumers(page: &mut MetricsPage, node: &EngineState) {
     page.help("Open change feeds")
         .gauge("feeds_open", node.partitions.watchers.feeds());
     let statuses = by_label(&node.consumers.statuses());
@@ -70,7 +70,7 @@ pub fn render_consumers(page: &mut MetricsPage, node: &Handles) {
         .gauges("sink_lagging_tenants", lagging);
 }
 
-fn render_backups_and_sinks(page: &mut MetricsPage, node: &Handles) {
+fn render_backups_and_sinks(page: &mut MetricsPage, node: &EngineState) {
     let backups = &node.counters.backups;
     let sinks = &node.counters.sinks;
     let get = |gauge: &AtomicU64| gauge.load(Ordering::Relaxed);

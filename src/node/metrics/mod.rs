@@ -15,6 +15,7 @@ use std::time::SystemTime;
 
 use atoll_api::{ObservedRequest, RequestObserver};
 use atoll_auth::audit::AuditLog;
+use atoll_cluster::engine_state::EngineState;
 use atoll_cluster::health::monitor::{HealthMonitor, HealthReport};
 use atoll_cluster::health::overview::{NodeReachability, RegionOverview};
 use atoll_cluster::health::scrub::ScrubState;
@@ -51,6 +52,7 @@ use parking_lot::Mutex;
 use strum::VariantArray as _;
 
 use crate::encryption::render_encryption;
+use crate::engine::EngineComponents;
 use crate::metrics::consumers::render_consumers;
 use crate::metrics::durability::render_durability;
 use crate::metrics::objects::{
@@ -60,7 +62,6 @@ use crate::metrics::page::{MetricsPage, label};
 use crate::metrics::redaction::render_erasures;
 use crate::metrics::requests::RequestTable;
 use crate::metrics::workers::render_workers;
-use crate::wiring::handles::Handles;
 
 const COMMIT_SETS: [u64; 10] = exponential_bounds(1, 2);
 const COMMIT_BYTES: [u64; 10] = exponential_bounds(256, 4);
@@ -131,12 +132,14 @@ impl NodeMetrics {
     /// Renders the current value of every metric as OpenMetrics text.
     pub(super) fn render(
         &self,
-        handles: &Handles,
+        engine: &EngineComponents,
         store: &RocksStore,
         credentials: &TlsCredentialStatus,
         https: Option<&HttpsCertificate>,
         encryption: Option<&EncryptionView>,
     ) -> String {
+        let handles = &*engine.handles;
+        let storage = &engine.objects.stats;
         let mut page = MetricsPage::new(handles.identity.region.as_str(), handles.identity.node.as_str());
         if let Some(placement) = &handles.scope.placement {
             page.add_label("placement", placement.name.as_str());
@@ -159,9 +162,9 @@ impl NodeMetrics {
             &handles.scrub,
             &handles.partitions,
         );
-        render_packs(&mut page, &handles.storage_stats.tally.lock());
-        render_quarantine(&mut page, &handles.storage_stats.sweeps.report());
-        render_reclaimable(&mut page, handles.storage_stats.reclaimable());
+        render_packs(&mut page, &storage.tally.lock());
+        render_quarantine(&mut page, &storage.sweeps.report());
+        render_reclaimable(&mut page, storage.reclaimable());
         render_disks(&mut page, &handles.shards.disks());
         render_objects(
             &mut page,
@@ -207,7 +210,7 @@ impl NodeMetrics {
 /// Renders the metrics that exist once per node instead of once per engine.
 fn render_node(
     page: &mut MetricsPage,
-    handles: &Handles,
+    handles: &EngineState,
     credentials: &TlsCredentialStatus,
     https: Option<&HttpsCertificate>,
 ) {
@@ -337,7 +340,7 @@ fn render_links(page: &mut MetricsPage, peers: &[PeerView]) {
     );
 }
 
-fn render_caps(page: &mut MetricsPage, handles: &Handles) {
+fn render_caps(page: &mut MetricsPage, handles: &EngineState) {
     let caps = handles.peers.iter().map(|peer| {
         let mbit = handles
             .namespaces
@@ -570,7 +573,7 @@ fn render_purge(page: &mut MetricsPage, partitions: &PartitionTable, peers: &Pee
         .gauges("purge_blocked", blocked);
 }
 
-fn render_search(page: &mut MetricsPage, handles: &Handles) {
+fn render_search(page: &mut MetricsPage, handles: &EngineState) {
     let pending = SearchIndexer::pending(&handles.namespaces, &handles.groups, &handles.partitions);
     page.help("Search indexes that this node has yet to build or remove, one per bucket and partition")
         .gauge("search_indexes_pending", pending.len());
@@ -614,7 +617,7 @@ fn render_groups(
 }
 
 /// Renders Raft metrics, which are all zero in a single-node region.
-fn render_raft(page: &mut MetricsPage, handles: &Handles) {
+fn render_raft(page: &mut MetricsPage, handles: &EngineState) {
     let counts = &handles.groups.counts;
     let partitions = &handles.partitions;
     let is_replicated = !handles.groups.is_single_node();

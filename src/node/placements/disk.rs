@@ -19,8 +19,8 @@ use atoll_storage::{
 use parking_lot::Mutex;
 
 use super::storage::{EngineStorage, PlacementStorage};
-use crate::assemble::NodeHooks;
 use crate::encryption::ActiveDataKey;
+use crate::hooks::NodeHooks;
 use crate::metrics::NodeMetrics;
 use crate::open::{OpenedStore, SCRATCH_DIRECTORY, open_store, retire_incarnation};
 use crate::options::NodeOptions;
@@ -173,7 +173,7 @@ impl PlacementStorage for DiskStorage {
         let identity = read_identity(store.as_ref(), &directory)?.unwrap_or(open.opened.identity);
         let credentials = Arc::clone(&hooks.credentials);
         hooks.render_metrics =
-            Box::new(move |handles| metrics.render(handles, &store, &credentials(), None, None));
+            Box::new(move |engine| metrics.render(engine, &store, &credentials(), None, None));
         hooks.requests = Arc::<NodeMetrics>::clone(&open.metrics);
         hooks.lag = Arc::<NodeMetrics>::clone(&open.metrics);
         Ok(EngineStorage {

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use atoll_cluster::engine_state::EngineState;
 use atoll_cluster::rpc::placements::PlacementNetwork;
+use atoll_coordinator::construction::Coordinator;
+use atoll_core::config::ClusterConfig;
 use atoll_core::format::keys::meta;
 use atoll_core::model::cluster::placement::{CopyId, PlacementId, PlacementRecord};
 use atoll_core::model::cluster::region_list::RegionList;
@@ -14,24 +16,25 @@ use atoll_core::model::consensus::BootstrapState;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::partitions::partition_set::PartitionScope;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_objects::construction::ObjectLayer;
 use atoll_replication::multiraft::nodes_view::NodeState;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::{Family, Store};
 use atoll_runtime::supervision::{Activity, Failure, Supervisor};
+use atoll_storage::Identity;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::host::HostParts;
 use super::storage::EngineStorage;
-use super::{ParentEngine, regions};
-use crate::assemble::Engine;
-use crate::bootstrap::stored_bootstrap;
+use super::{followers, regions};
+use crate::bootstrap::{join_region, stored_bootstrap};
+use crate::engine::{Engine, EngineBase, EngineComponents, EngineSeed, load_state_parts};
 use crate::fence::CommitGate;
-use crate::ports::NodePorts;
+use crate::hooks::NodeHooks;
+use crate::ports::EnginePorts;
 use crate::start_error::StartError;
-use crate::wiring::coordinator::Coordinator;
-use crate::wiring::handles::Handles;
 
 /// Interval between checks while a new engine waits for other nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,8 +45,9 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct PlacementEngine {
     pub id: PlacementId,
     pub copy: CopyId,
-    pub handles: Arc<Handles>,
+    pub handles: Arc<EngineState>,
     pub coordinator: Arc<Coordinator>,
+    pub objects: Arc<ObjectLayer>,
 }
 
 impl PlacementEngine {
@@ -55,7 +59,7 @@ impl PlacementEngine {
             partitions,
             local_replica,
             ..
-        } = &self.handles.state;
+        } = &*self.handles;
         let is_served =
             |id| !groups.has_replica(id) || (groups.is_resynced(id) && groups.leader(id).is_some());
         let reachable = peers
@@ -95,7 +99,7 @@ pub(super) struct EngineSlot {
     host: Arc<HostParts>,
     /// The running engine, or the reason why it is not running.
     status: Mutex<Result<Arc<PlacementEngine>, String>>,
-    assembly: Mutex<Option<Box<Engine>>>,
+    running: Mutex<Option<Box<Engine>>>,
     attempt: Mutex<Option<Arc<Attempt>>>,
 }
 
@@ -107,7 +111,7 @@ impl EngineSlot {
             booted: CancellationToken::new(),
             host,
             status: Mutex::new(Err("the engine is starting".to_owned())),
-            assembly: Mutex::default(),
+            running: Mutex::default(),
             attempt: Mutex::default(),
         }
     }
@@ -119,8 +123,8 @@ impl EngineSlot {
 
     /// Returns the current definition, or `None` if this engine should no longer run.
     pub(super) fn definition(&self) -> Option<&PlacementRecord> {
-        let list = self.host.handles.peers.list();
-        let local = self.host.handles.identity.region;
+        let list = self.host.global.handles.peers.list();
+        let local = self.host.global.handles.identity.region;
         let placement = list.definition(self.id)?;
         (placement.is_linked(&local) && placement.copy_in(&local) == Some(self.copy)).then_some(placement)
     }
@@ -166,42 +170,74 @@ impl EngineSlot {
         if is_new && placement.linked().count() == 1 && !self.confirm(placement).await {
             return Ok(());
         }
-        let list = host.handles.peers.list();
+        let list = host.global.handles.peers.list();
         let nodes = |region| Some((region, list.entry(&region)?.nodes.clone()));
-        let parent = Arc::new(ParentEngine {
-            router: Arc::clone(&host.router),
-            sites: Arc::clone(&self.host.sites),
-            id: self.id,
-            handles: Arc::clone(&host.handles),
-            coordinator: Arc::clone(&host.coordinator),
+        let seed = EngineSeed {
             first_list: RegionList::provisional(placement.linked().filter_map(nodes)),
             first_nodes: self.first_nodes(store).await?,
-        });
-        let (attempt, ports) = self.prepare(&storage, &parent);
-        let assembly = tokio::select! {
-            biased;
-            started = Box::pin(Engine::start(&config, &storage.identity, ports, hooks)) => Box::new(started?),
-            changed = Box::pin(self.wait_for_other_nodes(store, &parent)) => return changed,
+            levels: Arc::clone(&host.metadata.catalogs.peers.levels),
+            is_placement: true,
         };
+        let (attempt, ports) = self.prepare(&storage);
+        let running = tokio::select! {
+            biased;
+            started = Box::pin(self.start_engine(&config, &storage.identity, ports, &seed, hooks)) => started?,
+            changed = Box::pin(self.wait_for_other_nodes(store, &seed)) => return changed,
+        };
+        let components = &running.components;
         let engine = Arc::new(PlacementEngine {
             id: self.id,
             copy: self.copy,
-            handles: Arc::clone(assembly.handles()),
-            coordinator: Arc::clone(assembly.coordinator()),
+            handles: Arc::clone(&components.handles),
+            coordinator: Arc::clone(&components.coordinator),
+            objects: Arc::clone(&components.objects),
         });
-        regions::start(&parent, &engine, &attempt.followers);
-        host.coordinator
+        regions::start(&host.metadata, &engine, &attempt.followers);
+        host.metadata
             .placements
-            .register(self.id.name, assembly.executor());
-        host.router.attach(&assembly.api);
-        *self.assembly.lock() = Some(assembly);
+            .register(self.id.name, &engine.coordinator.executor);
+        host.router.attach(&running.api);
+        *self.running.lock() = Some(running);
         let weak = Arc::downgrade(&engine);
         self.set_status(Ok(engine));
         attempt
             .network
             .set_readiness(move || weak.upgrade().is_some_and(|engine| engine.is_ready()));
-        tracing::info!(node = %host.handles.identity.node, placement = %self.id.name, "started the placement's engine");
+        tracing::info!(node = %host.global.handles.identity.node, placement = %self.id.name, "started the placement's engine");
         Ok(())
+    }
+
+    /// Builds the engine, connects it to the node and starts it.
+    async fn start_engine(
+        &self,
+        config: &ClusterConfig,
+        identity: &Identity,
+        ports: EnginePorts,
+        seed: &EngineSeed,
+        hooks: NodeHooks,
+    ) -> Result<Box<Engine>, StartError> {
+        let metadata = &self.host.metadata;
+        let joined = Box::pin(join_region(config, identity, &ports, seed)).await?;
+        let parts = load_state_parts(config, identity, &ports, &joined)?;
+        let handles = Arc::new(EngineState::for_placement(parts, self.id, &metadata.catalogs)?);
+        let placements = Arc::clone(&metadata.placements);
+        let base = Box::pin(EngineBase::open(config, handles, ports, joined, placements)).await?;
+        let engine = Box::new(Engine::new(
+            config,
+            base,
+            metadata,
+            &self.host.router,
+            hooks,
+            None,
+        )?);
+        self.host.include_in_reports(self.id.name, &engine);
+        followers::start(
+            &engine.components,
+            &self.host.global,
+            &engine.subtrees().coordinator,
+        );
+        Box::pin(engine.start(config)).await?;
+        Ok(engine)
     }
 
     /// Returns whether `placement` is the latest definition. An only member starts without a
@@ -210,7 +246,7 @@ impl EngineSlot {
         self.set_status(Err(
             "a new copy needs a majority of the cluster's regions".to_owned()
         ));
-        let membership = &self.host.coordinator.membership;
+        let membership = &self.host.metadata.membership;
         let latest = membership.latest_list(Instant::now() + CONFIRM_TIMEOUT).await;
         latest.is_ok_and(|list| list.definition(self.id) == Some(placement))
     }
@@ -218,8 +254,12 @@ impl EngineSlot {
     /// Returns the nodes that bootstrap the engine's Raft groups, or `None` if no bootstrap is
     /// needed. These are the members of the global engine, which may be fewer than are configured.
     async fn first_nodes(&self, store: &dyn Store) -> Result<Option<BTreeSet<NodeId>>, StartError> {
-        let handles = &self.host.handles;
-        let coordinator = &self.host.coordinator;
+        let EngineComponents {
+            handles,
+            coordinator,
+            services,
+            ..
+        } = &self.host.global;
         loop {
             let stored = stored_bootstrap(store)?;
             if handles.nodes.ids().next().is_none() || stored.region_in_use().is_some() {
@@ -232,7 +272,7 @@ impl EngineSlot {
             }
             let scope = PartitionScope::Partition(SYSTEM_PARTITION);
             if coordinator.replicas.catch_up_with_region(scope).await.is_ok() {
-                let nodes = coordinator.node_admin.nodes().await.nodes.into_iter();
+                let nodes = services.node_admin.nodes().await.nodes.into_iter();
                 let members: BTreeSet<NodeId> = nodes
                     .filter(|node| node.state != NodeState::NotAdded)
                     .map(|node| node.node)
@@ -246,17 +286,17 @@ impl EngineSlot {
     }
 
     /// Completes if the region's members change before the engine has bootstrapped.
-    async fn wait_for_other_nodes(&self, store: &dyn Store, parent: &ParentEngine) -> Result<(), StartError> {
+    async fn wait_for_other_nodes(&self, store: &dyn Store, seed: &EngineSeed) -> Result<(), StartError> {
         loop {
             sleep(POLL_INTERVAL).await;
             let nodes = self.first_nodes(store).await?;
-            if nodes.is_some() && nodes != parent.first_nodes {
+            if nodes.is_some() && nodes != seed.first_nodes {
                 return Ok(());
             }
         }
     }
 
-    fn prepare(&self, storage: &EngineStorage, parent: &Arc<ParentEngine>) -> (Arc<Attempt>, NodePorts) {
+    fn prepare(&self, storage: &EngineStorage) -> (Arc<Attempt>, EnginePorts) {
         let supervisor = Arc::new(storage.supervisor.unnamed_subtree());
         let attempt = Arc::new(Attempt {
             followers: supervisor.subtree("coordinator"),
@@ -268,7 +308,7 @@ impl EngineSlot {
         });
         *self.attempt.lock() = Some(Arc::clone(&attempt));
         let is_replica_id_confirmed = storage.is_replica_id_confirmed.load(Ordering::Acquire);
-        let ports = NodePorts {
+        let ports = EnginePorts {
             supervisor: Arc::clone(&attempt.supervisor),
             store: attempt.fence.store(Arc::clone(&storage.store)),
             committer: Arc::<CommitGate>::clone(&attempt.fence),
@@ -287,8 +327,6 @@ impl EngineSlot {
             continuity: Arc::clone(&storage.continuity),
             new_incarnation: storage.new_incarnation && !is_replica_id_confirmed,
             scratch: storage.scratch.clone(),
-            placements: None,
-            parent: Some(Arc::clone(parent)),
             ..self.host.ports.clone()
         };
         (attempt, ports)
@@ -301,17 +339,17 @@ impl EngineSlot {
         };
         attempt.followers.cancel();
         self.host.router.detach(self.id.name);
-        self.host.coordinator.placements.unregister(self.id.name);
+        self.host.metadata.placements.unregister(self.id.name);
         self.set_status(Err("the engine has stopped".to_owned()));
-        let assembly = self.assembly.lock().take();
-        if let Some(mut assembly) = assembly {
-            let is_confirmed = assembly.handles().local_replica.is_confirmed();
+        let running = self.running.lock().take();
+        if let Some(mut running) = running {
+            let is_confirmed = running.components.handles.local_replica.is_confirmed();
             attempt
                 .is_replica_id_confirmed
                 .fetch_or(is_confirmed, Ordering::AcqRel);
-            assembly.stop_admitting();
-            Box::pin(assembly.hand_over(deadline)).await;
-            Box::pin(assembly.close()).await;
+            running.components.handles.admissions.stop();
+            Box::pin(running.hand_over(deadline)).await;
+            Box::pin(running.close()).await;
         }
         attempt.network.close();
         attempt.supervisor.stop().await;

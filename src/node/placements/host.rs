@@ -4,25 +4,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::EngineRouter;
+use atoll_api::{EngineRouter, RenderMetrics};
 use atoll_cluster::rpc::placements::PlacementNetworks;
+use atoll_cluster::state::counterparts::Counterparts;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord};
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_runtime::env::back_reference::BackReference;
 use atoll_runtime::env::cold::ColdError;
 use atoll_runtime::supervision::{Activity, Failure, Spec, Supervisor, external};
-use atoll_services::backup::Sites;
+use atoll_services::cluster_metadata::ClusterMetadata;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::engine::{EngineSlot, PlacementEngine};
 use super::storage::PlacementStorage;
-use crate::assemble::NodeHooks;
-use crate::ports::NodePorts;
-use crate::wiring::coordinator::Coordinator;
-use crate::wiring::handles::Handles;
+use crate::engine::{Engine, EngineComponents};
+use crate::hooks::NodeHooks;
+use crate::metrics::page::merge_pages;
+use crate::ports::EnginePorts;
 
 /// Maximum time by which the engines of stored copies delay the start of the node.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,11 +32,14 @@ const DEFERRED_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The placement engines of a node. Does not keep them alive.
 #[derive(Default)]
-pub struct Engines(Mutex<BTreeMap<PlacementName, BackReference<EngineSlot>>>);
+pub struct Engines {
+    slots: Mutex<BTreeMap<PlacementName, BackReference<EngineSlot>>>,
+    metrics: Counterparts<RenderMetrics>,
+}
 
 impl Engines {
     fn slots(&self) -> Vec<Arc<EngineSlot>> {
-        self.0
+        self.slots
             .lock()
             .values()
             .filter_map(BackReference::upgrade)
@@ -50,6 +54,12 @@ impl Engines {
             .collect()
     }
 
+    /// Merges the metrics of the engines into `page`.
+    pub(crate) fn add_metrics(&self, page: String) -> String {
+        let engines = self.metrics.running().into_iter();
+        engines.fold(page, |page, (_, render)| merge_pages(&page, &render()))
+    }
+
     /// Returns the placements whose engine should run on this node but does not, with the reasons.
     pub fn pending(&self) -> Vec<(PlacementName, String)> {
         let reason = |slot: &Arc<EngineSlot>| Some((slot.id.name, slot.engine().err()?));
@@ -57,17 +67,38 @@ impl Engines {
     }
 }
 
-/// The parts of the global engine from which placement engines are built.
+/// The parts of the node from which placement engines are built.
 pub struct HostParts {
     pub config: ClusterConfig,
-    pub ports: NodePorts,
+    /// The global engine's ports. A placement replaces the storage and the network.
+    pub ports: EnginePorts,
     pub hooks: NodeHooks,
     pub storage: Arc<dyn PlacementStorage>,
     pub networks: PlacementNetworks,
-    pub handles: Arc<Handles>,
-    pub coordinator: Arc<Coordinator>,
-    pub sites: Arc<Sites>,
+    pub global: EngineComponents,
+    pub metadata: Arc<ClusterMetadata>,
+    pub engines: Arc<Engines>,
     pub router: Arc<EngineRouter>,
+}
+
+impl HostParts {
+    /// Includes a placement's engine in the node's reports until the engine is dropped.
+    pub(super) fn include_in_reports(&self, name: PlacementName, engine: &Engine) {
+        let EngineComponents {
+            handles,
+            objects,
+            services,
+            ..
+        } = &self.global;
+        let placed = &engine.components;
+        handles
+            .health_checker
+            .placements
+            .register(name, &placed.handles.status);
+        objects.stats.placements.register(name, &placed.objects.stats);
+        services.include_placement(name, &placed.services);
+        self.engines.metrics.register(name, &engine.metrics);
+    }
 }
 
 /// Owns the placement engines of a node. Dropping it cancels them.
@@ -91,7 +122,7 @@ impl PlacementHost {
 
     /// Waits until each engine has started, has failed, or depends on other nodes.
     pub async fn wait_for_boot(&self) {
-        let slots = self.hosted.parts.handles.engines.slots();
+        let slots = self.hosted.parts.engines.slots();
         let _ = timeout(
             BOOT_TIMEOUT,
             join_all(slots.iter().map(|slot| slot.booted.cancelled())),
@@ -102,7 +133,7 @@ impl PlacementHost {
     /// Stops all engines gracefully.
     pub async fn stop(self, deadline: Instant) {
         self.supervisor.stop().await;
-        let slots = self.hosted.parts.handles.engines.slots();
+        let slots = self.hosted.parts.engines.slots();
         join_all(slots.iter().map(|slot| slot.stop(deadline))).await;
     }
 }
@@ -118,7 +149,7 @@ struct Hosted {
 
 impl Hosted {
     async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
-        let mut lists = self.parts.handles.peers.subscribe();
+        let mut lists = self.parts.global.handles.peers.subscribe();
         loop {
             self.stop_surplus().await;
             self.start_missing();
@@ -133,7 +164,7 @@ impl Hosted {
     }
 
     fn start_missing(&self) {
-        let handles = &self.parts.handles;
+        let handles = &self.parts.global.handles;
         let mut slots = self.slots.lock();
         let local = handles.identity.region;
         for placement in handles.peers.list().placements() {
@@ -144,7 +175,11 @@ impl Hosted {
             {
                 let slot = Arc::new(EngineSlot::new(placement.id, copy, Arc::clone(&self.parts)));
                 let supervisor = Arc::new(self.supervisor.unnamed_subtree());
-                handles.engines.0.lock().insert(name, BackReference::new(&slot));
+                self.parts
+                    .engines
+                    .slots
+                    .lock()
+                    .insert(name, BackReference::new(&slot));
                 supervisor.spawn_task(Spec::new("engine").key(name), Arc::clone(&slot), EngineSlot::run);
                 slots.insert(name, (slot, supervisor));
             }
@@ -158,7 +193,7 @@ impl Hosted {
                 supervisor.stop().await;
                 // The whole region stops this engine, so no node could take over its leaderships.
                 slot.stop(Instant::now()).await;
-                self.parts.handles.engines.0.lock().remove(&slot.id.name);
+                self.parts.engines.slots.lock().remove(&slot.id.name);
                 self.slots.lock().remove(&slot.id.name);
             }
         }
@@ -168,11 +203,11 @@ impl Hosted {
     async fn delete_obsolete(&self) -> Result<bool, Failure> {
         let mut deferred = None;
         let storage = &self.parts.storage;
-        let identity = self.parts.handles.identity;
+        let identity = self.parts.global.handles.identity;
         let copies = storage.list().await;
         for copy in copies.map_err(|error| format!("failed to list the directory `placements`: {error}"))? {
             // After a crash, an earlier list must not start the engine on a partially deleted copy.
-            let table = &self.parts.coordinator.membership.region_table;
+            let table = &self.parts.global.coordinator.region_table;
             let list = table.durable_list().await.map_err(external)?;
             let is_in_use = self.slots.lock().values().any(|(slot, _)| slot.copy == copy);
             let is_defined = |placement: &PlacementRecord| placement.copy_in(&identity.region) == Some(copy);
@@ -206,7 +241,11 @@ impl Hosted {
             }
         }
         let is_complete = deferred.is_none();
-        self.parts.handles.conditions.set("placements/obsolete", deferred);
+        self.parts
+            .global
+            .handles
+            .conditions
+            .set("placements/obsolete", deferred);
         Ok(is_complete)
     }
 }

@@ -11,32 +11,33 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use atoll_runtime::wait::Subscription;
+use atoll_services::cluster_metadata::ClusterMetadata;
 use tokio::time::Instant;
 
-use super::{ParentEngine, PlacementEngine};
+use super::PlacementEngine;
 
 /// Interval between retries. A change of either list starts a run immediately.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for one attempt to commit a step.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn start(parent: &Arc<ParentEngine>, engine: &Arc<PlacementEngine>, supervisor: &Supervisor) {
-    let parent = Arc::clone(parent);
+pub(super) fn start(metadata: &Arc<ClusterMetadata>, engine: &Arc<PlacementEngine>, supervisor: &Supervisor) {
+    let metadata = Arc::clone(metadata);
     let engine = Arc::clone(engine);
     supervisor.spawn_worker(
         Spec::new("follow-regions"),
         Schedule::every(RETRY_INTERVAL),
         move || RegionFollower {
-            cluster_lists: parent.handles.peers.subscribe(),
+            cluster_lists: metadata.catalogs.peers.subscribe(),
             engine_lists: engine.handles.peers.subscribe(),
-            parent: Arc::clone(&parent),
+            metadata: Arc::clone(&metadata),
             engine: Arc::clone(&engine),
         },
     );
 }
 
 struct RegionFollower {
-    parent: Arc<ParentEngine>,
+    metadata: Arc<ClusterMetadata>,
     engine: Arc<PlacementEngine>,
     cluster_lists: Subscription,
     engine_lists: Subscription,
@@ -46,7 +47,7 @@ impl Worker for RegionFollower {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         let handles = &self.engine.handles;
         let id = self.engine.id;
-        let cluster = self.parent.handles.peers.list();
+        let cluster = self.metadata.catalogs.peers.list();
         let list = handles.peers.list();
         let local = handles.identity.region;
         let is_driver =
@@ -66,12 +67,7 @@ impl Worker for RegionFollower {
                     .record_progress(id, list)
                     .ok_or(RegionListError::Superseded)
             };
-            self.parent
-                .coordinator
-                .membership
-                .change(deadline, record)
-                .await
-                .map(drop)
+            self.metadata.membership.change(deadline, record).await.map(drop)
         } else {
             Ok(())
         };

@@ -15,7 +15,7 @@ use atoll_runtime::env::store::{Committer, Store};
 use atoll_runtime::supervision::Supervisor;
 use atoll_storage::Identity;
 
-use crate::assemble::NodeHooks;
+use crate::hooks::NodeHooks;
 use crate::start_error::StartError;
 
 /// The open storage of one engine.

@@ -10,29 +10,32 @@ use atoll_api::s3::state::S3Api;
 use atoll_api::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
 use atoll_api::v1::auth::throttle::SignInThrottle;
 use atoll_api::{DOCUMENT, EngineApi, NativeApi, RenderMetrics, RequestObserver, region_header};
+use atoll_cluster::engine_state::EngineState;
+use atoll_cluster::metadata::cluster_catalogs::ClusterCatalogs;
 use atoll_cluster::metadata::key_usage::RateLimiter;
 use atoll_coordinator::consistency::lookups::RemoteLookups;
+use atoll_coordinator::construction::Coordinator;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::limits;
 use atoll_core::model::objects::lifecycle::Day;
 use atoll_objects::{MissingObjects, Objects};
-use atoll_services::redaction::ErasureService;
+use atoll_services::cluster_metadata::ClusterMetadata;
 
-use crate::wiring::consumers::LogConsumers;
-use crate::wiring::coordinator::Coordinator;
-use crate::wiring::handles::Handles;
+use crate::engine::EngineComponents;
 
 #[expect(clippy::too_many_lines, reason = "a table with one line per field")]
 pub fn build(
     config: &ClusterConfig,
     engines: Arc<EngineRouter>,
-    node: &Handles,
-    coordinator: &Coordinator,
+    engine: &EngineComponents,
+    metadata: &ClusterMetadata,
     objects: Objects,
-    (erasures, consumers): (Arc<ErasureService>, &LogConsumers),
     observer: Arc<dyn RequestObserver>,
     render_metrics: RenderMetrics,
 ) -> Arc<EngineApi> {
+    let node = &engine.handles;
+    let coordinator = &engine.coordinator;
+    let services = &engine.services;
     let settings = Arc::new(ApiSettings {
         write_timeout: config.http.request_timeout,
         body_timeout: Duration::from_millis(limits::BODY_READ_MS_MAX),
@@ -64,14 +67,14 @@ pub fn build(
         encrypts_at_rest: config.encryption.is_some(),
         access: Arc::clone(&node.access),
         authorizer: Arc::clone(&node.authorizer),
-        rate_limiter: Arc::new(rate_limiter(node.global())),
+        rate_limiter: Arc::new(rate_limiter(&node.cluster)),
         sign_ins: SignInThrottle::default(),
         audit: node.audit.clone(),
         clock: Arc::clone(&node.clock),
         entropy: Arc::clone(&node.entropy),
     });
     let data = DataApi {
-        merge_handlers: Arc::clone(&coordinator.merge_handlers),
+        merge_handlers: Arc::clone(&metadata.merge_handlers),
         relay: Relay::new(Arc::clone(&coordinator.relay_router)),
         identity: node.identity,
         settings: Arc::clone(&settings),
@@ -81,10 +84,10 @@ pub fn build(
         admitter: Arc::clone(&coordinator.admitter),
         sessions: Arc::clone(&coordinator.sessions),
         executor: Arc::clone(&coordinator.executor),
-        access_keys: Arc::clone(&coordinator.access_keys),
-        settings_store: Arc::clone(&coordinator.executor.settings.settings_store),
+        access_keys: Arc::clone(&metadata.access_keys),
+        settings_store: Arc::clone(&coordinator.settings_store),
         security: Arc::clone(&security),
-        feeds: Arc::clone(&consumers.feeds),
+        feeds: Arc::clone(&services.feeds),
     };
     let cluster = ClusterApi {
         engines: Arc::clone(&engines),
@@ -97,27 +100,27 @@ pub fn build(
         admitter: Arc::clone(&coordinator.admitter),
         sessions: Arc::clone(&coordinator.sessions),
         regions: Arc::clone(&coordinator.regions),
-        access_keys: Arc::clone(&coordinator.access_keys),
-        audit_heads: Arc::clone(&coordinator.audit_heads),
+        access_keys: Arc::clone(&metadata.access_keys),
+        audit_heads: Arc::clone(&metadata.audit_heads),
         iam: Arc::clone(&coordinator.iam),
-        departures: Arc::clone(&coordinator.departures),
-        departure_survey: Arc::clone(&coordinator.departure_survey),
-        inspector: Arc::clone(&coordinator.inspector),
+        departures: Arc::clone(&services.departures),
+        departure_survey: Arc::clone(&services.departure_survey),
+        inspector: Arc::clone(&services.inspector),
         missing_objects: MissingObjects(objects.clone()),
         objects: objects.clone(),
         security: Arc::clone(&security),
         placements: Arc::clone(&coordinator.placements),
-        placement_admin: Arc::clone(&coordinator.placement_admin),
-        region_admin: Arc::clone(&coordinator.region_admin),
-        upgrades: Arc::clone(&coordinator.upgrades),
-        erasures,
-        merge_handlers: Arc::clone(&coordinator.merge_handlers),
-        kms_keys: Arc::clone(&coordinator.kms_keys),
-        backups: Arc::clone(&consumers.backups),
-        feeds: Arc::clone(&consumers.feeds),
-        sinks: Arc::clone(&consumers.sinks),
-        node_admin: Arc::clone(&coordinator.node_admin),
-        replication_admin: Arc::clone(&coordinator.replication_admin),
+        placement_admin: Arc::clone(&services.placement_admin),
+        region_admin: Arc::clone(&services.region_admin),
+        upgrades: Arc::clone(&metadata.upgrades),
+        erasures: Arc::clone(&services.erasures),
+        merge_handlers: Arc::clone(&metadata.merge_handlers),
+        kms_keys: Arc::clone(&metadata.kms_keys),
+        backups: Arc::clone(&services.backups),
+        feeds: Arc::clone(&services.feeds),
+        sinks: Arc::clone(&services.sinks),
+        node_admin: Arc::clone(&services.node_admin),
+        replication_admin: Arc::clone(&services.replication_admin),
     };
     let health = HealthApi {
         identity: node.identity,
@@ -141,7 +144,7 @@ pub fn build(
         admitter: Arc::clone(&coordinator.admitter),
         sessions: Arc::clone(&coordinator.sessions),
         regions: Arc::clone(&coordinator.regions),
-        kms_keys: Arc::clone(&coordinator.kms_keys),
+        kms_keys: Arc::clone(&metadata.kms_keys),
         replicas: Arc::clone(&coordinator.replicas),
         lookups: remote_lookups(node, coordinator),
         objects,
@@ -166,7 +169,7 @@ pub fn build(
     })
 }
 
-fn remote_lookups(node: &Handles, coordinator: &Coordinator) -> RemoteLookups {
+fn remote_lookups(node: &EngineState, coordinator: &Coordinator) -> RemoteLookups {
     RemoteLookups {
         executor: Arc::clone(&coordinator.executor),
         peers: Arc::clone(&node.peers),
@@ -174,11 +177,11 @@ fn remote_lookups(node: &Handles, coordinator: &Coordinator) -> RemoteLookups {
     }
 }
 
-pub fn rate_limiter(node: &Handles) -> RateLimiter {
+pub fn rate_limiter(cluster: &ClusterCatalogs) -> RateLimiter {
     RateLimiter {
-        namespaces: Arc::clone(&node.namespaces),
-        admissions: Arc::clone(&node.admissions),
-        nodes: Arc::clone(&node.nodes),
-        clock: Arc::clone(&node.clock),
+        namespaces: Arc::clone(&cluster.namespaces),
+        admissions: Arc::clone(&cluster.admissions),
+        nodes: Arc::clone(&cluster.nodes),
+        clock: Arc::clone(&cluster.clock),
     }
 }

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::engine_state::EngineState;
+use atoll_cluster::rpc::fetch_rows::RowFetcher;
 use atoll_core::config::ClusterConfig;
 use atoll_replication::maintenance::holds::Holds;
 use atoll_replication::maintenance::redaction::Redactor;
@@ -17,11 +19,8 @@ use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::supervision::Supervisor;
 use parking_lot::Mutex;
 
-use crate::wiring::handles::Handles;
-use crate::wiring::replication::row_fetcher;
-
 pub fn start_retention(
-    node: &Handles,
+    node: &EngineState,
     cluster: &ClusterConfig,
     handles: &Arc<[PartitionHandle]>,
     supervisor: &Supervisor,
@@ -57,7 +56,11 @@ pub fn start_retention(
     retention.start(conflict_log, allowances, supervisor);
 }
 
-pub fn redactor(node: &Handles, cluster: &ClusterConfig, handles: &Arc<[PartitionHandle]>) -> Arc<Redactor> {
+pub fn redactor(
+    node: &EngineState,
+    cluster: &ClusterConfig,
+    handles: &Arc<[PartitionHandle]>,
+) -> Arc<Redactor> {
     Arc::new(Redactor {
         database: node.database.clone(),
         peers: Arc::clone(&node.peers),
@@ -70,7 +73,7 @@ pub fn redactor(node: &Handles, cluster: &ClusterConfig, handles: &Arc<[Partitio
 }
 
 pub fn start_purge(
-    node: &Handles,
+    node: &EngineState,
     cluster: &ClusterConfig,
     handles: &Arc<[PartitionHandle]>,
     supervisor: &Supervisor,
@@ -90,7 +93,7 @@ pub fn start_purge(
     purger.start(cluster.storage.purge_interval, supervisor);
 }
 
-pub fn start_search(node: &Handles, handles: &Arc<[PartitionHandle]>, supervisor: &Supervisor) {
+pub fn start_search(node: &EngineState, handles: &Arc<[PartitionHandle]>, supervisor: &Supervisor) {
     let meter = SearchMeter {
         database: node.database.clone(),
         namespaces: Arc::clone(&node.namespaces),
@@ -109,13 +112,13 @@ pub fn start_search(node: &Handles, handles: &Arc<[PartitionHandle]>, supervisor
     meter.start(supervisor);
 }
 
-pub fn start_health_watch(node: &Handles, lag: Arc<dyn LagObserver>, supervisor: &Supervisor) {
+pub fn start_health_watch(node: &EngineState, lag: Arc<dyn LagObserver>, supervisor: &Supervisor) {
     let heartbeat = node.replication.heartbeat_interval;
     watch::start(Arc::clone(&node.health_checker), lag, heartbeat, supervisor);
 }
 
 pub fn scrubber(
-    node: &Handles,
+    node: &EngineState,
     handles: &Arc<[PartitionHandle]>,
     raft: Option<RaftHandles>,
     interval: Duration,
@@ -140,7 +143,7 @@ pub fn scrubber(
             handles: Arc::clone(handles),
             scrub: Arc::clone(&node.scrub),
             replicas: Arc::clone(&replicas),
-            fetcher: row_fetcher(node),
+            fetcher: RowFetcher::from(node),
         },
         comparer: Comparer {
             region: node.identity.region,
@@ -151,7 +154,7 @@ pub fn scrubber(
             handles: Arc::clone(handles),
             scrub: Arc::clone(&node.scrub),
             replicas,
-            fetcher: row_fetcher(node),
+            fetcher: RowFetcher::from(node),
         },
         partition_count: node.identity.partitions,
         interval,

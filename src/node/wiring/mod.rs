@@ -1,16 +1,10 @@
-//! Constructs each component from the handles that it uses (decision 0062).
+//! Connects replication, the transport and the API to an engine. The other layers have their own
+//! constructors (decision 0125).
 
 pub mod api;
-pub mod consumers;
-pub mod coordinator;
-pub mod erasure_coding;
-pub mod handles;
 pub mod maintenance;
-pub mod metrics;
 pub mod multiraft;
 pub mod net;
-pub mod objects;
-pub mod operations;
 pub mod partition;
-pub mod redaction;
+pub mod peer_requests;
 pub mod replication;

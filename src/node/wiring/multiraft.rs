@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use atoll_cluster::engine_state::EngineState;
 use atoll_cluster::rpc::Peers;
 use atoll_cluster::rpc::serve_rows::RowServer;
 use atoll_cluster::state::fenced_nodes::FencedNodes;
@@ -19,18 +20,17 @@ use atoll_runtime::env::store::Family;
 use atoll_storage::group_split::read_split_level;
 use atoll_storage::partition::ReadError;
 
-use crate::ports::NodePorts;
+use crate::ports::EnginePorts;
 use crate::start_error::StartError;
-use crate::wiring::handles::Handles;
 
 /// Builds the Raft groups for this node's partitions. Returns `None` in a single-node region.
 pub fn build(
     cluster: &ClusterConfig,
-    node: &Handles,
+    node: &EngineState,
     partitions: &Arc<[PartitionHandle]>,
     peers: &Peers,
     fenced: &Arc<FencedNodes>,
-    ports: &NodePorts,
+    ports: &EnginePorts,
 ) -> Result<Option<GroupTasks>, StartError> {
     let Some(membership) = &node.membership else {
         return Ok(None);
@@ -67,7 +67,7 @@ pub fn build(
         retained_entries: ports.raft_entries_kept,
         supervisor: ports.supervisor.subtree("raft"),
         connections: peers.local_peers(),
-        rows: RowServer::from(&node.state),
+        rows: RowServer::from(node),
         handles: Arc::clone(partitions),
         database: node.database.clone(),
         table: Arc::clone(&node.partitions),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_auth::audit::AuditLog;
+use atoll_cluster::engine_state::EngineState;
 use atoll_core::config::ClusterConfig;
 use atoll_net::certificates::{CertificateDir, HttpsCertificate, NodeName};
 use atoll_net::{BindError, QuicConfig, QuicNetwork};
@@ -14,7 +15,6 @@ use atoll_storage::{CommitterThread, Disks, FileChunks};
 use crate::options::NodeOptions;
 use crate::servers::resolve;
 use crate::start_error::StartError;
-use crate::wiring::handles::Handles;
 
 /// Time that a reload waits for the node's QUIC port to be released.
 const PORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,7 +89,7 @@ pub async fn bind(
 }
 
 /// Lists a host setting that limits throughput as a problem, once the node receives bulk data.
-pub fn report_host_limit(node: &Handles, network: &dyn Network) {
+pub fn report_host_limit(node: &EngineState, network: &dyn Network) {
     let Some(condition) = network.host_limit() else {
         return;
     };

@@ -2,17 +2,20 @@
 
 use std::sync::Arc;
 
+use atoll_cluster::engine_state::EngineState;
 use atoll_replication::partition::fetch::Fetcher;
 use atoll_replication::partition::{self, EngineServices, PartitionHandle};
 use atoll_runtime::supervision::Supervisor;
 
 use crate::start_error::{StartError, with_component};
-use crate::wiring::handles::Handles;
 
 /// Starts all partitions and returns their handles in ID order.
-pub async fn start(node: &Handles, supervisor: &Supervisor) -> Result<Arc<[PartitionHandle]>, StartError> {
-    let services = Arc::new(EngineServices::from(&node.state));
-    let fetcher = Arc::new(Fetcher::from(&node.state));
+pub async fn start(
+    node: &EngineState,
+    supervisor: &Supervisor,
+) -> Result<Arc<[PartitionHandle]>, StartError> {
+    let services = Arc::new(EngineServices::from(node));
+    let fetcher = Arc::new(Fetcher::from(node));
     let mut handles = Vec::new();
     for id in node.identity.partitions.ids() {
         let started = partition::start(id, &services, &fetcher, supervisor).await;

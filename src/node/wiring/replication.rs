@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use atoll_cluster::engine_state::EngineState;
 use atoll_cluster::rpc::Peers;
 use atoll_cluster::rpc::fencing::Fencing;
 use atoll_cluster::rpc::fetch_rows::RowFetcher;
@@ -12,13 +13,12 @@ use atoll_replication::partition::PartitionHandle;
 use atoll_runtime::supervision::Supervisor;
 
 use crate::start_error::{StartError, with_component};
-use crate::wiring::handles::Handles;
 
 /// Starts dialing, accepting and shipping to the nodes of other regions.
 pub async fn connect_regions(
     peers: &Peers,
     fenced: &Arc<FencedNodes>,
-    node: &Handles,
+    node: &EngineState,
     handles: &Arc<[PartitionHandle]>,
     shippers: Arc<Shippers>,
     supervisor: &Supervisor,
@@ -42,7 +42,7 @@ pub async fn connect_regions(
     Ok(())
 }
 
-pub fn resyncer(node: &Handles, handles: &Arc<[PartitionHandle]>, start_empty: bool) -> Resyncer {
+pub fn resyncer(node: &EngineState, handles: &Arc<[PartitionHandle]>, start_empty: bool) -> Resyncer {
     Resyncer {
         identity: node.identity,
         clock: Arc::clone(&node.clock),
@@ -73,17 +73,8 @@ pub fn resyncer(node: &Handles, handles: &Arc<[PartitionHandle]>, start_empty: b
             handles: Arc::clone(handles),
             resync_progress: Arc::clone(&node.resync_progress),
             violations: Arc::clone(&node.violations),
-            fetcher: row_fetcher(node),
+            fetcher: RowFetcher::from(node),
         },
         start_empty,
-    }
-}
-
-pub(super) fn row_fetcher(node: &Handles) -> RowFetcher {
-    RowFetcher {
-        clock: Arc::clone(&node.clock),
-        entropy: Arc::clone(&node.entropy),
-        blocking: node.database.blocking,
-        partition_count: node.identity.partitions,
     }
 }

@@ -52,7 +52,7 @@ pub use cold::S3ColdStore;
 pub use error::BackupError;
 pub use jobs::{BackupJobRecord, JobKind, Jobs};
 pub use manifest::Manifest;
-pub use owned_cold::OwnedColdStore;
+pub use owned_cold::{ColdClaim, OwnedColdStore};
 pub use restore::{RestorePoint, RestoreRequest, RestoreScope};
 pub use service::BackupService;
 pub use sites::Sites;

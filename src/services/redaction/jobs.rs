@@ -67,8 +67,8 @@ impl From<(ErasureId, Receipt)> for ErasureView {
 pub struct ErasureService {
     pub records: Arc<ErasureRecords>,
     pub engine: EngineScope,
-    /// The global engine's records. `None` in the global engine itself.
-    pub global_records: Option<ErasureRecords>,
+    /// The global engine's records, whose erasures a placement repeats.
+    pub global_records: Arc<ErasureRecords>,
     pub clock: Arc<ClusterClock>,
     pub entropy: Arc<dyn Entropy>,
     pub groups: Arc<GroupTable>,
@@ -235,9 +235,10 @@ impl ErasureService {
 
     /// Starts the global erasures that this placement must repeat, and reports their receipts.
     async fn repeat_global(&self, pending: &[PendingErasure]) -> Result<(), RequestError> {
-        let (Some(placement), Some(global)) = (self.engine.placement, &self.global_records) else {
+        let Some(placement) = self.engine.placement else {
             return Ok(());
         };
+        let global = &self.global_records;
         let local = self.records.identity.region;
         let members = self.records.writers();
         for erasure in global.pending()?.erasures {

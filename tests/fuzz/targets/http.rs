@@ -8,7 +8,7 @@ use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::records::change::EncodedCommit;
 use atoll_core::model::request::Operation;
-use atoll_node::Engine;
+use atoll_node::NodeCore;
 use atoll_runtime::env::store::Family;
 use axum::body::Body;
 use axum::http::response::Parts;
@@ -162,7 +162,7 @@ thread_local! {
 
 /// A node and the number of requests that it has served.
 struct Server {
-    node: Engine,
+    node: NodeCore,
     runtime: Runtime,
     requests: usize,
 }
@@ -194,8 +194,8 @@ impl Server {
     }
 }
 
-async fn send(node: &Engine, request: Request<Body>) -> (Parts, Bytes) {
-    let response = node.surface().oneshot(request).await;
+async fn send(node: &NodeCore, request: Request<Body>) -> (Parts, Bytes) {
+    let response = node.http_service().oneshot(request).await;
     let (parts, body) = response.expect("the HTTP service is infallible").into_parts();
     (
         parts,

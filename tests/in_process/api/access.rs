@@ -20,7 +20,7 @@ use atoll_core::model::records::rows::Row;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::security::access::{AccessKeyId, Principal, Role};
 use atoll_node::NodePorts;
-use atoll_node::test_kit::{ports_on, surface};
+use atoll_node::test_kit::{hooks, ports_on};
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
 use atoll_storage::MemoryStore;
 use atoll_storage::partition::StoredRows;
@@ -66,7 +66,7 @@ impl AuthServer {
             ..AccessRules::default()
         };
         let ports = NodePorts { access, ..ports };
-        let server = TestServer::start_on(regions, ports, surface()).await;
+        let server = TestServer::start_on(regions, ports, hooks()).await;
         Self { server, login }
     }
 
@@ -98,7 +98,7 @@ impl AuthServer {
             ..ports_on(&copy)
         };
         Self {
-            server: TestServer::start_on(regions, ports, surface()).await,
+            server: TestServer::start_on(regions, ports, hooks()).await,
             login: self.login.clone(),
         }
     }
@@ -197,7 +197,7 @@ pub(crate) async fn start_with(regions: &str, access: AccessRules) -> TestServer
         access,
         ..ports_on(&Arc::default())
     };
-    TestServer::start_on(regions, ports, surface()).await
+    TestServer::start_on(regions, ports, hooks()).await
 }
 
 /// Extracts the access key ID from a bearer token.

@@ -9,7 +9,7 @@ use atoll_core::config::options::AuditOptions;
 use atoll_core::model::limits;
 use atoll_core::model::security::access::Principal;
 use atoll_node::NodePorts;
-use atoll_node::test_kit::{ports_on, surface};
+use atoll_node::test_kit::{hooks, ports_on};
 use atoll_node::wiring::api::rate_limiter;
 use axum::body::Body;
 use bytes::Bytes;
@@ -31,7 +31,7 @@ pub(crate) fn ports(data: &Path) -> (NodePorts, Arc<AuditLog>) {
 
 async fn start(data: &Path) -> (TestServer, Arc<AuditLog>) {
     let (ports, log) = ports(data);
-    (TestServer::start_on(REGIONS, ports, surface()).await, log)
+    (TestServer::start_on(REGIONS, ports, hooks()).await, log)
 }
 
 /// Returns the text logged so far.
@@ -160,7 +160,11 @@ async fn tenant_admins_cannot_flood_audit_log() {
     let usage = handles.access.usage(Principal::Key(id)).unwrap();
     let tenant = usage.tenant().unwrap();
     for is_change in [true, false] {
-        let counted = (0..).take_while(|_| rate_limiter(handles).count_audited(tenant, is_change).is_ok());
+        let counted = (0..).take_while(|_| {
+            rate_limiter(&handles.cluster)
+                .count_audited(tenant, is_change)
+                .is_ok()
+        });
         assert_eq!(counted.count() as u64, limits::TENANT_CHANGES_MAX);
     }
     let change = "PUT /v1/data/shop";

@@ -11,7 +11,7 @@ use atoll_core::model::health::RegionState;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::records::change::{ConflictPolicy, Content};
 use atoll_node::NodeHooks;
-use atoll_node::test_kit::{ports_on, surface};
+use atoll_node::test_kit::{hooks, ports_on};
 use atoll_runtime::env::link::{TlsCredentialStatus, TrustedCa};
 use atoll_services::admin::configuration::FixedConfiguration;
 use base64::Engine as _;
@@ -250,11 +250,11 @@ async fn fixed_configuration_is_reported_but_not_reloadable() {
         version: "0123456789ab".to_owned(),
         since: UNIX_EPOCH + Duration::from_millis(1_500),
     };
-    let surface = NodeHooks {
+    let hooks = NodeHooks {
         configuration: Arc::new(configuration),
-        ..surface()
+        ..hooks()
     };
-    let server = TestServer::start_on(REGIONS, ports_on(&Arc::default()), surface).await;
+    let server = TestServer::start_on(REGIONS, ports_on(&Arc::default()), hooks).await;
     let expected = json!({
         "version": "0123456789ab",
         "since": "1970-01-01T00:00:01.500Z",

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_node::test_kit::{ports_on, surface};
+use atoll_node::test_kit::{hooks, ports_on};
 use atoll_runtime::env::store::StoreError;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec};
 use atoll_storage::MemoryStore;
@@ -139,7 +139,7 @@ async fn configuring_a_namespace_does_not_grant_reading_its_settings() {
 #[tokio::test(start_paused = true)]
 async fn errors_and_probes_do_not_contain_internal_paths() {
     let disk = Arc::new(MemoryStore::new());
-    let server = TestServer::start_on(REGIONS, ports_on(&disk), surface()).await;
+    let server = TestServer::start_on(REGIONS, ports_on(&disk), hooks()).await;
     disk.set_read_error(Some(StoreError::Corrupted {
         path: "/srv/atoll".into(),
         detail: "checksum mismatch in /srv/atoll/db/000012.sst".to_owned(),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_node::test_kit::{ports_on, surface};
+use atoll_node::test_kit::{hooks, ports_on};
 use serde_json::json;
 
 use crate::harness::api_client::{REGIONS, TestServer, token};
@@ -133,7 +133,7 @@ async fn reads_report_staleness_and_enforce_the_bound() {
 #[tokio::test(start_paused = true)]
 async fn configured_staleness_bound_is_the_default() {
     let regions = format!("{REGIONS}\n[http]\nmax_staleness_ms = 40\n");
-    let server = TestServer::start_on(&regions, ports_on(&Arc::default()), surface()).await;
+    let server = TestServer::start_on(&regions, ports_on(&Arc::default()), hooks()).await;
     server.body(PUT, "x").await.expect(204);
     let short_timeout = [("Atoll-Timeout-Ms", "20")];
     make_40_ms_stale(&server).await;

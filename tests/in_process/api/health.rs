@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_core::model::health::HealthThresholds;
 use atoll_node::NodeHooks;
-use atoll_node::test_kit::{ports_on, surface};
+use atoll_node::test_kit::{hooks, ports_on};
 use serde_json::json;
 
 use crate::harness::api_client::{REGIONS, TestServer};
@@ -57,11 +57,11 @@ async fn leaving_parameter_overrides_the_status_of_a_draining_node() {
 
 #[tokio::test(start_paused = true)]
 async fn metrics_are_prometheus_text() {
-    let surface = NodeHooks {
+    let hooks = NodeHooks {
         render_metrics: Box::new(|_| "atoll_limit 8192\n# EOF\n".to_owned()),
-        ..surface()
+        ..hooks()
     };
-    let server = TestServer::start_on(REGIONS, ports_on(&Arc::default()), surface).await;
+    let server = TestServer::start_on(REGIONS, ports_on(&Arc::default()), hooks).await;
     let response = server.call("GET /metrics").await.expect(200);
     assert_eq!(
         response.header("content-type"),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use atoll_core::model::limits;
 use atoll_core::model::records::change::ConflictPolicy;
 use atoll_node::NodeHooks;
-use atoll_node::test_kit::{ports_on, surface};
+use atoll_node::test_kit::{hooks, ports_on};
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
 use atoll_storage::{FailedWrite, MemoryStore};
 use axum::body::Body;
@@ -207,7 +207,7 @@ async fn invalid_headers_are_rejected_by_name() {
 #[tokio::test(start_paused = true)]
 async fn disk_failure_rejects_writes_but_not_reads() {
     let store = Arc::new(MemoryStore::new());
-    let server = TestServer::start_on(REGIONS, ports_on(&store), surface()).await;
+    let server = TestServer::start_on(REGIONS, ports_on(&store), hooks()).await;
     let assert_unavailable = async |target: &str, committed: Value| {
         let response = server.body(target, "new").await;
         let problem = response.problem(503, "unavailable");
@@ -241,7 +241,7 @@ async fn disk_failure_rejects_writes_but_not_reads() {
 #[tokio::test(start_paused = true)]
 async fn corruption_returns_500_without_leaking_data() {
     let store = Arc::new(MemoryStore::new());
-    let server = TestServer::start_on(REGIONS, ports_on(&store), surface()).await;
+    let server = TestServer::start_on(REGIONS, ports_on(&store), hooks()).await;
     server.body(PUT, "x").await.expect(204);
     // Add an entry to the conflict log.
     server.remote_put("eu-west", "k", ConflictPolicy::Lww, None).await;
@@ -338,7 +338,7 @@ async fn response_memory_is_counted_until_read() {
     let request = Request::get("/v1/data/shop/registers/k")
         .body(Body::empty())
         .unwrap();
-    let response = server.node.surface().oneshot(request).await.unwrap();
+    let response = server.node.http_service().oneshot(request).await.unwrap();
     assert_eq!(response.status(), 200);
     server.call(GET).await.problem(503, "overloaded");
     // Small responses and writes are unaffected.
@@ -367,11 +367,11 @@ async fn non_ascii_target_is_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn panic_returns_500_without_leaking_its_message() {
-    let surface = NodeHooks {
+    let hooks = NodeHooks {
         render_metrics: Box::new(|_| -> String { panic!("secret of the node") }),
-        ..surface()
+        ..hooks()
     };
-    let server = TestServer::start_on(REGIONS, ports_on(&Arc::default()), surface).await;
+    let server = TestServer::start_on(REGIONS, ports_on(&Arc::default()), hooks).await;
     let response = server.call("GET /metrics").await;
     let problem = response.problem(500, "internal");
     assert!(!problem.to_string().contains("secret"), "{problem}");

@@ -11,7 +11,7 @@ use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::security::access::{Principal, Role};
 use atoll_core::model::security::rate_limit::RateLimit;
 use atoll_node::NodePorts;
-use atoll_node::test_kit::{ports_on, surface};
+use atoll_node::test_kit::{hooks, ports_on};
 use atoll_runtime::admission::NotAdmitted;
 use atoll_runtime::admission::pools::{Queue, ShareKind};
 use serde_json::{Value, json};
@@ -137,7 +137,7 @@ async fn anonymous_clients_share_one_rate_limit() {
         access,
         ..ports_on(&Arc::default())
     };
-    let server = TestServer::start_on(REGIONS, ports, surface()).await;
+    let server = TestServer::start_on(REGIONS, ports, hooks()).await;
     for _ in 0..2 {
         server.call("GET /v1/data").await.expect(200);
     }

@@ -14,7 +14,7 @@ use atoll_core::model::records::change::{ConflictPolicy, Content};
 use atoll_core::model::request::{Action, Request};
 use atoll_core::model::security::access::Principal;
 use atoll_core::model::time::hlc::Hlc;
-use atoll_node::test_kit::{ports_on, surface};
+use atoll_node::test_kit::{hooks, ports_on};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
@@ -161,7 +161,7 @@ async fn listing_includes_the_s3_endpoint() {
             "quic = 'a:2', s3 = 'a:3', s3_listen = '0.0.0.0:4'",
         );
         let regions = format!("{regions}{https}");
-        let server = TestServer::start_on(&regions, ports_on(&Arc::default()), surface()).await;
+        let server = TestServer::start_on(&regions, ports_on(&Arc::default()), hooks()).await;
         assert_eq!(server.json("GET /v1/data", "").await["s3"], expected);
     }
 }

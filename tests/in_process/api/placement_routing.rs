@@ -221,7 +221,7 @@ async fn retry_stays_in_its_region_while_other_requests_fail_over() {
     fixture
         .cluster
         .node(&format!("{region}-1"))
-        .surface()
+        .http_service()
         .detach_placement("eu".parse().unwrap());
     let put = us.api(PUT, &[], &"x".repeat(100_000)).await.expect(204);
     assert_ne!(put.header("atoll-region"), region);
@@ -239,7 +239,7 @@ async fn disconnects_and_link_failures_reach_the_other_end() {
         let request =
             Request::get("/v1/data/shop/changes?from=snapshot").header("accept", "text/event-stream");
         let response = us
-            .surface()
+            .http_service()
             .oneshot(request.body(Body::empty()).unwrap())
             .await
             .unwrap();

@@ -316,7 +316,7 @@ async fn a_loopback_node_without_authentication_stays_private() {
         ("POST /v1/cluster/scrub", "127.0.0.1", 403),
         ("GET /v1/data/shop/changes", "127.0.0.1", 400),
     ] {
-        let api = Arc::clone(&server.node.surface().global().native);
+        let api = Arc::clone(&server.node.http_service().global().native);
         let response =
             inbound::execute(api, peer("eu-west"), relayed(target, address), ArrivalPath::Link).await;
         assert_eq!(response.status(), status, "{target} from {address}");
@@ -333,7 +333,7 @@ async fn a_peer_cannot_administer_another_region_without_auth_key() {
         ("eu-west", "GET /v1/cluster/status", ArrivalPath::Link, false),
         ("eu-west", PUT, ArrivalPath::Link, false),
     ] {
-        let api = Arc::clone(&server.node.surface().global().native);
+        let api = Arc::clone(&server.node.http_service().global().native);
         let response = inbound::execute(api, peer(from), relayed(target, "192.0.2.7"), arrival).await;
         assert_eq!(response.status() == 403, is_forbidden, "{target} from {from}");
     }

@@ -15,11 +15,11 @@ async fn over_a_socket(request: &[&[u8]]) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let api = TestServer::start().await;
-    let surface = api.node.surface();
+    let http_service = api.node.http_service();
     let supervisor = Supervisor::root("test");
     let limits = ConnectionLimits::for_test(10);
     let _server = Server::start(listener, limits, None, supervisor, "http", move |request| {
-        let responding = surface.clone().oneshot(request);
+        let responding = http_service.clone().oneshot(request);
         async move { responding.await.unwrap_or_else(|never| match never {}) }
     });
     let mut connection = tokio::net::TcpStream::connect(address).await.unwrap();

@@ -14,12 +14,12 @@ use atoll_core::model::consensus::{
 };
 use atoll_core::model::ids::{Incarnation, PartitionId};
 use atoll_core::model::time::hlc::WallTime;
+use atoll_node::EngineSeed;
 use atoll_node::bootstrap::{Joined, join_region, prepare_store};
 use atoll_node::ports::NodePorts;
 use atoll_node::start_error::StartError;
 use atoll_runtime::env::link_conformance::within;
-use atoll_runtime::env::store::Store as _;
-use atoll_runtime::env::store::{Durability, Family, WriteSet};
+use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
 use atoll_storage::partition::{is_synced, set_all_synced};
 
 use crate::harness::{ClusterBuilder, Disk, TestCluster};
@@ -61,7 +61,11 @@ fn start(cluster: &TestCluster, node: &str, second: u64) -> StartingNode {
     let config = cluster.config.clone();
     let ports = Arc::new(cluster.open_ports(node));
     let task_ports = Arc::clone(&ports);
-    let joining = tokio::spawn(async move { join_region(&config, &identity, &task_ports).await });
+    let joining = tokio::spawn(async move {
+        let ports = task_ports.for_global_engine();
+        let seed = EngineSeed::global(&config, &identity, &ports)?;
+        join_region(&config, &identity, &ports, &seed).await
+    });
     StartingNode { joining, ports }
 }
 
@@ -118,7 +122,9 @@ async fn node_with_only_adopted_chunks_does_not_found_a_region() {
     let mut set = WriteSet::new();
     set.put(Family::Chunks, b"segment", b"");
     ports.store.write(&[set], Durability::Synced).unwrap();
-    let state = prepare_store(&cluster.config, &identity, &ports, 3)
+    let engine_ports = ports.for_global_engine();
+    let seed = EngineSeed::global(&cluster.config, &identity, &engine_ports).unwrap();
+    let state = prepare_store(&cluster.config, &identity, &engine_ports, &seed, 3)
         .await
         .unwrap();
     assert!(matches!(state, BootstrapState::NoRecord(_)));

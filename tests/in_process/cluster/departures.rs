@@ -93,7 +93,7 @@ async fn read(node: &ClusterNode, key: &str, token: &str) -> (u16, String) {
 async fn set_partitioned(cluster: &TestCluster, region: &str, from: &str, is_partitioned: bool) {
     let nodes = cluster.nodes_of(region);
     let peer = from.parse().unwrap();
-    let admin = &nodes[0].coordinator().replication_admin;
+    let admin = &nodes[0].services().replication_admin;
     nodes[0].wait_until_formed().await;
     admin.set_paused(&peer, is_partitioned).await.unwrap();
     until(async || {

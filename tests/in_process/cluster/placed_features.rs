@@ -8,7 +8,6 @@ use atoll_cluster::tables::{RecordCodec, SystemRecord};
 use atoll_core::config::ObjectsOptions;
 use atoll_core::format::access_key;
 use atoll_core::model::security::access::AccessKeyId;
-use atoll_node::wiring;
 use atoll_services::merge_handlers::samples::CART;
 use serde_json::{Value, json};
 
@@ -320,8 +319,7 @@ async fn handlers_counters_expiration_and_search_work_in_a_placement() {
     until(async || {
         let engine = de.engine("eu").unwrap();
         let later = de.now().plus(Duration::from_secs(3 * 86_400));
-        let lifecycle =
-            wiring::objects::lifecycle(&engine.handles, &engine.coordinator, ObjectsOptions::default());
+        let lifecycle = engine.objects.lifecycle(ObjectsOptions::default());
         let _ = Box::pin(lifecycle.expire_at(engine.handles.namespaces.configured(), later, |_, _| {})).await;
         de.s3("GET /photos/cat", &[], "").await.status == 404
     })

@@ -218,7 +218,7 @@ async fn unreadable_copy_does_not_stop_the_node() {
     store.set_read_error(Some(StoreError::Closed));
     cluster.start_nodes(&["a-1"]).await;
     cluster.assert_writes_replicate("global").await;
-    assert_eq!(cluster[0].handles().engines.pending().len(), 1);
+    assert_eq!(cluster[0].placement_engines().pending().len(), 1);
     store.set_read_error(None);
     assert!(cluster[0].handles().workers.inject_panic("placements/host"));
     cluster[0].wait_for_value(KEY, VALUE).await;

@@ -108,7 +108,7 @@ async fn chunks_stay_in_use_until_a_write_with_unknown_outcome_can_no_longer_com
     let deadline = handles.clock.tick().plus(Duration::from_secs(10));
     handles.chunks.sweeps.add_in_doubt([local, remote], deadline);
     let both = [local.chunk, remote.chunk];
-    let replicator = &server.node.coordinator().chunk_replicator;
+    let replicator = &server.node.object_layer().chunk_replicator;
     let in_use = async || replicator.in_use_in_region(&both).await.unwrap();
 
     server.advance_peer_watermark(1);

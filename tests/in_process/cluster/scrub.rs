@@ -21,9 +21,9 @@ async fn read_errors_are_reported_and_disk_errors_count_as_corruption() {
     for (error, corrupt) in [(bad_sector, 4), (StoreError::TooManyViews { open: 16 }, 0)] {
         let node = TestCluster::single_node().start_isolated().await;
         node.disk.store.set_view_error(Some(error.clone()));
-        node.coordinator().replication_admin.start_scrub(None).unwrap();
+        node.services().replication_admin.start_scrub(None).unwrap();
         tokio::time::sleep(Duration::from_secs(10)).await;
-        let report = node.coordinator().replication_admin.scrub();
+        let report = node.services().replication_admin.scrub();
         assert_eq!(
             (report.unreadable.len(), report.corrupt.len()),
             (4, corrupt),
@@ -39,7 +39,7 @@ async fn read_errors_are_reported_and_disk_errors_count_as_corruption() {
         // The retry happens long before the next scheduled scrub.
         node.disk.store.set_view_error(None);
         tokio::time::sleep(Duration::from_secs(30)).await;
-        let report = node.coordinator().replication_admin.scrub();
+        let report = node.services().replication_admin.scrub();
         assert_eq!((report.unreadable.len(), report.corrupt.len()), (0, 0), "{error}");
     }
 }
@@ -106,7 +106,7 @@ async fn repair_from_a_chosen_region_keeps_locked_versions() {
     lose_objects(cluster.disk("us-1").store.as_ref());
     cluster.start_nodes(&["us-1"]).await;
 
-    let admin = &cluster[0].coordinator().replication_admin;
+    let admin = &cluster[0].services().replication_admin;
     until(async || admin.start_scrub("us".parse().ok()).is_ok()).await;
     until(async || cluster[0].s3("HEAD /vault/free", &[], "").await.status == 404).await;
     until(async || !admin.scrub().undecided.is_empty()).await;

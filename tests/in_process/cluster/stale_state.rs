@@ -46,7 +46,7 @@ async fn put(site: &ClusterNode, path: &str, body: &str) -> TestResponse {
 
 /// Waits until two regions have the same rows and have applied the same commits.
 async fn converge(one: &ClusterNode, other: &ClusterNode) {
-    let state = async |site: &ClusterNode| Some(site.coordinator().inspector.digest().await.ok()?.partitions);
+    let state = async |site: &ClusterNode| Some(site.services().inspector.digest().await.ok()?.partitions);
     until(async || state(one).await.is_some() && state(one).await == state(other).await).await;
 }
 
@@ -473,7 +473,8 @@ async fn a_delete_wins_over_an_older_concurrent_put() {
         }
         let coordinator = site.coordinator();
         let admission = coordinator.admitter.admit(0, None).unwrap();
-        let log = coordinator
+        let log = site
+            .services()
             .inspector
             .conflicts(None, None, false, 100, &admission)
             .await

@@ -332,7 +332,7 @@ pub(crate) async fn start_full_node(certificates: &CertificateDir) -> (Node, Clu
         let started = Box::pin(Node::start(
             &config,
             options.clone(),
-            test_kit::surface().configuration,
+            test_kit::hooks().configuration,
         ))
         .await;
         started.map(|node| (node, config))

@@ -14,8 +14,8 @@ use atoll_core::model::partitions::partitioning::partition_of;
 use atoll_core::model::records::change::{Change, Commit, ConflictPolicy, Content, Delta, Replaces};
 use atoll_core::model::records::record::RecordId;
 use atoll_core::model::time::hlc::Hlc;
-use atoll_node::test_kit::{self, ports_on, surface};
-use atoll_node::{Engine, NodeHooks, NodePorts};
+use atoll_node::test_kit::{self, hooks, ports_on};
+use atoll_node::{NodeCore, NodeHooks, NodePorts};
 use atoll_replication::partition::{CommitOrigin, PartitionMessage};
 use atoll_runtime::env::clock::Clock as _;
 use atoll_storage::CommitQueue;
@@ -52,7 +52,7 @@ impl RequestObserver for RecordingObserver {
 
 /// The node of `us-east`. No node runs in `eu-west`; tests inject that region's messages.
 pub(crate) struct TestServer {
-    pub(crate) node: Engine,
+    pub(crate) node: NodeCore,
     observed: Arc<RecordingObserver>,
 }
 
@@ -62,31 +62,31 @@ pub(crate) type Headers<'a> = &'a [(&'a str, &'a str)];
 impl TestServer {
     /// Starts a node with an empty store.
     pub(crate) async fn start() -> Self {
-        Self::start_on(REGIONS, ports_on(&Arc::default()), surface()).await
+        Self::start_on(REGIONS, ports_on(&Arc::default()), hooks()).await
     }
 
     /// Starts a node whose commits never complete.
     pub(crate) async fn start_with_hung_disk() -> Self {
         // The first start stores the region list, which needs a working disk.
         let store = Arc::default();
-        drop(Self::start_on(REGIONS, ports_on(&store), surface()).await);
+        drop(Self::start_on(REGIONS, ports_on(&store), hooks()).await);
         let ports = NodePorts {
             // Nothing drains this queue.
             committer: Arc::new(CommitQueue::default()),
             ..ports_on(&store)
         };
-        Self::start_on(REGIONS, ports, surface()).await
+        Self::start_on(REGIONS, ports, hooks()).await
     }
 
     /// Starts a node with the given cluster configuration and dependencies.
-    pub(crate) async fn start_on(regions: &str, ports: NodePorts, surface: NodeHooks) -> Self {
+    pub(crate) async fn start_on(regions: &str, ports: NodePorts, hooks: NodeHooks) -> Self {
         let observed = Arc::new(RecordingObserver::default());
-        let surface = NodeHooks {
+        let hooks = NodeHooks {
             requests: Arc::<RecordingObserver>::clone(&observed),
-            ..surface
+            ..hooks
         };
         let cluster = ClusterConfig::parse("regions.toml", regions).unwrap();
-        let node = test_kit::start(&cluster, "us-east-1", ports, surface).await;
+        let node = test_kit::start(&cluster, "us-east-1", ports, hooks).await;
         // A newly started region is not healthy until its first health check.
         node.handles().health_checker.check();
         Self { node, observed }
@@ -217,7 +217,7 @@ impl TestServer {
 
 /// Sends a request to a node.
 pub(crate) async fn send(
-    node: &Engine,
+    node: &NodeCore,
     target: &str,
     headers: Headers<'_>,
     body: impl Into<Body>,
@@ -231,8 +231,8 @@ pub(crate) async fn send(
 }
 
 /// Sends a prepared request to a node and collects the response.
-pub(crate) async fn exchange(node: &Engine, target: &str, request: Request<Body>) -> TestResponse {
-    let response = node.surface().oneshot(request).await.unwrap();
+pub(crate) async fn exchange(node: &NodeCore, target: &str, request: Request<Body>) -> TestResponse {
+    let response = node.http_service().oneshot(request).await.unwrap();
     let (parts, body) = response.into_parts();
     TestResponse {
         target: target.to_owned(),

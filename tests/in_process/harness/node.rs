@@ -12,7 +12,7 @@ use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::ids::{Key, NodeId, PartitionId, ReplicaId};
 use atoll_core::model::partitions::partitioning::partition_of;
 use atoll_core::model::time::hlc::WallTime;
-use atoll_node::{CommitGate, Engine, NodePorts, test_kit, wiring};
+use atoll_node::{CommitGate, NodeCore, NodePorts, test_kit};
 use atoll_objects::Objects;
 use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::env::link::Connection;
@@ -29,7 +29,7 @@ use super::{Disk, until, wait_until};
 use crate::harness::api_client::{Headers, TestResponse, send};
 use crate::harness::s3_client as s3;
 
-/// A running node. Dereferences to its [`Engine`].
+/// A running node. Dereferences to its [`NodeCore`].
 ///
 /// The request methods take a `target` that consists of the HTTP method, a space and the path.
 pub(crate) struct ClusterNode {
@@ -39,16 +39,16 @@ pub(crate) struct ClusterNode {
     pub(crate) objects: Objects,
     /// The nodes that started the cluster together and may still be in their initial resync.
     pub(crate) resyncing_founders: Arc<Mutex<Vec<Arc<Replicas>>>>,
-    assembly: Engine,
+    core: NodeCore,
     /// Prevents leftover tasks from writing to the disk after the node has stopped.
     fence: Arc<CommitGate>,
 }
 
 impl Deref for ClusterNode {
-    type Target = Engine;
+    type Target = NodeCore;
 
-    fn deref(&self) -> &Engine {
-        &self.assembly
+    fn deref(&self) -> &NodeCore {
+        &self.core
     }
 }
 
@@ -62,19 +62,19 @@ impl ClusterNode {
         let fence = CommitGate::new(ports.committer);
         ports.committer = Arc::<CommitGate>::clone(&fence);
         ports.store = fence.store(ports.store);
-        let assembly = Box::pin(test_kit::start(config, id.as_str(), ports, test_kit::surface())).await;
+        let core = Box::pin(test_kit::start(config, id.as_str(), ports, test_kit::hooks())).await;
         Self {
             id,
             disk,
-            objects: wiring::objects::build(assembly.handles(), assembly.coordinator(), config),
+            objects: core.object_layer().new_service(config),
             resyncing_founders: Arc::default(),
-            assembly,
+            core,
             fence,
         }
     }
 
     pub(crate) async fn shut_down(self, timeout: Duration) {
-        self.assembly.stop(Instant::now() + timeout).await;
+        self.core.stop(Instant::now() + timeout).await;
         // The final flush fails if the test has left a disk fault in place.
         let _ = within(self.fence.close()).await;
     }
@@ -179,7 +179,7 @@ impl ClusterNode {
     pub(crate) async fn set_partitioned(&self, region: &str, is_partitioned: bool) {
         self.wait_until_formed().await;
         let peer = region.parse().unwrap();
-        self.coordinator()
+        self.services()
             .replication_admin
             .set_paused(&peer, is_partitioned)
             .await

@@ -17,7 +17,7 @@ use atoll_core::model::request::{
 use atoll_core::model::results::QueryResult;
 use atoll_core::model::security::access::Principal;
 use atoll_core::model::time::hlc::WallTime;
-use atoll_node::{Engine, wiring};
+use atoll_node::NodeCore;
 use atoll_objects::{Stored, UploadDestination, UploadKind};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
@@ -61,8 +61,8 @@ pub(crate) fn version_of(stored: &Stored) -> ObjectVersion {
 }
 
 /// Runs the hourly lifecycle pass as if the time were `now`.
-pub(crate) async fn expire_all(node: &Engine, now: WallTime) {
-    let lifecycle = wiring::objects::lifecycle(node.handles(), node.coordinator(), ObjectsOptions::default());
+pub(crate) async fn expire_all(node: &NodeCore, now: WallTime) {
+    let lifecycle = node.object_layer().lifecycle(ObjectsOptions::default());
     let buckets = node.handles().namespaces.configured();
     // A pass may fail during a network partition or an election. Callers check its effects.
     let _ = Box::pin(lifecycle.expire_at(buckets, now, |_, _| {})).await;

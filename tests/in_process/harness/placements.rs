@@ -88,8 +88,7 @@ impl Disk {
 impl ClusterNode {
     /// Returns the engine of a placement if it is running on this node.
     pub(crate) fn engine(&self, name: &str) -> Option<Arc<PlacementEngine>> {
-        self.handles()
-            .engines
+        self.placement_engines()
             .running()
             .into_iter()
             .find(|engine| engine.id.name.as_str() == name)
@@ -124,7 +123,10 @@ impl TestCluster {
                 let list = engine.map(|engine| engine.handles.peers.list().to_string());
                 check(
                     is_defined && is_applied,
-                    format!("{placement:?}, {list:?}, {:?}", handles.engines.pending()),
+                    format!(
+                        "{placement:?}, {list:?}, {:?}",
+                        node.placement_engines().pending()
+                    ),
                 )
             })
             .await;

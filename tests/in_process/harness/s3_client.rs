@@ -7,8 +7,8 @@ use atoll_api::s3::S3Port;
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use atoll_cluster::metadata::access::AccessRules;
 use atoll_core::config::ClusterConfig;
-use atoll_node::test_kit::{ports_on, start, surface};
-use atoll_node::{Engine, NodePorts};
+use atoll_node::test_kit::{hooks, ports_on, start};
+use atoll_node::{NodeCore, NodePorts};
 use atoll_runtime::env::clock::format_time;
 use axum::body::{Body, HttpBody as _};
 use axum::http::Request;
@@ -31,7 +31,7 @@ pub(crate) const UNSIGNED: &str = "UNSIGNED-PAYLOAD";
 
 /// Sends a request to the S3 port. `target` is the method and the URI, separated by a space.
 pub(crate) async fn send(
-    node: &Engine,
+    node: &NodeCore,
     target: &str,
     headers: Headers<'_>,
     body: impl Into<Body>,
@@ -103,7 +103,7 @@ pub(crate) fn presigned((id, secret): (&str, &str), target: &str, from: SystemTi
 ///
 /// The query must be canonical: sorted, with `=` after every parameter name.
 pub(crate) async fn send_signed(
-    node: &Engine,
+    node: &NodeCore,
     (id, secret): (&str, &str),
     target: &str,
     headers: Headers<'_>,
@@ -173,7 +173,7 @@ pub(crate) async fn start_with_peer_region() -> TestServer {
 
 /// An anonymous client with full access to a node that requires no authentication. The node starts
 /// with the bucket `photos`.
-pub(crate) struct Client(pub(crate) Engine);
+pub(crate) struct Client(pub(crate) NodeCore);
 
 impl Client {
     pub(crate) async fn start() -> Self {
@@ -190,7 +190,7 @@ impl Client {
 
     pub(crate) async fn start_on(ports: NodePorts) -> Self {
         let cluster = ClusterConfig::parse("regions.toml", REGIONS).unwrap();
-        let client = Self(start(&cluster, "us-1", ports, surface()).await);
+        let client = Self(start(&cluster, "us-1", ports, hooks()).await);
         client.call("PUT /photos").await.expect(200);
         client
     }

@@ -18,7 +18,6 @@ use atoll_core::model::objects::chunk::ChunkScope;
 use atoll_core::model::objects::object::{ChunkId, ChunkRef, ObjectBytes, null_version};
 use atoll_core::model::records::record::{RecordId, RecordType};
 use atoll_core::model::request::Precondition;
-use atoll_node::wiring;
 use atoll_objects::StoreFailure;
 use atoll_runtime::env::store::{Durability, Family, Store as _, StoreError, WriteSet};
 use bytes::Bytes;
@@ -379,7 +378,7 @@ async fn chunk_needed_by_another_node_is_not_collected() {
         written.unwrap();
     };
     set_needed(true);
-    let collector = wiring::objects::garbage_collector(old.handles(), old.coordinator(), Duration::ZERO);
+    let collector = old.object_layer().garbage_collector(Duration::ZERO);
     let now = old.now();
     // The first pass finds that the chunk is unreferenced on this node.
     for _ in 0..3 {

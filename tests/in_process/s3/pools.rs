@@ -21,7 +21,7 @@ async fn rewritten_listings_are_counted_until_they_are_sent() {
     for uri in ["/photos", "/photos?versions"] {
         let request = Request::get(uri).header("host", HOST).extension(S3Port);
         let request = request.body(Body::empty()).unwrap();
-        let unread = server.node.surface().oneshot(request).await.unwrap();
+        let unread = server.node.http_service().oneshot(request).await.unwrap();
         assert!(unread.status().is_success() && is_counted(), "{uri}");
         drop(unread);
         assert!(!is_counted(), "{uri}");

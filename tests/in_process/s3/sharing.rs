@@ -118,7 +118,7 @@ async fn policies_are_evaluated_against_the_affected_version() {
 
     // Simulate an anonymous request that was authorized before the object was tagged.
     let request = Request::builder().uri("/photos/k").body(Body::empty()).unwrap();
-    let call = Call::new(node.surface().global().s3.clone(), request, None);
+    let call = Call::new(node.http_service().global().s3.clone(), request, None);
     let empty_grant = Grant {
         namespaces: Some(BTreeSet::new()),
         ..Grant::for_role(Role::Reader)

@@ -10,7 +10,7 @@ use atoll_cluster::metadata::access::AccessRules;
 use atoll_core::model::security::access::Role;
 use atoll_core::model::security::rate_limit::RateLimit;
 use atoll_node::NodePorts;
-use atoll_node::test_kit::{ports_on, surface};
+use atoll_node::test_kit::{hooks, ports_on};
 use atoll_runtime::env::clock::format_time;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -212,7 +212,7 @@ async fn start_with(access: AccessRules) -> TestServer {
         access,
         ..ports_on(&Arc::default())
     };
-    TestServer::start_on(REGIONS, ports, surface()).await
+    TestServer::start_on(REGIONS, ports, hooks()).await
 }
 
 #[tokio::test(start_paused = true)]

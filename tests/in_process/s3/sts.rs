@@ -7,7 +7,7 @@ use atoll_api::s3::headers::NAME_ENCODE_SET;
 use atoll_core::config::options::AuditOptions;
 use atoll_core::model::limits;
 use atoll_core::model::security::access::Role;
-use atoll_node::Engine;
+use atoll_node::NodeCore;
 use data_encoding::HEXLOWER;
 use percent_encoding::utf8_percent_encode;
 use ring::digest::{SHA256, digest};
@@ -33,7 +33,7 @@ fn hash(text: &str) -> String {
 ///
 /// `headers` must be in order and must sort after `x-amz-date`.
 async fn send_sts(
-    node: &Engine,
+    node: &NodeCore,
     key: &str,
     query: &str,
     headers: Headers<'_>,
@@ -61,7 +61,7 @@ async fn send_sts(
 }
 
 /// Calls `AssumeRole` with the additional form parameters in `parameters`.
-async fn assume(node: &Engine, key: &str, parameters: &str) -> TestResponse {
+async fn assume(node: &NodeCore, key: &str, parameters: &str) -> TestResponse {
     let body = format!("{ASSUME}&{parameters}");
     send_sts(node, key, "", &[], [&body, &body]).await
 }
@@ -77,7 +77,7 @@ fn policy_allowing(action: &str, resource: &str) -> String {
     policy_parameter(&json!({"Statement": statement}).to_string())
 }
 
-async fn send_s3(node: &Engine, key: &str, target: &str, body: &str) -> TestResponse {
+async fn send_s3(node: &NodeCore, key: &str, target: &str, body: &str) -> TestResponse {
     let key = key.split_once('.').unwrap();
     send_signed(node, key, target, &[], (UNSIGNED, body.to_owned())).await
 }
@@ -89,7 +89,7 @@ pub(crate) struct TestCredentials {
 }
 
 impl TestCredentials {
-    pub(crate) async fn new(node: &Engine, key: &str, parameters: &str) -> Self {
+    pub(crate) async fn new(node: &NodeCore, key: &str, parameters: &str) -> Self {
         Self::from_response(&assume(node, key, parameters).await.expect(200))
     }
 
@@ -102,13 +102,13 @@ impl TestCredentials {
         }
     }
 
-    async fn send(&self, node: &Engine, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
+    async fn send(&self, node: &NodeCore, target: &str, headers: Headers<'_>, body: &str) -> TestResponse {
         let headers = [headers, &[(TOKEN_HEADER, self.token.as_str())]].concat();
         let key = self.key.split_once('.').unwrap();
         send_signed(node, key, target, &headers, (UNSIGNED, body.to_owned())).await
     }
 
-    pub(crate) async fn call(&self, node: &Engine, target: &str) -> TestResponse {
+    pub(crate) async fn call(&self, node: &NodeCore, target: &str) -> TestResponse {
         self.send(node, target, &[], "").await
     }
 }

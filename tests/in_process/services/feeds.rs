@@ -19,7 +19,7 @@ async fn follow(node: &ClusterNode, query: &str) -> Body {
     let request =
         Request::get(format!("/v1/data/shop/changes?{query}")).header("accept", "text/event-stream");
     let response = node
-        .surface()
+        .http_service()
         .oneshot(request.body(Body::empty()).unwrap())
         .await
         .unwrap();

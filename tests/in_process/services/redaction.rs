@@ -120,7 +120,7 @@ async fn concurrent_writes_of_a_partitioned_region_are_erased_and_later_writes_s
     }
     // The receipt replaces the other records.
     let is_cleaned_up = |node: &ClusterNode| {
-        let pending = atoll_node::wiring::redaction::build(node.handles(), node.coordinator(), None);
+        let pending = &node.services().erasures;
         let pending = pending.records.pending().unwrap();
         pending.erasures.is_empty() && pending.obsolete.is_empty()
     };

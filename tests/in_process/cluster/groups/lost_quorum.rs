@@ -204,7 +204,7 @@ async fn interrupted_recovery_resumes_after_a_restart() {
     cluster.stop_node("eu-1").await;
     cluster.stop_node("eu-2").await;
     wait_for_dry_run(&cluster[0], "eu-1,eu-2", "survivors").await;
-    let raft = cluster[0].coordinator().node_admin.raft.clone().unwrap();
+    let raft = cluster[0].services().node_admin.raft.clone().unwrap();
     let lost = ["eu-1", "eu-2"].map(|name| name.parse().unwrap()).into();
     let plan = raft.recovery.plan(&lost).await.unwrap();
     raft.recovery

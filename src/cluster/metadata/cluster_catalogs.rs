@@ -1,0 +1,36 @@
+//! The cluster-wide state that every engine of a node reads (decision 0125).
+
+use std::sync::Arc;
+
+use atoll_auth::audit::AuditLog;
+use atoll_runtime::admission::Admissions;
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_storage::Database;
+
+use crate::metadata::access::AccessCatalog;
+use crate::metadata::namespaces::NamespaceCatalog;
+use crate::metadata::quotas::Quotas;
+use crate::state::group_table::GroupTable;
+use crate::state::node_table::NodeTable;
+use crate::state::partition_table::PartitionTable;
+use crate::state::peer_regions::PeerRegions;
+
+/// The catalogs that the global engine replicates, the tables that show whether the catalogs are
+/// current, and the limits that all engines share. A node has one instance.
+pub struct ClusterCatalogs {
+    pub clock: Arc<ClusterClock>,
+    /// The store of the cluster-wide system records.
+    pub database: Database,
+    /// The cluster's regions. Their list defines the placements.
+    pub peers: Arc<PeerRegions>,
+    pub nodes: Arc<NodeTable>,
+    pub groups: Arc<GroupTable>,
+    pub partitions: Arc<PartitionTable>,
+    /// Defines the tenants and binds namespaces to placements.
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub access: Arc<AccessCatalog>,
+    pub admissions: Arc<Admissions>,
+    pub quotas: Arc<Quotas>,
+    /// `None` if auditing is disabled.
+    pub audit: Option<Arc<AuditLog>>,
+}

@@ -1,0 +1,298 @@
+//! Creates the services of one engine, and starts their workers. The services that exist once per
+//! node are in [`ClusterMetadata`].
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use atoll_cluster::component;
+use atoll_cluster::engine_state::EngineState;
+use atoll_cluster::health::status::RequestTotalsFn;
+use atoll_cluster::rpc::fetch_rows::RowFetcher;
+use atoll_cluster::rpc::placements::PlacementListeners;
+use atoll_coordinator::construction::Coordinator;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::cluster::placement::PlacementName;
+use atoll_objects::construction::ObjectLayer;
+use atoll_objects::erasure_coding::Compactor;
+use atoll_objects::{Objects, Sweeper};
+use atoll_replication::maintenance::redaction::Redactor;
+use atoll_replication::multiraft::RaftHandles;
+use atoll_runtime::env::link::CredentialsFn;
+use atoll_runtime::supervision::Supervisor;
+
+use crate::admin::configuration::ConfigProvider;
+use crate::admin::departure_survey::DepartureSurvey;
+use crate::admin::departures::Departures;
+use crate::admin::dropped_data::DroppedData;
+use crate::admin::durability::{DurabilityMonitor, DurabilitySurveyor, Inventory};
+use crate::admin::encryption::EncryptionAdmin;
+use crate::admin::inspector::Inspector;
+use crate::admin::node_admin::NodeAdmin;
+use crate::admin::placement_admin::PlacementAdmin;
+use crate::admin::region_admin::RegionAdmin;
+use crate::admin::replication_admin::ReplicationAdmin;
+use crate::admin::usage::UsageRefresher;
+use crate::backup::{BackupService, ColdClaim, Jobs};
+use crate::cdc::feed::Feeds;
+use crate::cdc::region_log::RegionLog;
+use crate::cdc::sink::SinkService;
+use crate::cluster_metadata::ClusterMetadata;
+use crate::redaction::{self, Deleter, ErasurePurger, ErasureRecords, ErasureService, Repeater};
+
+/// The dependencies of the services, other than the lower layers of their engine.
+pub struct ServiceParts {
+    /// The service that handles object requests.
+    pub objects: Objects,
+    pub credentials: CredentialsFn,
+    pub request_totals: RequestTotalsFn,
+    pub placement_listeners: Arc<PlacementListeners>,
+    pub configuration: Arc<dyn ConfigProvider>,
+    /// `None` if the node does not encrypt its data.
+    pub encryption: Option<Arc<dyn EncryptionAdmin>>,
+    /// Directory for the temporary files of backups and restores.
+    pub scratch: PathBuf,
+    /// The claim on the region's cold store, if this engine maintains it.
+    pub cold_claim: Option<ColdClaim>,
+}
+
+/// The components through which erasures remove data from the lower layers.
+pub struct ErasureParts {
+    pub redactor: Arc<Redactor>,
+    pub sweeper: Arc<Sweeper>,
+    pub compactor: Compactor,
+}
+
+/// The administrative and data services of one engine.
+pub struct ServiceLayer {
+    pub inspector: Arc<Inspector>,
+    pub inventory: Arc<Inventory>,
+    pub departure_survey: Arc<DepartureSurvey>,
+    pub surveyor: Arc<DurabilitySurveyor>,
+    pub node_admin: Arc<NodeAdmin>,
+    pub region_admin: Arc<RegionAdmin>,
+    pub placement_admin: Arc<PlacementAdmin>,
+    pub replication_admin: Arc<ReplicationAdmin>,
+    pub departures: Arc<Departures>,
+    pub region_log: Arc<RegionLog>,
+    pub erasures: Arc<ErasureService>,
+    pub feeds: Arc<Feeds>,
+    pub sinks: Arc<SinkService>,
+    pub backups: Arc<BackupService>,
+    usage_refresher: Arc<UsageRefresher>,
+    dropped_data: Arc<DroppedData>,
+}
+
+impl ServiceLayer {
+    /// Creates the services. A service refers only to services created before it.
+    pub fn new(
+        cluster: &ClusterConfig,
+        node: &EngineState,
+        metadata: &ClusterMetadata,
+        coordinator: &Coordinator,
+        object_layer: &ObjectLayer,
+        parts: ServiceParts,
+    ) -> Self {
+        let ServiceParts {
+            objects,
+            credentials,
+            request_totals,
+            placement_listeners,
+            configuration,
+            encryption,
+            scratch,
+            cold_claim,
+        } = parts;
+        let raft = coordinator.raft.clone();
+        let handles = Arc::clone(&coordinator.handles);
+        let admitter = Arc::clone(&coordinator.admitter);
+        let executor = Arc::clone(&coordinator.executor);
+        let replicas = Arc::clone(&coordinator.replicas);
+        let writer = Arc::clone(&coordinator.writer);
+        let global_quorum = Arc::clone(&coordinator.global_quorum);
+        let handovers = Arc::clone(&coordinator.handovers);
+        let iam = Arc::clone(&coordinator.iam);
+        let region_table = Arc::clone(&coordinator.region_table);
+        let membership = Arc::clone(&coordinator.membership);
+        let packs = Arc::clone(&object_layer.packs);
+        let local_chunks = Arc::clone(&object_layer.local_chunks);
+        let chunk_replicator = Arc::clone(&object_layer.chunk_replicator);
+        let global_iam = Arc::clone(&metadata.iam);
+
+        let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
+        let dropped_data = component!(DroppedData:
+            node.{database, local_replica, peers, groups, partitions, namespaces, quotas},
+            handles, admitter, executor, iam, global_iam);
+        let inspector = component!(Inspector:
+            node.{identity, status}, credentials, request_totals, executor, chunk_replicator);
+        let inventory = component!(Inventory:
+            node.{identity, database, peers, groups, health_checker}, raft, local_chunks, encryption);
+        let obstacles = Arc::default();
+        let departure_survey = component!(DepartureSurvey:
+            node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
+        let surveyors = Arc::default();
+        let surveyor = component!(DurabilitySurveyor: node.{namespaces}, inventory, chunk_replicator, departure_survey, surveyors);
+        let engines = Arc::default();
+        let node_admin = component!(NodeAdmin:
+            node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs, surveyor);
+        let region_admin = component!(RegionAdmin:
+            node.{identity, peers, groups, partitions, local_replica}, region_table, membership);
+        let placement_admin = component!(PlacementAdmin:
+            node.{identity, peers, namespaces}, membership, global_quorum, placement_listeners);
+        let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub}, iam);
+        let departures = component!(Departures:
+            node.{identity, clock, local_replica, peers, groups, partitions},
+            membership, handovers, executor, departure_survey, surveyor);
+
+        let log = region_log(cluster, node, coordinator);
+        let placement = node.scope.placement;
+        let retention = cluster.replication.feed_retention;
+        let frontier = Arc::default();
+        let feeds = component!(Feeds:
+            node.{access, scope, namespaces, consumers, health}, log, iam, retention, frontier, placement);
+        let configs = cluster.sinks.clone();
+        let sinks = component!(SinkService:
+            node.{namespaces, consumers, counters}, configs, log, iam, admitter, objects, placement);
+        let backups = BackupService {
+            scope: node.scope.clone(),
+            placements: Arc::clone(&metadata.placements),
+            global_database: placement.map(|_| node.cluster.database.clone()),
+            global_iam,
+            placement_admin: Arc::clone(&placement_admin),
+            configs: cluster.backups.clone(),
+            scratch,
+            disk_reserve_bytes: cluster.storage.disk_reserve_bytes,
+            global_bucket_names: cluster.objects.global_names,
+            namespaces: Arc::clone(&node.namespaces),
+            access: Arc::clone(&node.access),
+            counters: Arc::clone(&node.counters),
+            log: Arc::clone(&log),
+            jobs: component!(Jobs: node.{entropy, scope}, log, iam),
+            admitter,
+            merge_handlers: Arc::clone(&metadata.merge_handlers),
+            kms_keys: Arc::clone(&metadata.kms_keys),
+            objects,
+            fetcher: RowFetcher::from(node),
+            conditions: Arc::clone(&node.conditions),
+            cold_claim,
+            sites: Arc::clone(&metadata.sites),
+            raft,
+        };
+        Self {
+            inspector,
+            inventory,
+            departure_survey,
+            surveyor,
+            node_admin,
+            region_admin,
+            placement_admin,
+            replication_admin,
+            departures,
+            region_log: log,
+            erasures: erasure_service(node, metadata, coordinator),
+            feeds,
+            sinks,
+            backups: Arc::new(backups),
+            usage_refresher,
+            dropped_data,
+        }
+    }
+
+    /// Includes the services of a placement's engine in the reports of these services.
+    pub fn include_placement(&self, name: PlacementName, placed: &Self) {
+        self.node_admin.engines.register(name, &placed.node_admin);
+        self.surveyor.surveyors.register(name, &placed.surveyor);
+    }
+
+    /// Starts the administrative workers.
+    pub fn start_admin(&self, supervisor: &Supervisor) {
+        Arc::clone(&self.region_admin).start(supervisor);
+        Arc::clone(&self.departures).start(supervisor);
+        Arc::clone(&self.usage_refresher).start(supervisor);
+        Arc::clone(&self.dropped_data).start(supervisor);
+        DurabilityMonitor::start(Arc::clone(&self.surveyor), supervisor);
+    }
+
+    /// Starts the workers that carry out erasures.
+    pub fn start_erasures(
+        &self,
+        node: &EngineState,
+        coordinator: &Coordinator,
+        parts: ErasureParts,
+        supervisor: &Supervisor,
+    ) {
+        let deleter = Deleter {
+            records: Arc::clone(&self.erasures.records),
+            groups: Arc::clone(&node.groups),
+            counters: Arc::clone(&node.counters),
+            admitter: Arc::clone(&coordinator.admitter),
+            handles: Arc::clone(&coordinator.handles),
+        };
+        let purger = ErasurePurger {
+            records: Arc::clone(&self.erasures.records),
+            groups: Arc::clone(&node.groups),
+            namespaces: Arc::clone(&node.namespaces),
+            chunks: Arc::clone(&node.chunks),
+            replicas: Arc::clone(&coordinator.replicas),
+            clock: Arc::clone(&node.clock),
+            feed_retention: node.replication.feed_retention,
+            redactor: parts.redactor,
+            sweeper: parts.sweeper,
+            compactor: parts.compactor,
+            handles: Arc::clone(&coordinator.handles),
+            raft_logs: coordinator.raft.clone().map(|raft| raft.logs),
+        };
+        let repeater = Repeater {
+            erasures: Arc::clone(&self.erasures),
+            survey: Arc::clone(&coordinator.rollback_survey),
+            conditions: Arc::clone(&node.conditions),
+            checked: VersionVector::new(),
+        };
+        redaction::start(Arc::clone(&self.erasures), deleter, purger, repeater, supervisor);
+    }
+}
+
+pub(crate) fn region_log(
+    cluster: &ClusterConfig,
+    node: &EngineState,
+    coordinator: &Coordinator,
+) -> Arc<RegionLog> {
+    let replicas = Arc::clone(&coordinator.replicas);
+    let router = coordinator.raft.as_ref().map(|raft| Arc::clone(&raft.router));
+    let max_clock_drift = cluster.clock.max_clock_drift;
+    component!(RegionLog:
+        node.{identity, clock, database, peers, groups, partitions}, replicas, router, max_clock_drift)
+}
+
+pub(crate) fn erasure_records(
+    node: &EngineState,
+    coordinator: &Coordinator,
+    raft: Option<&RaftHandles>,
+) -> Arc<ErasureRecords> {
+    Arc::new(ErasureRecords {
+        identity: node.identity,
+        database: node.database.clone(),
+        peers: Arc::clone(&node.peers),
+        router: raft.map(|raft| Arc::clone(&raft.router)),
+        iam: Arc::clone(&coordinator.iam),
+    })
+}
+
+fn erasure_service(
+    node: &EngineState,
+    metadata: &ClusterMetadata,
+    coordinator: &Coordinator,
+) -> Arc<ErasureService> {
+    Arc::new(ErasureService {
+        records: erasure_records(node, coordinator, coordinator.raft.as_ref()),
+        engine: node.scope.clone(),
+        global_records: Arc::clone(&metadata.erasures),
+        clock: Arc::clone(&node.clock),
+        entropy: Arc::clone(&node.entropy),
+        groups: Arc::clone(&node.groups),
+        chunks: Arc::clone(&node.chunks),
+        counters: Arc::clone(&node.counters),
+        replicas: Arc::clone(&coordinator.replicas),
+        writer: Arc::clone(&coordinator.writer),
+    })
+}

@@ -65,8 +65,8 @@ impl DnsCommand {
     pub fn run(self, connection: ConnectionArgs) -> ExitCode {
         match self {
             Self::Serve(args) => {
-                let is_json = args.log_format == LogFormat::Json;
-                node::run(|| init_telemetry(is_json), |signals| args.serve(signals))
+                let encoding = args.log_format.into();
+                node::run(|| init_telemetry(encoding), |signals| args.serve(signals))
             }
             Self::Status => client_command::run(connection, status),
             Self::Drain { region } => {

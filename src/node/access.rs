@@ -51,7 +51,9 @@ pub(super) fn access_rules(
             });
         }
     };
-    if let Some(address) = exposed.filter(|_| anonymous_role == Some(Role::Admin)) {
+    if let Some(address) = exposed
+        && anonymous_role == Some(Role::Admin)
+    {
         tracing::warn!(node = %node.id, %address, "anonymous clients have admin access to this node, as set by auth.anonymous in regions.toml");
     }
     Ok(AccessRules {

@@ -41,6 +41,9 @@ use crate::peers::load_regions;
 use crate::ports::EnginePorts;
 use crate::start_error::StartError;
 
+/// Sorts after every key, because keys start with a tag, a partition number or a hash.
+const AFTER_ALL_KEYS: [u8; 64] = [0xff; 64];
+
 /// State of a node that has joined its region.
 pub struct Joined {
     /// Connections to the region's other nodes. Empty in a single-node region.
@@ -147,11 +150,11 @@ pub async fn prepare_store(
     if !matches!(stored, BootstrapState::NoRecord(_)) {
         return Ok(stored);
     }
-    let is_single_node = cluster.region(&identity.region)?.nodes().len() == 1;
+    let node_count = cluster.region(&identity.region)?.nodes().len();
     if !has_data {
-        mark_for_resync(cluster, ports, seed, is_single_node).await?;
+        mark_for_resync(cluster, ports, seed, node_count).await?;
     }
-    if is_single_node || (!has_data && first_nodes > 1) {
+    if node_count == 1 || (!has_data && first_nodes > 1) {
         return Ok(stored);
     }
     for partition in identity.partitions.ids() {
@@ -169,12 +172,12 @@ async fn mark_for_resync(
     cluster: &ClusterConfig,
     ports: &EnginePorts,
     seed: &EngineSeed,
-    is_single_node: bool,
+    node_count: usize,
 ) -> Result<(), StartError> {
     let marker = ports.store.get(Family::Meta, &meta::synced(REGION_GROUP.first))?;
     let is_first_start = marker.is_none() && ports.store.get(Family::Meta, &meta::region_list())?.is_none();
     let regions = seed.first_list.entries().len();
-    if !is_single_node || (is_first_start && regions > 1) {
+    if node_count > 1 || (is_first_start && regions > 1) {
         let markers = set_all_synced(cluster.partitions, false);
         commit(ports.committer.as_ref(), markers, Durability::Synced).await?;
     }
@@ -299,9 +302,7 @@ fn holds_data(store: &dyn Store) -> Result<bool, StartError> {
         if matches!(family, Family::Chunks | Family::References) {
             continue;
         }
-        // 64 bytes of 0xff sort after every key, because keys start with a tag, a partition number
-        // or a hash.
-        store.scan(family, b"", &[0xff; 64], &mut |key, _| {
+        store.scan(family, b"", &AFTER_ALL_KEYS, &mut |key, _| {
             let is_resync_marker = family == Family::Meta && meta::is_synced_key(key);
             found = !is_resync_marker && !node_keys.contains(&(family, key));
             if found {

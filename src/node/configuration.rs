@@ -15,6 +15,9 @@ use atoll_services::admin::configuration::{ConfigProvider, ConfigurationView};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+/// Number of hexadecimal digits in the version of a configuration.
+const VERSION_DIGITS: usize = 12;
+
 /// Callback that rereads the configuration.
 pub type LoadConfig = Box<dyn Fn() -> Result<ClusterConfig, ConfigError> + Send + Sync>;
 
@@ -55,7 +58,7 @@ pub struct ConfigFile {
 pub fn version_of(config: &ClusterConfig) -> String {
     // Hash the parsed form, so that comments and key order do not matter.
     let hash = blake3::hash(format!("{config:?}").as_bytes());
-    hash.to_hex()[..12].to_owned()
+    hash.to_hex()[..VERSION_DIGITS].to_owned()
 }
 
 impl ConfigFile {
@@ -63,7 +66,8 @@ impl ConfigFile {
     /// `auth.key`.
     pub fn new(
         config: ClusterConfig,
-        (region, node): (RegionId, NodeId),
+        region: RegionId,
+        node: NodeId,
         dir: &Path,
         load: LoadConfig,
     ) -> Arc<Self> {
@@ -118,7 +122,8 @@ impl ConfigFile {
         };
         match result {
             Ok(()) => {
-                (state.config, state.version) = (next.config, next.version);
+                state.config = next.config;
+                state.version = next.version;
                 state.certificates = Some(next.certificates);
                 state.auth_key = next.auth_key;
                 state.since = SystemTime::now();

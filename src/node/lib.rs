@@ -58,7 +58,7 @@ pub use ports::NodePorts;
 pub use reloadable_server::ReloadableServer;
 pub use start::Node;
 pub use start_error::StartError;
-pub use telemetry::{LogGuard, init_telemetry};
+pub use telemetry::{LogEncoding, LogGuard, init_telemetry};
 
 /// The parts of a node's HTTP server that development tools reuse.
 pub mod http {

@@ -18,6 +18,13 @@ use crate::open_files::connection_limits;
 use crate::reloadable_server::ReloadableServer;
 use crate::start_error::{StartError, with_component};
 
+/// The protocol of a listener.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ListenerKind {
+    Http,
+    S3,
+}
+
 /// Listeners that are bound but not yet serving.
 pub(super) struct Listeners {
     http: TcpListener,
@@ -59,20 +66,23 @@ impl Servers {
         root: &Supervisor,
     ) -> Self {
         let tls = https.map(HttpsCertificate::server_config);
-        let start = |listener, is_s3: bool| {
+        let start = |listener, kind: ListenerKind| {
             let inner = Arc::clone(inner);
             let handler = move |mut request: Request| {
-                if is_s3 {
+                if kind == ListenerKind::S3 {
                     request.extensions_mut().insert(S3Port);
                 }
                 ReloadableServer::forward(Arc::clone(&inner), request)
             };
             let api = root.subtree("api");
-            let protocol = if is_s3 { "s3" } else { "http" };
+            let protocol = match kind {
+                ListenerKind::Http => "http",
+                ListenerKind::S3 => "s3",
+            };
             Server::start(listener, limits.clone(), tls.clone(), api, protocol, handler)
         };
-        let http = start(listeners.http, false);
-        let s3 = listeners.s3.map(|listener| start(listener, true));
+        let http = start(listeners.http, ListenerKind::Http);
+        let s3 = listeners.s3.map(|listener| start(listener, ListenerKind::S3));
         Self(std::iter::once(http).chain(s3).collect())
     }
 

@@ -26,6 +26,7 @@ use atoll_storage::{
     CommitterThread, DirectoryFingerprint, DiskOwner, Disks, FileChunks, FileShards, Identity, RocksStore,
     permissions, read as read_identity,
 };
+use axum::http::StatusCode;
 
 use crate::access::access_rules;
 use crate::cold;
@@ -201,7 +202,9 @@ impl Node {
     /// configuration.
     pub async fn reload(&mut self, cluster: &ClusterConfig, new_incarnation: bool) -> Result<(), StartError> {
         let access = access_rules(cluster, &self.resources.options, self.http_address)?;
-        if let (Some(running), Some(auth_key)) = (&self.components, &access.auth_key) {
+        if let Some(running) = &self.components
+            && let Some(auth_key) = &access.auth_key
+        {
             let lost = running.core.metadata().kms_keys.find_lost_with(auth_key).await;
             if let Some(name) = with_component("the check of auth.key", lost)? {
                 return Err(StartError::AuthKeyInUse(name));
@@ -250,7 +253,8 @@ impl Node {
         stores.extend(engines.map(|engine| (Some(engine.copy), Arc::clone(&engine.handles.database.store))));
         cold::validate(cluster, &resources.options, &stores).await?;
         let disks = resources.disks.clone();
-        let configured = cluster.node(&resources.options.node)?.1.disks.clone();
+        let (_, node) = cluster.node(&resources.options.node)?;
+        let configured = node.disks.clone();
         with_component(
             "the disks",
             tokio::task::spawn_blocking(move || disks.configure(&configured)).await,
@@ -271,9 +275,12 @@ impl Node {
             ..AuditCall::default()
         };
         let now = components.core.handles().clock.now();
-        self.resources
-            .audit
-            .record_optional(now, call, if result.is_ok() { 200 } else { 400 });
+        let status = if result.is_ok() {
+            StatusCode::OK
+        } else {
+            StatusCode::BAD_REQUEST
+        };
+        self.resources.audit.record_optional(now, call, status.as_u16());
         if let Err(error) = result {
             tracing::error!(node = %self.id(), error = %error_chain(&error), "failed to reload the configuration");
         }
@@ -295,14 +302,20 @@ impl Node {
 
     /// Returns the node's URL for clients on the same machine.
     pub fn url(&self) -> String {
-        let scheme = self.resources.https.as_ref().map_or("http", |_| "https");
+        let scheme = if self.resources.https.is_some() {
+            "https"
+        } else {
+            "http"
+        };
         format!("{scheme}://{}", self.http_address)
     }
 
     /// Fails health probes but keeps serving for `[http] drain_ms`, so that load balancers can move
     /// traffic away. Call this before [`Self::stop`] if the node is behind a load balancer.
     pub async fn drain(&self) {
-        if let Some(components) = self.components.as_ref().filter(|_| !self.drain.is_zero()) {
+        if let Some(components) = &self.components
+            && !self.drain.is_zero()
+        {
             components.core.leave();
             self.servers.leave();
             tokio::time::sleep(self.drain).await;

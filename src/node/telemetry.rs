@@ -31,8 +31,15 @@ fn directives(rust_log: &str) -> String {
     }
 }
 
+/// The encoding of log lines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogEncoding {
+    Text,
+    Json,
+}
+
 /// Initializes logging as text or JSON, filtered by `RUST_LOG`.
-pub fn init_telemetry(as_json: bool) -> LogGuard {
+pub fn init_telemetry(encoding: LogEncoding) -> LogGuard {
     let rust_log = std::env::var(EnvFilter::DEFAULT_ENV).unwrap_or_default();
     let filter = EnvFilter::try_new(directives(&rust_log));
     let parse_error = filter.as_ref().err().map(ToString::to_string);
@@ -52,7 +59,7 @@ pub fn init_telemetry(as_json: bool) -> LogGuard {
         .with_target(false);
     // Initialization fails only if a subscriber is already installed, as in tests. Keep that
     // subscriber.
-    let _ = if as_json {
+    let _ = if encoding == LogEncoding::Json {
         // The innermost span suffices, because the only span is that of the traced request.
         builder.json().with_span_list(false).try_init()
     } else {

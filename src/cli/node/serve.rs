@@ -127,8 +127,13 @@ impl ServeArgs {
             nodes_in_process: 1,
             dev_cluster: None,
         };
-        let identity = (self.region, self.node);
-        let file = ConfigFile::new(config.clone(), identity, &options.certificates, Box::new(load));
+        let file = ConfigFile::new(
+            config.clone(),
+            self.region,
+            self.node,
+            &options.certificates,
+            Box::new(load),
+        );
         let starting = Node::start(&config, options, Arc::<ConfigFile>::clone(&file));
         let mut node = tokio::select! {
             started = starting => started?,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_node::{LogGuard, OtlpError, OtlpSink, init_telemetry};
+use atoll_node::{LogEncoding, LogGuard, OtlpError, OtlpSink, init_telemetry};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::spans::SpanSink;
 use atoll_runtime::telemetry::tracer::TraceOptions;
@@ -40,6 +40,15 @@ pub enum LogFormat {
     Json,
 }
 
+impl From<LogFormat> for LogEncoding {
+    fn from(format: LogFormat) -> Self {
+        match format {
+            LogFormat::Text => Self::Text,
+            LogFormat::Json => Self::Json,
+        }
+    }
+}
+
 /// Parses a percentage into parts per million.
 fn parse_percent(text: &str) -> Result<u64, String> {
     let percent = text.parse::<f64>().ok();
@@ -65,7 +74,12 @@ pub struct Traces {
 impl TelemetryArgs {
     /// Starts logging. Logging stops when the returned guard is dropped.
     pub fn start_logs(&self) -> LogGuard {
-        init_telemetry(self.log_json || self.log_format == LogFormat::Json)
+        let format = if self.log_json {
+            LogFormat::Json
+        } else {
+            self.log_format
+        };
+        init_telemetry(format.into())
     }
 
     /// Starts exporting traces if a collector is configured. Must be called within the Tokio

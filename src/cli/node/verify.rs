@@ -14,7 +14,7 @@ use atoll_core::model::ids::SubKey;
 use atoll_core::model::records::record::RowId;
 use atoll_crypto::Cipher;
 use atoll_node::verify::{VerifyReport, placement_copies, verify};
-use atoll_node::{init_telemetry, load_cipher};
+use atoll_node::{LogEncoding, init_telemetry, load_cipher};
 use atoll_storage::{is_encrypted, permissions};
 use clap::Args;
 
@@ -95,7 +95,7 @@ impl VerifyArgs {
             Ok(cipher) => cipher,
             Err(error) => return fail(&*error),
         };
-        let _logs = init_telemetry(false);
+        let _logs = init_telemetry(LogEncoding::Text);
         let bar = spinner("{spinner} partition {pos} done, {elapsed}");
         bar.enable_steady_tick(REDRAW_INTERVAL);
         let grace = Duration::from_millis(self.garbage_grace_ms);

@@ -64,6 +64,31 @@ impl DataKeyFile {
     }
 }
 
+/// A decrypted data key.
+struct UnwrappedKey {
+    key: KeyBytes,
+    /// Whether only the previous root key can unwrap the data key.
+    needs_previous: bool,
+}
+
+/// The result of the checks of the root key.
+#[derive(Clone)]
+struct RootKeyStatus {
+    /// Name of the root key that wraps the stored data key.
+    root_key: String,
+    /// Error of the last check.
+    error: Option<String>,
+}
+
+/// The condition under which a check replaces the stored data key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RewrapMode {
+    /// The file is unreadable, or an earlier root key wraps the data key.
+    IfOutdated,
+    /// Even if no configured root key can unwrap the stored data key.
+    Always,
+}
+
 /// The configured root keys of a data directory.
 struct RootKeys {
     current: Box<dyn RootKey>,
@@ -79,14 +104,25 @@ impl RootKeys {
         }
     }
 
-    /// Returns the data key, and whether only the previous root key can unwrap it.
-    async fn unwrap(&self, wrapped: &WrappedKey) -> Result<(KeyBytes, bool), KeyError> {
-        let (error, previous) = match (self.current.unwrap(wrapped).await, &self.previous) {
-            (Err(error), Some(previous)) => (error, previous),
-            (result, _) => return result.map(|key| (key, false)),
+    /// Decrypts the data key with the current root key, or else with the previous root key.
+    async fn unwrap(&self, wrapped: &WrappedKey) -> Result<UnwrappedKey, KeyError> {
+        let error = match self.current.unwrap(wrapped).await {
+            Ok(key) => {
+                return Ok(UnwrappedKey {
+                    key,
+                    needs_previous: false,
+                });
+            }
+            Err(error) => error,
+        };
+        let Some(previous) = &self.previous else {
+            return Err(error);
         };
         match previous.unwrap(wrapped).await {
-            Ok(key) => Ok((key, true)),
+            Ok(key) => Ok(UnwrappedKey {
+                key,
+                needs_previous: true,
+            }),
             Err(other) if matches!(error, KeyError::WrongRootKey { .. }) => Err(other),
             Err(_) => Err(error),
         }
@@ -104,7 +140,7 @@ pub async fn load_cipher(
 ) -> Result<Arc<Cipher>, KeyError> {
     let file = DataKeyFile::read(&data.join(DATA_KEY_FILE)).await?;
     let file = file.ok_or(KeyError::InvalidDataKey)?;
-    let (key, _) = RootKeys::new(config, file.region, certificates)
+    let UnwrappedKey { key, .. } = RootKeys::new(config, file.region, certificates)
         .unwrap(&file.wrapped)
         .await?;
     Ok(Arc::new(Cipher::new(&key)))
@@ -119,8 +155,7 @@ pub(super) struct ActiveDataKey {
     root_keys: RootKeys,
     /// Serializes the updates of the file.
     rewrapping: tokio::sync::Mutex<()>,
-    /// The name of the root key in the file, and the error of the last check.
-    state: Mutex<(String, Option<String>)>,
+    status: Mutex<RootKeyStatus>,
     /// The chunk stores of the node and of its placements.
     chunks: Mutex<Vec<Weak<FileChunks>>>,
     /// Their shard stores, whose sweeps encrypt old shards.
@@ -145,12 +180,12 @@ impl ActiveDataKey {
         let path = data.join(DATA_KEY_FILE);
         let (key, root_key) = match DataKeyFile::read(&path).await? {
             Some(file) => (
-                root_keys.unwrap(&file.wrapped).await?.0,
+                root_keys.unwrap(&file.wrapped).await?.key,
                 Some(file.wrapped.root_key),
             ),
             None if is_encrypted(data) => return Err(KeyError::InvalidDataKey),
             None => match DataKeyFile::read_copy(data, disks).await? {
-                Some(copy) => (root_keys.unwrap(&copy.wrapped).await?.0, None),
+                Some(copy) => (root_keys.unwrap(&copy.wrapped).await?.key, None),
                 None => (random(), None),
             },
         };
@@ -162,7 +197,10 @@ impl ActiveDataKey {
             region,
             root_keys,
             rewrapping: tokio::sync::Mutex::default(),
-            state: Mutex::new((root_key.unwrap_or_default(), None)),
+            status: Mutex::new(RootKeyStatus {
+                root_key: root_key.unwrap_or_default(),
+                error: None,
+            }),
             chunks: Mutex::default(),
             shards: Mutex::default(),
         });
@@ -184,7 +222,9 @@ impl ActiveDataKey {
             Arc::clone(self),
             |this, _| async move {
                 // Clients are not affected, so a failure must not take the node out of service.
-                this.check_root_key(false).await.map_err(external)
+                this.check_root_key(RewrapMode::IfOutdated)
+                    .await
+                    .map_err(external)
             },
         );
         let spec = Spec::new("encryption");
@@ -230,7 +270,9 @@ impl ActiveDataKey {
             for chunks in self.chunk_stores() {
                 chunks.encrypt_some().await.map_err(external)?;
             }
-            if std::mem::replace(&mut remaining, self.unencrypted_bytes()) == remaining {
+            let before = remaining;
+            remaining = self.unencrypted_bytes();
+            if remaining == before {
                 return Err(external(
                     "an unencrypted segment has a corrupt chunk: run `atoll verify`",
                 ));
@@ -251,32 +293,34 @@ impl ActiveDataKey {
         let text = serde_json::to_string_pretty(&DataKeyFile { region, wrapped });
         write_durably(&self.path, text.expect("the fields are strings") + "\n").await?;
         tracing::info!(%root_key, "wrapped the data key");
-        self.state.lock().0 = root_key;
+        self.status.lock().root_key = root_key;
         Ok(())
     }
 
-    /// Checks that the node could restart, and moves the data key to the current root key. With
-    /// `force`, does so even if the stored data key cannot be unwrapped.
-    async fn check_root_key(&self, force: bool) -> Result<(), KeyError> {
+    /// Checks that the node could restart, and moves the data key to the current root key.
+    async fn check_root_key(&self, mode: RewrapMode) -> Result<(), KeyError> {
         let _guard = self.rewrapping.lock().await;
         let checking = async {
             let wrapped = self.root_keys.current.wrap(&self.key).await?;
+            if mode == RewrapMode::Always {
+                return self.store(wrapped).await;
+            }
             // The key in memory replaces a file that was deleted or corrupted.
-            let (Ok(Some(stored)), false) = (DataKeyFile::read(&self.path).await, force) else {
+            let Ok(Some(stored)) = DataKeyFile::read(&self.path).await else {
                 return self.store(wrapped).await;
             };
             // A canceled check may have replaced the file.
-            self.state.lock().0.clone_from(&stored.wrapped.root_key);
+            self.status.lock().root_key.clone_from(&stored.wrapped.root_key);
             // A root key that cannot unwrap the file may have been installed by mistake, and is not
             // adopted. Reverting the mistake would otherwise lock the node out.
-            let (_, needs_previous) = self.root_keys.unwrap(&stored.wrapped).await?;
-            if needs_previous || stored.wrapped.root_key != wrapped.root_key {
+            let unwrapped = self.root_keys.unwrap(&stored.wrapped).await?;
+            if unwrapped.needs_previous || stored.wrapped.root_key != wrapped.root_key {
                 self.store(wrapped).await?;
             }
             Ok(())
         };
         let result = checking.await;
-        self.state.lock().1 = result.as_ref().err().map(|error| error_chain(error));
+        self.status.lock().error = result.as_ref().err().map(|error| error_chain(error));
         result
     }
 }
@@ -284,7 +328,7 @@ impl ActiveDataKey {
 #[async_trait]
 impl EncryptionAdmin for ActiveDataKey {
     fn view(&self) -> EncryptionView {
-        let (root_key, error) = self.state.lock().clone();
+        let RootKeyStatus { root_key, error } = self.status.lock().clone();
         EncryptionView {
             root_key,
             error,
@@ -293,9 +337,14 @@ impl EncryptionAdmin for ActiveDataKey {
     }
 
     async fn rewrap(&self, force: bool) {
+        let mode = if force {
+            RewrapMode::Always
+        } else {
+            RewrapMode::IfOutdated
+        };
         // The check records its own errors.
-        if timeout(REWRAP_TIMEOUT, self.check_root_key(force)).await.is_err() {
-            self.state.lock().1 =
+        if timeout(REWRAP_TIMEOUT, self.check_root_key(mode)).await.is_err() {
+            self.status.lock().error =
                 Some("the check of the root key timed out: check that Vault is reachable".to_owned());
         }
     }

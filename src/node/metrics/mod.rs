@@ -4,48 +4,33 @@
 
 pub mod consumers;
 pub mod durability;
+mod links;
 pub mod objects;
 pub mod page;
+mod partitions;
 pub mod redaction;
 pub mod requests;
+mod security;
 pub mod workers;
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
 
 use atoll_api::{ObservedRequest, RequestObserver};
-use atoll_auth::audit::AuditLog;
 use atoll_cluster::engine_state::EngineState;
 use atoll_cluster::health::monitor::{HealthMonitor, HealthReport};
-use atoll_cluster::health::overview::{NodeReachability, RegionOverview};
-use atoll_cluster::health::scrub::ScrubState;
 use atoll_cluster::health::status::RequestTotals;
-use atoll_cluster::metadata::access::AccessRules;
-use atoll_cluster::metadata::authorizer::Authorizer;
-use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::state::peer_view::{LinkState, PeerView};
 use atoll_core::format::namespace::policy_name;
-use atoll_core::model::cluster::bandwidth::BYTES_PER_MBIT;
-use atoll_core::model::cluster::region_list::RegionList;
 use atoll_core::model::health::RegionState;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::records::merge::MergeFailure;
 use atoll_core::model::records::rows::{ConflictOutcome, LossReason};
-use atoll_core::model::replication::resync::ResyncProgress;
 use atoll_net::certificates::HttpsCertificate;
-use atoll_replication::maintenance::SearchIndexer;
 use atoll_replication::maintenance::watch::LagObserver;
 use atoll_runtime::admission::{Admissions, NotAdmitted};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::env::link::TlsCredentialStatus;
 use atoll_runtime::env::store::Durability;
 use atoll_runtime::telemetry::counts::{Counter, Histogram, NodeCounters, exponential_bounds};
-use atoll_runtime::telemetry::violations::Violations;
 use atoll_services::admin::encryption::EncryptionView;
 use atoll_storage::{CommitObserver, CommitReport, RocksStore};
 use parking_lot::Mutex;
@@ -55,12 +40,18 @@ use crate::encryption::render_encryption;
 use crate::engine::EngineComponents;
 use crate::metrics::consumers::render_consumers;
 use crate::metrics::durability::render_durability;
+use crate::metrics::links::{render_batches, render_caps, render_links, render_regions, render_role};
 use crate::metrics::objects::{
     render_disks, render_objects, render_packs, render_quarantine, render_reclaimable,
 };
 use crate::metrics::page::{MetricsPage, label};
+use crate::metrics::partitions::{
+    render_groups, render_partitions, render_purge, render_quotas, render_raft, render_repairs,
+    render_search, render_store,
+};
 use crate::metrics::redaction::render_erasures;
 use crate::metrics::requests::RequestTable;
+use crate::metrics::security::{render_audit, render_credentials, render_https, render_keys};
 use crate::metrics::workers::render_workers;
 
 const COMMIT_SETS: [u64; 10] = exponential_bounds(1, 2);
@@ -250,153 +241,6 @@ fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
 }
 
-fn render_regions(page: &mut MetricsPage, list: &RegionList) {
-    page.help("Epoch of the region list that this node follows")
-        .gauge("region_list_epoch", list.epoch());
-    page.help("Regions that count in global quorums")
-        .gauge("region_list_voters", list.voters().count());
-    page.help("Regions that are joining, leaving or being evicted")
-        .gauge("region_list_changing", list.changing().count());
-}
-
-fn render_role(page: &mut MetricsPage, peers: &PeerRegions, counters: &NodeCounters) {
-    page.help("1 if this region is a secondary")
-        .gauge("secondary", u8::from(peers.secondary().is_some()));
-    page.help("1 while this node of a secondary executes writes because no primary is ready")
-        .gauge("secondary_takeover", u8::from(peers.takeover.is_active()));
-    page.help(
-        "Writes and lifecycle expirations that Object Lock rejected in the partitions that this node leads",
-    )
-    .counter("object_lock_rejections", counters.lock_rejections.get());
-    page.help("Writes that this node has forwarded to a primary")
-        .counter("secondary_forwarded_writes", counters.secondary_writes.get());
-    page.help("Requests received from other regions, except for replication, object data and status queries")
-        .counter("cross_region_requests", counters.cross_region_requests.get());
-    page.help("Queries to the other regions for an object that was missing locally")
-        .counter("remote_lookups", counters.remote_lookups.get());
-    page.help("Remote lookups that found the object")
-        .counter("remote_lookup_hits", counters.remote_lookup_hits.get());
-    page.help("Times that a remote lookup continued without a region that was down or slow")
-        .counter("remote_lookup_failures", counters.remote_lookup_failures.get());
-    let routed = counters.placements.all().into_iter().flat_map(|(name, counts)| {
-        let outcomes = [
-            ("proxied", &counts.proxied),
-            ("redirected", &counts.redirected),
-            ("failed", &counts.failed),
-        ];
-        outcomes.map(|(outcome, count)| {
-            (
-                label("placement", name.as_str()) + &label("outcome", outcome),
-                count.get(),
-            )
-        })
-    });
-    page.help("Requests for placements that this region does not serve")
-        .counters("placement_requests", routed);
-}
-
-fn render_links(page: &mut MetricsPage, peers: &[PeerView]) {
-    let mut emit = |help, name, value: &dyn Fn(&PeerView) -> f64| {
-        let samples = peers.iter().map(|peer| (peer_label(peer.region), value(peer)));
-        page.help(help).gauges(name, samples);
-    };
-    emit(
-        "1 if the replication link to the peer is up",
-        "link_up",
-        &|peer| f64::from(u8::from(peer.link == LinkState::Up)),
-    );
-    emit("Hubs on the route to the peer", "link_hubs", &|peer| {
-        peer.via.len() as f64
-    });
-    emit("Replication lag behind the peer", "link_lag_seconds", &|peer| {
-        seconds(peer.lag_ms)
-    });
-    emit("Round-trip time to the peer", "link_rtt_seconds", &|peer| {
-        peer.rtt_ms.unwrap_or(f64::NAN) / 1000.0
-    });
-    emit(
-        "Changes that the peer has not acknowledged",
-        "link_backlog_changes",
-        &|peer| peer.backlog_changes as f64,
-    );
-    emit(
-        "Changes from the peer that are not yet applied locally",
-        "link_behind_changes",
-        &|peer| peer.behind_changes as f64,
-    );
-    let phi = "Phi accrual suspicion level, where 10^-phi is the probability of so long a heartbeat \
-         gap; NaN before the peer's first heartbeat";
-    emit(phi, "link_phi", &|peer| peer.phi.unwrap_or(f64::NAN));
-    let catch_up =
-        "Estimated time to catch up with the peer at the current rate; 0 if caught up, NaN if unknown";
-    emit(
-        catch_up,
-        "link_catch_up_seconds",
-        &|peer| match (peer.behind_changes, peer.catch_up_ms) {
-            (0, _) => 0.0,
-            (_, Some(ms)) => seconds(ms),
-            (_, None) => f64::NAN,
-        },
-    );
-}
-
-fn render_caps(page: &mut MetricsPage, handles: &EngineState) {
-    let caps = handles.peers.iter().map(|peer| {
-        let mbit = handles
-            .namespaces
-            .link_caps
-            .mbit(handles.identity.region, peer.region());
-        (
-            peer_label(peer.region()),
-            u64::from(mbit.unwrap_or(0)) * BYTES_PER_MBIT,
-        )
-    });
-    page.help("Bandwidth cap that all nodes of the region share for traffic to the peer; 0 if there is none")
-        .gauges("link_cap_bytes_per_second", caps);
-}
-
-fn render_batches(page: &mut MetricsPage, peers: &PeerRegions, violations: &Violations) {
-    let peers = peers.iter().map(|peer| (peer_label(peer.region()), peer));
-    let traffic = peers.clone().map(|(labels, peer)| (labels, peer.traffic()));
-    let sent = traffic
-        .clone()
-        .map(|(labels, traffic)| (labels, traffic.sent_bytes));
-    page.help("Bytes sent to the peer, including transport overhead")
-        .counters("link_sent_bytes", sent);
-    let lost = traffic
-        .clone()
-        .map(|(labels, traffic)| (labels, traffic.lost_bytes));
-    page.help("Bytes sent to the peer in packets that were lost")
-        .counters("link_lost_bytes", lost);
-    let received = traffic.map(|(labels, traffic)| (labels, traffic.received_bytes));
-    page.help("Bytes received from the peer, including transport overhead")
-        .counters("link_received_bytes", received);
-    let differing = peers
-        .clone()
-        .map(|(labels, peer)| (labels, peer.differing_partitions()));
-    page.help("Diverged partitions, whose digests differ from the peer's at equal version vectors")
-        .gauges("link_digest_mismatches", differing);
-    let shipped = peers.map(|(labels, peer)| (labels, peer.shipped()));
-    let plain = shipped
-        .clone()
-        .map(|(labels, shipped)| (labels, shipped.uncompressed_bytes.get()));
-    page.help("Uncompressed bytes of the batches sent to the peer")
-        .counters("link_batch_uncompressed_bytes", plain);
-    let changes = shipped
-        .clone()
-        .map(|(labels, shipped)| (labels, &shipped.changes));
-    page.help("Changes per batch sent to the peer")
-        .histograms("link_batch_changes", 1.0, changes);
-    let bytes = shipped.map(|(labels, shipped)| (labels, &shipped.bytes));
-    page.help("Compressed bytes per batch sent to the peer")
-        .histograms("link_batch_bytes", 1.0, bytes);
-    let violations = violations
-        .all()
-        .map(|(violation, count)| (label("kind", violation.name()), count));
-    page.help("Rejected protocol violations by other nodes")
-        .counters("protocol_violations", violations);
-}
-
 fn render_health(page: &mut MetricsPage, report: &HealthReport, health: &HealthMonitor) {
     let states =
         RegionState::ALL.map(|state| (label("state", state.name()), u8::from(state == report.state)));
@@ -415,30 +259,7 @@ fn render_health(page: &mut MetricsPage, report: &HealthReport, health: &HealthM
     .gauge("commit_wait_seconds", seconds(waited_ms));
 }
 
-fn render_repairs(
-    page: &mut MetricsPage,
-    resync_progress: &Mutex<ResyncProgress>,
-    scrub: &ScrubState,
-    partitions: &PartitionTable,
-) {
-    let resync = resync_progress.lock().clone();
-    page.help("Partitions that need a resync because log shipping cannot bring them up to date")
-        .gauge("partitions_incomplete", resync.missing);
-    page.help("Rows received from other regions during resync")
-        .counter("resync_rows", resync.rows);
-    page.help("Bytes received from other regions during resync")
-        .counter("resync_bytes", resync.bytes);
-    let scrub = scrub.progress().clone();
-    page.help("Rows checked for corruption by the scrubber")
-        .counter("scrubbed_rows", scrub.rows);
-    page.help("Digest leaves whose corrupt rows were repaired")
-        .counter("repaired_leaves", scrub.repaired);
-    let corrupt = scrub.corrupt.len() + partitions.differing_from_leaders().len();
-    page.help("Partitions with corrupt rows that could not be repaired")
-        .gauge("partitions_corrupt", corrupt);
-}
-
-/// Renders admission, read failover and conflict metrics.
+/// Renders the metrics of admission control, encryption keys and merge handlers.
 fn render_shared_work(page: &mut MetricsPage, admissions: &Admissions, counters: &NodeCounters) {
     page.help("Admitted requests in flight")
         .gauge("requests_in_flight", admissions.in_flight());
@@ -491,212 +312,4 @@ fn render_work(page: &mut MetricsPage, counters: &NodeCounters) {
     });
     page.help("Conflicts between concurrent versions, by resolution")
         .counters("conflicts", conflicts);
-}
-
-/// Renders the time until access keys are rejected as stale. Without `auth.key`, the node has no
-/// access keys and reports NaN.
-fn render_keys(page: &mut MetricsPage, rules: &AccessRules, authorizer: &Authorizer) {
-    let auth_key = rules.auth_key.as_ref();
-    let valid_for = auth_key
-        .and_then(|_| authorizer.keys_valid_for())
-        .map_or(f64::NAN, |left| left.as_secs_f64());
-    page.help(
-        "Time until access keys are rejected if all other regions become unreachable; NaN if unlimited",
-    )
-    .gauge("iam_validity_remaining_seconds", valid_for);
-    page.help("Identity providers whose signing keys could not be fetched in the last attempt")
-        .gauge("oidc_unavailable_providers", rules.providers.unavailable());
-    page.help("Rejected bearer and web identity tokens from identity providers")
-        .counter("oidc_rejected_tokens", rules.providers.rejected_tokens());
-}
-
-fn render_audit(page: &mut MetricsPage, log: Option<&AuditLog>) {
-    let (dropped, failures) = log.map_or((0, 0), |log| (log.dropped(), log.failures()));
-    page.help("Audit log lines dropped, excluding lines for rejected requests")
-        .counter("audit_dropped_lines", dropped);
-    page.help("Times that the audit log could not be written or was found to have lost lines")
-        .counter("audit_failures", failures);
-}
-
-fn render_partitions(page: &mut MetricsPage, partitions: &PartitionTable, clock: &ClusterClock) {
-    let mut writes = 0;
-    let mut writes_max = 0;
-    let mut messages = 0;
-    let mut losing_versions = 0;
-    let mut held = 0;
-    let mut max_hlc = partitions.max_local_timestamp();
-    for partition in partitions.ids() {
-        let queue = partitions.queue(partition);
-        writes += queue.writes();
-        writes_max = writes_max.max(queue.writes());
-        messages += queue.messages();
-        partitions.read(partition, |view| {
-            losing_versions += view.losing_versions_written;
-            held += view.held_commits;
-            max_hlc = view.timestamps.values().copied().fold(max_hlc, Ord::max);
-        });
-    }
-    page.help("Writes queued across all partitions")
-        .gauge("partition_waiting_writes", writes);
-    page.help("Length of the longest partition write queue")
-        .gauge("partition_waiting_writes_max", writes_max);
-    page.help("Messages in the mailboxes of all partitions")
-        .gauge("partition_waiting_messages", messages);
-    page.help("Total entries written to the conflict log")
-        .gauge("conflict_log_entries_written", losing_versions);
-    page.help("Remote commits buffered until their dependencies arrive")
-        .gauge("held_commits", held);
-    page.help("Total size of the partition logs")
-        .gauge("log_bytes", partitions.log_bytes());
-    let now = clock.now().as_micros();
-    let ahead = max_hlc.wall().as_micros().saturating_sub(now);
-    page.help("Time by which the highest HLC timestamp is ahead of this node's clock")
-        .gauge("hlc_ahead_seconds", ahead as f64 / 1e6);
-    page.help("Time by which the removal of expired data is delayed because the clock is unconfirmed")
-        .gauge("clock_uncertainty_seconds", clock.uncertainty().as_secs());
-}
-
-fn render_purge(page: &mut MetricsPage, partitions: &PartitionTable, peers: &PeerRegions) {
-    let backlog = partitions.purge_backlog();
-    page.help("Tombstones that are waiting to be purged")
-        .gauge("purge_waiting_rows", backlog.tombstones.count);
-    page.help("Size of the tombstones that are waiting to be purged")
-        .gauge("purge_waiting_bytes", backlog.tombstones.bytes);
-    // A region that is being evicted blocks purging but is no longer a peer.
-    let mut regions = backlog.blocked_by.clone();
-    regions.extend(peers.iter().map(|peer| peer.region()));
-    let blocked = regions.iter().map(|region| {
-        let is_blocking = backlog.blocked_by.contains(region);
-        (label("peer", region.as_str()), u8::from(is_blocking))
-    });
-    page.help("Whether the peer region blocks the purging of tombstones")
-        .gauges("purge_blocked", blocked);
-}
-
-fn render_search(page: &mut MetricsPage, handles: &EngineState) {
-    let pending = SearchIndexer::pending(&handles.namespaces, &handles.groups, &handles.partitions);
-    page.help("Search indexes that this node has yet to build or remove, one per bucket and partition")
-        .gauge("search_indexes_pending", pending.len());
-}
-
-/// Renders only the highest quota utilization, because metrics must not reveal namespace names.
-fn render_quotas(page: &mut MetricsPage, namespaces: &NamespaceCatalog, quotas: &Quotas) {
-    let limits = namespaces.quotas().into_iter();
-    let ratios = limits.map(|(namespace, quota)| quota.used_ratio(quotas.in_region(&namespace)));
-    page.help("Highest utilization of any record or byte quota, where 1 is the limit")
-        .gauge("quota_used_ratio", ratios.fold(0.0, f64::max));
-    let dropped = quotas.dropped().into_values();
-    page.help("Bytes of dropped namespaces that remain on this node, including tombstones")
-        .gauge(
-            "dropped_bytes",
-            dropped.fold(0.0, |total, usage| total + usage.footprint as f64),
-        );
-}
-
-/// Renders metrics for the region's nodes and the placement of its partitions.
-fn render_groups(
-    page: &mut MetricsPage,
-    identity: &NodeIdentity,
-    groups: &GroupTable,
-    region: &RegionOverview,
-) {
-    let local = identity.node;
-    let held = groups.held(identity.partitions.ids());
-    page.help("Partitions with a replica on this node")
-        .gauge("partitions_held", held.len());
-    let led = region.nodes.iter().find(|node| node.node == local);
-    page.help("Partitions that this node leads in its region")
-        .gauge("partitions_led", led.map_or(0, |node| node.partitions_led));
-    let leaderless = region.leaderless.iter().map(|group| group.partitions.len());
-    page.help("Partitions with no leader known to this node")
-        .gauge("partitions_leaderless", leaderless.sum::<usize>());
-    let others = region.nodes.iter().filter(|node| node.node != local);
-    let reachable = others.filter(|node| node.reach == NodeReachability::Up);
-    page.help("Other nodes in the region that are reachable from this node")
-        .gauge("nodes_reachable", reachable.count());
-}
-
-/// Renders Raft metrics, which are all zero in a single-node region.
-fn render_raft(page: &mut MetricsPage, handles: &EngineState) {
-    let counts = &handles.groups.counts;
-    let partitions = &handles.partitions;
-    let is_replicated = !handles.groups.is_single_node();
-    let groups = is_replicated.then(|| handles.groups.layout().groups().count());
-    page.help("Raft groups in the region, according to this node")
-        .gauge("groups", groups.unwrap_or(0));
-    page.help("Times that this node split its Raft groups")
-        .counter("group_splits", counts.splits.get());
-    page.help("Committed Raft entries that this node dispatched to its partitions")
-        .counter("group_entries", counts.entries.get());
-    page.help("Partition proposals in the dispatched Raft entries")
-        .counter("group_proposals", counts.proposals.get());
-    let unapplied = partitions.ids().map(|id| partitions.queue(id).unapplied());
-    page.help("Committed Raft entries waiting to be applied, summed over all partitions")
-        .gauge("partition_unapplied_entries", unapplied.sum::<usize>());
-    page.help("Raft elections won by this node; the sum over all nodes is the number of leader changes")
-        .counter("elections_won", counts.elections_won.get());
-    page.help("Restarts of Raft groups")
-        .counter("group_restarts", counts.restarts.get());
-    page.help("Partition snapshots sent to other nodes in the region")
-        .counter("snapshots_sent", counts.snapshots_sent.get());
-    page.help("Partition snapshots received from other nodes in the region")
-        .counter("snapshots_received", counts.snapshots_received.get());
-    page.help("Raft groups that `atoll node recover` rebuilt on this node")
-        .counter("group_rebuilds", counts.rebuilds.get());
-}
-
-/// Renders storage engine metrics. They are omitted if the store is unavailable, and `status`
-/// reports the cause.
-fn render_store(page: &mut MetricsPage, store: &RocksStore) {
-    let Ok(stats) = store.engine_stats() else { return };
-    page.help("Free bytes on the data volume")
-        .gauge("disk_free_bytes", stats.free_bytes);
-    page.help("Bytes in memtables")
-        .gauge("storage_memtable_bytes", stats.memtable_bytes);
-    page.help("Bytes in the block cache")
-        .gauge("storage_block_cache_bytes", stats.block_cache_bytes);
-    page.help("Bytes pending compaction")
-        .gauge("storage_pending_compaction_bytes", stats.pending_compaction_bytes);
-    page.help("1 while the storage engine has stopped writes")
-        .gauge("storage_write_stopped", u8::from(stats.is_write_stopped));
-    let stalls = [("delay", stats.write_delays), ("stop", stats.write_stops)];
-    page.help("Write stalls in the storage engine").counters(
-        "storage_stalls",
-        stalls.map(|(kind, count)| (label("kind", kind), count)),
-    );
-}
-
-fn timestamp(time: SystemTime) -> u64 {
-    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH);
-    since_epoch.unwrap_or_default().as_secs()
-}
-
-/// Renders HTTPS certificate metrics. The expiry is NaN for plain HTTP.
-fn render_https(page: &mut MetricsPage, https: Option<&HttpsCertificate>) {
-    let expires = https.map_or(f64::NAN, |certificate| timestamp(certificate.expires()) as f64);
-    page.help("Expiry of the HTTPS certificate as a Unix timestamp; NaN if HTTPS is disabled")
-        .gauge("https_certificate_expiry_timestamp_seconds", expires);
-    let is_outdated = https.is_some_and(HttpsCertificate::is_outdated);
-    page.help("1 if the HTTPS certificate files cannot be reloaded")
-        .gauge("https_certificate_outdated", u8::from(is_outdated));
-}
-
-fn render_credentials(page: &mut MetricsPage, credentials: &TlsCredentialStatus) {
-    page.help("Expiry of this node's certificate as a Unix timestamp")
-        .gauge(
-            "certificate_expiry_timestamp_seconds",
-            timestamp(credentials.expires),
-        );
-    let cas = credentials
-        .authorities
-        .iter()
-        .map(|ca| (label("authority", &ca.fingerprint), ca));
-    let expiries = cas.clone().map(|(labels, ca)| (labels, timestamp(ca.expires)));
-    page.help("Expiry of each trusted CA certificate as a Unix timestamp")
-        .gauges("ca_expiry_timestamp_seconds", expiries);
-    let connections = cas.map(|(labels, ca)| (labels, ca.connections));
-    page.help("Connections whose peer certificate was issued by the CA")
-        .gauges("ca_connections", connections);
-    page.help("Connections rejected or closed because the peer certificate was revoked")
-        .counter("revoked_connections", credentials.revoked_connections);
 }

@@ -52,10 +52,10 @@ impl Worker for RegionFollower {
         let local = handles.identity.region;
         let is_driver =
             !list.is_provisional() && list.is_voter(&local) && handles.groups.leads(SYSTEM_PARTITION);
-        let Some(placement) = cluster
-            .definition(id)
-            .filter(|found| is_driver && found.is_serving(&local))
-        else {
+        if !is_driver {
+            return Ok(Next::Scheduled);
+        }
+        let Some(placement) = cluster.definition(id).filter(|found| found.is_serving(&local)) else {
             return Ok(Next::Scheduled);
         };
         let deadline = Instant::now() + COMMIT_TIMEOUT;

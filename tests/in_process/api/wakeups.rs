@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_core::format::keys::meta;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_node::test_kit::{ports_on, surface};
+use atoll_node::test_kit::{hooks, ports_on};
 use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::env::store::{Durability, Family};
 use atoll_runtime::wait::wait_until;
@@ -102,13 +102,13 @@ async fn heartbeat_and_its_timeout_wake_a_wait_for_liveness() {
 /// Starts a node that has not yet reached the other region, and so has a provisional region list.
 async fn start_new_region() -> TestServer {
     let store = Arc::default();
-    let first = TestServer::start_on(REGIONS, ports_on(&store), surface()).await;
+    let first = TestServer::start_on(REGIONS, ports_on(&store), hooks()).await;
     let mut reset = set_all_synced(first.node.handles().identity.partitions, false);
     drop(first);
     reset.delete(Family::Meta, &meta::region_list());
     let ports = ports_on(&store);
     ports.store.write(&[reset], Durability::Synced).unwrap();
-    TestServer::start_on(REGIONS, ports, surface()).await
+    TestServer::start_on(REGIONS, ports, hooks()).await
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use atoll_core::config::{ClusterConfig, LinkShape};
-use atoll_node::init_telemetry;
+use atoll_node::{LogEncoding, init_telemetry};
 use serde_json::json;
 
 use super::RelayArgs;
@@ -18,7 +18,10 @@ use crate::node::signals::ProcessSignals;
 impl RelayArgs {
     /// Runs the relay until a signal arrives.
     pub(super) fn run(self, as_json: bool) -> ExitCode {
-        node::run(|| init_telemetry(false), |signals| self.relay(signals, as_json))
+        node::run(
+            || init_telemetry(LogEncoding::Text),
+            |signals| self.relay(signals, as_json),
+        )
     }
 
     async fn relay(self, mut signals: ProcessSignals, as_json: bool) -> Result<(), Box<dyn Error>> {

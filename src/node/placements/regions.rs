@@ -5,13 +5,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::state::group_table::GroupTable;
 use atoll_core::model::cluster::placement::PlacementRecord;
 use atoll_core::model::cluster::region_list::{RegionList, RegionListError};
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use atoll_runtime::wait::Subscription;
 use atoll_services::cluster_metadata::ClusterMetadata;
+use atoll_services::jobs::{LeaderWorker, OnLeader};
 use tokio::time::Instant;
 
 use super::PlacementEngine;
@@ -27,11 +28,13 @@ pub(super) fn start(metadata: &Arc<ClusterMetadata>, engine: &Arc<PlacementEngin
     supervisor.spawn_worker(
         Spec::new("follow-regions"),
         Schedule::every(RETRY_INTERVAL),
-        move || RegionFollower {
-            cluster_lists: metadata.catalogs.peers.subscribe(),
-            engine_lists: engine.handles.peers.subscribe(),
-            metadata: Arc::clone(&metadata),
-            engine: Arc::clone(&engine),
+        move || {
+            OnLeader(RegionFollower {
+                cluster_lists: metadata.catalogs.peers.subscribe(),
+                engine_lists: engine.handles.peers.subscribe(),
+                metadata: Arc::clone(&metadata),
+                engine: Arc::clone(&engine),
+            })
         },
     );
 }
@@ -43,16 +46,18 @@ struct RegionFollower {
     engine_lists: Subscription,
 }
 
-impl Worker for RegionFollower {
-    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+impl LeaderWorker for RegionFollower {
+    fn groups(&self) -> &GroupTable {
+        &self.engine.handles.groups
+    }
+
+    async fn lead(&mut self, _: &Activity) -> Result<Next, Failure> {
         let handles = &self.engine.handles;
         let id = self.engine.id;
         let cluster = self.metadata.catalogs.peers.list();
         let list = handles.peers.list();
         let local = handles.identity.region;
-        let is_driver =
-            !list.is_provisional() && list.is_voter(&local) && handles.groups.leads(SYSTEM_PARTITION);
-        if !is_driver {
+        if list.is_provisional() || !list.is_voter(&local) {
             return Ok(Next::Scheduled);
         }
         let Some(placement) = cluster.definition(id).filter(|found| found.is_serving(&local)) else {

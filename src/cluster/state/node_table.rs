@@ -21,6 +21,7 @@ use atoll_core::model::ids::{Incarnation, NodeId};
 use atoll_core::model::limits;
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::link::{CloseCode, Connection};
+use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::{Mutex, MutexGuard};
 
 /// A heartbeat that this node sent and another node has acknowledged.
@@ -143,6 +144,7 @@ pub struct NodeTable {
     nodes: BTreeMap<NodeId, Mutex<Inner>>,
     /// Cached number of live nodes, returned by [`Self::alive`].
     alive: AtomicU64,
+    handshakes: ChangeNotifier,
 }
 
 impl NodeTable {
@@ -153,6 +155,7 @@ impl NodeTable {
             .map(|node| (node, Mutex::new(Inner::new())))
             .collect();
         Self {
+            handshakes: ChangeNotifier::default(),
             alive: AtomicU64::new(nodes.len() as u64 + 1),
             nodes,
         }
@@ -222,6 +225,11 @@ impl NodeTable {
         self.lock(node)?.incarnation
     }
 
+    /// Subscribes to handshakes, which can change [`Self::incarnation`].
+    pub fn subscribe_handshakes(&self) -> Subscription {
+        self.handshakes.subscribe()
+    }
+
     /// Excludes time during which this process was paused from failure detection, so that other
     /// nodes are not wrongly suspected. The pause lasted `pause_ms` and ended at `now`.
     pub fn discount_pause(&self, pause_ms: u64, now: Tick) {
@@ -240,6 +248,7 @@ impl NodeTable {
             inner.down_reason = None;
             inner.outbound_count += 1;
             inner.on_handshake(peer);
+            self.handshakes.notify();
             inner.sent = HeartbeatNumber::default();
             inner.unacknowledged.clear();
             inner.outbound = Some(connection);
@@ -272,6 +281,7 @@ impl NodeTable {
             number = inner.inbound_count;
             inner.inbound_count += 1;
             inner.on_handshake(peer);
+            self.handshakes.notify();
             replaced = inner.inbound.replace(InboundConnection { number, connection });
         });
         if let Some(previous) = replaced {

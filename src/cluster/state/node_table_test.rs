@@ -5,6 +5,7 @@ use std::time::Duration;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::time::hlc::{Hlc, WallTime};
 use atoll_runtime::env::link::{LinkError, PeerIdentity, Stream};
+use futures_util::FutureExt as _;
 
 use super::*;
 use crate::rpc::test_kit::introduction;
@@ -219,4 +220,13 @@ fn newer_connection_replaces_the_previous_one() {
     assert!(is_accepted(), "the newer connection is still open");
     table.clear_inbound(&node(), number);
     assert!(!is_accepted() && reason(&second).is_none());
+}
+
+#[test]
+fn handshake_notifies_subscribers() {
+    let table = table();
+    let mut handshakes = table.subscribe_handshakes();
+    assert!(handshakes.changed().now_or_never().is_none());
+    table.set_outbound(&introduction("n2"), stub_connection());
+    assert!(handshakes.changed().now_or_never().is_some());
 }

@@ -21,9 +21,10 @@ use atoll_replication::multiraft::nodes_view::NodeState;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::{Family, Store};
 use atoll_runtime::supervision::{Activity, Failure, Supervisor};
+use atoll_runtime::wait::{ChangeWaiter, RetryPolicy};
 use atoll_storage::Identity;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::host::HostParts;
@@ -36,8 +37,6 @@ use crate::hooks::NodeHooks;
 use crate::ports::EnginePorts;
 use crate::start_error::StartError;
 
-/// Interval between checks while a new engine waits for other nodes.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for one attempt to confirm the definition with a majority of regions.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -132,6 +131,8 @@ impl EngineSlot {
     /// Starts the engine. Until the engine has a recorded region list, restarts it whenever the
     /// members change, because regions with different provisional lists reject each other.
     pub(super) async fn run(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
+        let cluster = &self.host.metadata.catalogs.peers;
+        let mut waiter = ChangeWaiter::default();
         while let Some(placement) = self.definition() {
             if let Ok(engine) = self.engine() {
                 let list = engine.handles.peers.list();
@@ -139,10 +140,14 @@ impl EngineSlot {
                     break;
                 }
                 if list.linked().eq(placement.linked()) {
-                    sleep(POLL_INTERVAL).await;
+                    waiter
+                        .wait(|| cluster.subscribe().or(engine.handles.peers.subscribe()))
+                        .await;
                     continue;
                 }
             }
+            // The next engine needs a new subscription.
+            waiter = ChangeWaiter::default();
             self.stop(Instant::now()).await;
             if let Err(error) = Box::pin(self.start(placement)).await {
                 self.stop(Instant::now()).await;
@@ -260,6 +265,7 @@ impl EngineSlot {
             services,
             ..
         } = &self.host.global;
+        let mut retrier = RetryPolicy::BACKGROUND.start();
         loop {
             let stored = stored_bootstrap(store)?;
             if handles.nodes.ids().next().is_none() || stored.region_in_use().is_some() {
@@ -281,14 +287,15 @@ impl EngineSlot {
                     return Ok(Some(members));
                 }
             }
-            sleep(POLL_INTERVAL).await;
+            retrier.pause().await;
         }
     }
 
     /// Completes if the region's members change before the engine has bootstrapped.
     async fn wait_for_other_nodes(&self, store: &dyn Store, seed: &EngineSeed) -> Result<(), StartError> {
+        let mut retrier = RetryPolicy::BACKGROUND.start();
         loop {
-            sleep(POLL_INTERVAL).await;
+            retrier.pause().await;
             let nodes = self.first_nodes(store).await?;
             if nodes.is_some() && nodes != seed.first_nodes {
                 return Ok(());

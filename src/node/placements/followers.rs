@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use atoll_cluster::state::pauses::PauseTable;
 use atoll_replication::multiraft::NodeMembership;
-use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
+use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 
 use crate::engine::EngineComponents;
 
-/// Schedule for comparing an engine's members with the region's members. The comparison is local.
-const MEMBERS: Schedule = Schedule::every(Duration::from_millis(500));
+/// Schedule of the steps while an engine's members differ from the region's members.
+const MEMBER_STEPS: Schedule = Schedule::every(Duration::from_millis(500));
 
 /// Starts the followers. Must run before `engine` connects to other regions.
 pub(super) fn start(engine: &EngineComponents, global: &EngineComponents, supervisor: &Supervisor) {
@@ -22,8 +22,12 @@ pub(super) fn start(engine: &EngineComponents, global: &EngineComponents, superv
     if let Some(engine) = &engine.coordinator.raft
         && let Some(global) = &global.coordinator.raft
     {
-        let memberships = [&engine.membership, &global.membership].map(Arc::clone);
-        supervisor.spawn_periodic(Spec::new("follow-nodes"), MEMBERS, memberships, follow_nodes);
+        let follower = NodeFollower {
+            engine: Arc::clone(&engine.membership),
+            global: Arc::clone(&global.membership),
+            is_idle: false,
+        };
+        supervisor.spawn_worker(Spec::new("follow-nodes"), MEMBER_STEPS, move || follower.clone());
     }
 }
 
@@ -32,6 +36,32 @@ async fn follow_pauses([engine, global]: [Arc<PauseTable>; 2], _: Activity) -> R
     Ok(())
 }
 
-async fn follow_nodes([engine, global]: [Arc<NodeMembership>; 2], _: Activity) -> Result<(), Failure> {
-    Box::pin(engine.follow(&global)).await.map_err(external)
+/// Applies changes of the region's nodes to a placement's engine.
+#[derive(Clone)]
+struct NodeFollower {
+    engine: Arc<NodeMembership>,
+    global: Arc<NodeMembership>,
+    /// Whether the members matched in the last run, so that only a notification starts the next.
+    is_idle: bool,
+}
+
+impl Worker for NodeFollower {
+    async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
+        self.is_idle = !self.engine.differs_from(&self.global);
+        if self.is_idle {
+            return Ok(Next::After(Duration::MAX));
+        }
+        Box::pin(self.engine.follow(&self.global))
+            .await
+            .map_err(external)?;
+        Ok(Next::Scheduled)
+    }
+
+    async fn notified(&mut self) {
+        if self.is_idle {
+            self.engine.wait_for_difference(&self.global).await;
+        } else {
+            std::future::pending::<()>().await;
+        }
+    }
 }

@@ -17,6 +17,7 @@ use atoll_core::model::ids::{NodeId, PartitionCount, PartitionId, RegionId, Zone
 use atoll_core::model::time::hlc::Hlc;
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -35,6 +36,8 @@ pub(super) struct Consensus {
     pub(super) started: Tick,
     /// Notified when the target layout changes.
     pub(super) split_needed: Notify,
+    /// Notified when the region's members or this node's removal status change.
+    pub(super) members_changed: ChangeNotifier,
     clock: Arc<ClusterClock>,
     state: Mutex<State>,
 }
@@ -68,6 +71,7 @@ impl Consensus {
             started,
             clock,
             split_needed: Notify::new(),
+            members_changed: ChangeNotifier::default(),
             state: Mutex::new(State::new(started, local_id, plan, floor)),
         }
     }
@@ -94,6 +98,7 @@ impl Consensus {
         tracing::info!(region = %self.region, "region membership: {}", listed.join(", "));
         let plan = self.plan(state.plan.layout(), members.clone());
         state.set_plan(now, plan);
+        self.members_changed.notify();
         let level = required_level(&state.plan);
         self.request_level(state, level);
     }

@@ -17,7 +17,7 @@ use atoll_core::model::consensus::{
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
-use atoll_runtime::wait::RetryPolicy;
+use atoll_runtime::wait::{RetryPolicy, wait_until};
 use atoll_storage::Database;
 
 use crate::multiraft::client::NodeClient;
@@ -253,6 +253,33 @@ impl NodeMembership {
         None
     }
 
+    /// Returns whether [`Self::follow`] may have work to do, regardless of which node leads.
+    pub fn differs_from(&self, global: &Self) -> bool {
+        let members = self.consensus.lock().plan.members().clone();
+        let changes = changes_toward(&members, global.consensus.lock().plan.members());
+        // The view of a removed node is no longer updated.
+        !changes.is_empty()
+            || global.groups.expelled().is_some()
+            || members.keys().any(|member| self.has_new_directory(member))
+    }
+
+    /// Waits until [`Self::differs_from`] returns `true`. Cancel safe.
+    pub async fn wait_for_difference(&self, global: &Self) {
+        let subscribe = || {
+            self.nodes
+                .subscribe_handshakes()
+                .or(self.consensus.members_changed.subscribe())
+                .or(global.consensus.members_changed.subscribe())
+        };
+        wait_until(subscribe, || self.differs_from(global)).await;
+    }
+
+    fn has_new_directory(&self, member: &MemberId) -> bool {
+        self.nodes
+            .incarnation(&member.node)
+            .is_some_and(|running| running > member.incarnation)
+    }
+
     /// On the leader of a placement engine, moves the engine's members one step closer to the
     /// members of the global engine.
     ///
@@ -273,11 +300,7 @@ impl NodeMembership {
         }
         // A node that has lost the engine's directory must leave before it can be added again.
         for (member, role) in &members {
-            if self
-                .nodes
-                .incarnation(&member.node)
-                .is_some_and(|running| running > member.incarnation)
-            {
+            if self.has_new_directory(member) {
                 changes.retain(|(node, _)| *node != member.node);
                 changes.extend((*role != NodeRole::Leaving).then_some((member.node, REMOVE)));
             }
@@ -307,6 +330,9 @@ impl NodeMembership {
         inject_bug!(ServeRemoved, is_removed = false);
         let was_removed = self.groups.expelled().is_some();
         self.groups.set_expelled(is_removed);
+        if is_removed != was_removed {
+            self.consensus.members_changed.notify();
+        }
         self.persist_removal_status(is_removed);
         if is_removed && !was_removed {
             let region = self.consensus.region;

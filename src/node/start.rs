@@ -44,6 +44,10 @@ use crate::servers::{Listeners, Servers};
 use crate::start_error::{StartError, with_component};
 use crate::wiring::net::{bind, https_certificate, rebind, watch_disks, watch_threads};
 
+/// Interval between checks for in-flight requests during a stop. Polling keeps notifications out of
+/// the request path.
+const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// Resources that survive a configuration reload.
 struct NodeResources {
     options: NodeOptions,
@@ -451,7 +455,7 @@ fn audit_log(options: &NodeOptions, store: &Arc<RocksStore>) -> std::io::Result<
 /// Waits until all admitted requests complete or `deadline` passes.
 async fn finish_requests(core: &NodeCore, node: NodeId, deadline: tokio::time::Instant) {
     while core.requests_in_flight() > 0 && tokio::time::Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        tokio::time::sleep(FINISH_POLL_INTERVAL).await;
     }
     let unfinished = core.requests_in_flight();
     if unfinished > 0 {

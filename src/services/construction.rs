@@ -20,6 +20,7 @@ use atoll_replication::maintenance::redaction::Redactor;
 use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::env::link::CredentialsFn;
 use atoll_runtime::supervision::Supervisor;
+use atoll_storage::Database;
 
 use crate::admin::configuration::ConfigProvider;
 use crate::admin::departure_survey::DepartureSurvey;
@@ -156,7 +157,7 @@ impl ServiceLayer {
         let backups = BackupService {
             scope: node.scope.clone(),
             placements: Arc::clone(&metadata.placements),
-            global_database: placement.map(|_| node.cluster.database.clone()),
+            erasure_databases: erasure_databases(node),
             global_iam,
             placement_admin: Arc::clone(&placement_admin),
             configs: cluster.backups.clone(),
@@ -276,6 +277,15 @@ pub(crate) fn erasure_records(
         router: raft.map(|raft| Arc::clone(&raft.router)),
         iam: Arc::clone(&coordinator.iam),
     })
+}
+
+fn erasure_databases(node: &EngineState) -> Vec<Database> {
+    let mut databases = vec![node.database.clone()];
+    // A tenant may have been erased while the placement did not exist.
+    if node.scope.placement.is_some() {
+        databases.push(node.cluster.database.clone());
+    }
+    databases
 }
 
 fn erasure_service(

@@ -10,6 +10,7 @@ use atoll_net::certificates::{CertificateDir, HttpsCertificate, NodeName};
 use atoll_net::{BindError, QuicConfig, QuicNetwork};
 use atoll_runtime::env::link::Network;
 use atoll_runtime::supervision::{Schedule, Spec, Supervisor};
+use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::{CommitterThread, Disks, FileChunks};
 
 use crate::options::NodeOptions;
@@ -109,12 +110,14 @@ pub async fn rebind(
     root: &Supervisor,
 ) -> Result<Arc<QuicNetwork>, StartError> {
     let deadline = tokio::time::Instant::now() + PORT_TIMEOUT;
+    // Client requests are queued until the port is bound.
+    let mut retrier = RetryPolicy::REQUEST.start();
     loop {
         match bind(cluster, options, root).await {
             Err(StartError::Quic(BindError::AddressInUse { .. }))
                 if tokio::time::Instant::now() < deadline =>
             {
-                tokio::time::sleep(Duration::from_millis(20)).await;
+                retrier.pause().await;
             }
             bound => return bound,
         }

@@ -358,11 +358,7 @@ impl<'a> Restore<'a> {
     ) -> Result<Self, BackupError> {
         let scratch = backups.scratch_space();
         let mut erased = Vec::new();
-        // A tenant may have been erased while the placement did not exist.
-        for database in [Some(&backups.log.database), backups.global_database.as_ref()]
-            .into_iter()
-            .flatten()
-        {
+        for database in &backups.erasure_databases {
             erased.extend(
                 database
                     .run(move |store| erasures_after(store, archived))

@@ -56,8 +56,8 @@ pub struct BackupService {
     pub configs: Vec<BackupConfig>,
     pub scope: EngineScope,
     pub placements: Arc<PlacementRouter>,
-    /// The global engine's database. `None` in the global engine itself.
-    pub global_database: Option<Database>,
+    /// The stores whose erasures a restore must respect.
+    pub erasure_databases: Vec<Database>,
     pub global_iam: Arc<IamRecords>,
     pub placement_admin: Arc<PlacementAdmin>,
     /// Directory for staged batches and restore images.

@@ -5,7 +5,7 @@
 //! separate protocol and port. The other modules are shared:
 //!
 //! - `endpoints` and `routes`: the endpoint table
-//! - `state` and `engine`: the components that each API uses in one engine
+//! - `state`, `engine` and `construction`: the components that each API uses in one engine
 //! - `dispatch`: the request pipeline
 //! - `credentials`, `cookies` and `access`: authentication and authorization
 //! - `reveals`: the tenant data that each endpoint can reveal
@@ -28,6 +28,7 @@ pub mod access;
 mod audit;
 mod body;
 pub mod console;
+mod construction;
 mod cookies;
 mod credentials;
 mod dispatch;
@@ -79,13 +80,13 @@ pub use v1::data::maps::parse_update;
 #[cfg(feature = "testing")]
 pub use v1::data::siblings::{encode_context, parse_context};
 
+pub use construction::EngineApiParts;
 pub use dispatch::NativeApi;
 pub use engine::EngineApi;
 pub use observer::{IgnoreRequests, ObservedRequest, RequestKind, RequestObserver};
 pub use openapi::DOCUMENT;
 pub use placements::EngineRouter;
 pub use relay::DevCluster;
-pub use responses::region_header;
 pub use state::RenderMetrics;
 
 /// The complete HTTP service of a node. It handles every path, so no other routes can be merged

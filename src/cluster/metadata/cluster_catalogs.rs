@@ -8,6 +8,7 @@ use atoll_runtime::env::clock::ClusterClock;
 use atoll_storage::Database;
 
 use crate::metadata::access::AccessCatalog;
+use crate::metadata::key_usage::RateLimiter;
 use crate::metadata::namespaces::NamespaceCatalog;
 use crate::metadata::quotas::Quotas;
 use crate::state::group_table::GroupTable;
@@ -33,4 +34,16 @@ pub struct ClusterCatalogs {
     pub quotas: Arc<Quotas>,
     /// `None` if auditing is disabled.
     pub audit: Option<Arc<AuditLog>>,
+}
+
+impl ClusterCatalogs {
+    /// Returns the limiter for the request rates of access keys and tenants.
+    pub fn rate_limiter(&self) -> RateLimiter {
+        RateLimiter {
+            namespaces: Arc::clone(&self.namespaces),
+            admissions: Arc::clone(&self.admissions),
+            nodes: Arc::clone(&self.nodes),
+            clock: Arc::clone(&self.clock),
+        }
+    }
 }

@@ -13,7 +13,7 @@ mod seed;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::{EngineApi, EngineRouter, RenderMetrics, s3};
+use atoll_api::{EngineApi, EngineApiParts, EngineRouter, RenderMetrics, s3};
 use atoll_cluster::engine_state::EngineState;
 use atoll_cluster::rpc::request_handler::RequestHandlerSlot;
 use atoll_coordinator::construction::Coordinator;
@@ -103,15 +103,17 @@ impl Engine {
         let render = hooks.render_metrics;
         let metrics: Arc<RenderMetrics> = Arc::new(Box::new(move || render(&measured)));
         let page = Arc::clone(&metrics);
-        let api = wiring::api::build(
-            cluster,
-            Arc::clone(router),
-            &components,
+        let api = EngineApi::new(EngineApiParts {
+            config: cluster,
+            state: &components.handles,
+            coordinator: &components.coordinator,
+            objects: object_service,
+            services: &components.services,
             metadata,
-            object_service,
-            hooks.requests,
-            Box::new(move || page()),
-        );
+            engines: Arc::clone(router),
+            observer: hooks.requests,
+            render_metrics: Box::new(move || page()),
+        });
         let relay_handler = Arc::<RequestHandlerSlot>::default();
         let peer_handler = wiring::peer_requests::install(&components, metadata, Arc::clone(&relay_handler));
         Ok(Self {

@@ -1,7 +1,6 @@
-//! Connects replication, the transport and the API to an engine. The other layers have their own
+//! Connects replication and the transport to an engine. The other layers have their own
 //! constructors (decision 0125).
 
-pub mod api;
 pub mod maintenance;
 pub mod multiraft;
 pub mod net;

@@ -10,7 +10,6 @@ use atoll_core::model::limits;
 use atoll_core::model::security::access::Principal;
 use atoll_node::NodePorts;
 use atoll_node::test_kit::{hooks, ports_on};
-use atoll_node::wiring::api::rate_limiter;
 use axum::body::Body;
 use bytes::Bytes;
 use serde_json::Value;
@@ -161,7 +160,9 @@ async fn tenant_admins_cannot_flood_audit_log() {
     let tenant = usage.tenant().unwrap();
     for is_change in [true, false] {
         let counted = (0..).take_while(|_| {
-            rate_limiter(&handles.cluster)
+            handles
+                .cluster
+                .rate_limiter()
                 .count_audited(tenant, is_change)
                 .is_ok()
         });

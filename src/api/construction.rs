@@ -1,0 +1,200 @@
+//! Builds an engine's API state, and gives each API the components that it uses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_cluster::engine_state::EngineState;
+use atoll_coordinator::consistency::lookups::RemoteLookups;
+use atoll_coordinator::construction::Coordinator;
+use atoll_core::config::ClusterConfig;
+use atoll_core::model::limits;
+use atoll_core::model::objects::lifecycle::Day;
+use atoll_objects::{MissingObjects, Objects};
+use atoll_services::cluster_metadata::ClusterMetadata;
+use atoll_services::construction::ServiceLayer;
+
+use crate::placements::EngineRouter;
+use crate::relay::Relay;
+use crate::responses::region_header;
+use crate::s3::access_log::AccessLogBuffer;
+use crate::s3::state::S3Api;
+use crate::state::{ApiSettings, ClusterApi, DataApi, HealthApi, Security};
+use crate::v1::auth::throttle::SignInThrottle;
+use crate::{DOCUMENT, EngineApi, NativeApi, RenderMetrics, RequestObserver};
+
+/// The lower layers of an engine, and the components that the node shares among its engines.
+pub struct EngineApiParts<'a> {
+    pub config: &'a ClusterConfig,
+    pub state: &'a EngineState,
+    pub coordinator: &'a Coordinator,
+    pub objects: Objects,
+    pub services: &'a ServiceLayer,
+    pub metadata: &'a ClusterMetadata,
+    pub engines: Arc<EngineRouter>,
+    pub observer: Arc<dyn RequestObserver>,
+    pub render_metrics: RenderMetrics,
+}
+
+impl EngineApi {
+    /// Builds the state. The engine receives requests after [`EngineRouter::attach`].
+    pub fn new(parts: EngineApiParts<'_>) -> Arc<Self> {
+        let state = parts.state;
+        let settings = Arc::new(api_settings(parts.config, state));
+        let security = Arc::new(parts.security());
+        let data = parts.data_api(&settings, &security);
+        let cluster = parts.cluster_api(&settings, &security);
+        let s3 = parts.s3_api(&settings, &security);
+        let health = HealthApi {
+            identity: state.identity,
+            namespaces: Arc::clone(&state.namespaces),
+            access: Arc::clone(&state.access),
+            status: Arc::clone(&state.status),
+            render_metrics: parts.render_metrics,
+            document: DOCUMENT.clone(),
+        };
+        let native = NativeApi {
+            engines: parts.engines,
+            settings,
+            security,
+            tracer: Arc::clone(&state.tracer),
+            observer: parts.observer,
+            region_header: region_header(state.identity.region),
+            data,
+            cluster,
+            health,
+        };
+        Arc::new(Self {
+            native: Arc::new(native),
+            s3: Arc::new(s3),
+        })
+    }
+}
+
+impl EngineApiParts<'_> {
+    fn security(&self) -> Security {
+        Security {
+            residency: self.engines.residency().clone(),
+            encrypts_at_rest: self.config.encryption.is_some(),
+            access: Arc::clone(&self.state.access),
+            authorizer: Arc::clone(&self.state.authorizer),
+            rate_limiter: Arc::new(self.state.cluster.rate_limiter()),
+            sign_ins: SignInThrottle::default(),
+            audit: self.state.audit.clone(),
+            clock: Arc::clone(&self.state.clock),
+            entropy: Arc::clone(&self.state.entropy),
+        }
+    }
+
+    fn data_api(&self, settings: &Arc<ApiSettings>, security: &Arc<Security>) -> DataApi {
+        DataApi {
+            merge_handlers: Arc::clone(&self.metadata.merge_handlers),
+            relay: Relay::new(Arc::clone(&self.coordinator.relay_router)),
+            identity: self.state.identity,
+            settings: Arc::clone(settings),
+            clock: Arc::clone(&self.state.clock),
+            namespaces: Arc::clone(&self.state.namespaces),
+            authorizer: Arc::clone(&self.state.authorizer),
+            admitter: Arc::clone(&self.coordinator.admitter),
+            sessions: Arc::clone(&self.coordinator.sessions),
+            executor: Arc::clone(&self.coordinator.executor),
+            access_keys: Arc::clone(&self.metadata.access_keys),
+            settings_store: Arc::clone(&self.coordinator.settings_store),
+            security: Arc::clone(security),
+            feeds: Arc::clone(&self.services.feeds),
+        }
+    }
+
+    fn cluster_api(&self, settings: &Arc<ApiSettings>, security: &Arc<Security>) -> ClusterApi {
+        ClusterApi {
+            engines: Arc::clone(&self.engines),
+            scope: self.state.scope.clone(),
+            identity: self.state.identity,
+            settings: Arc::clone(settings),
+            clock: Arc::clone(&self.state.clock),
+            namespaces: Arc::clone(&self.state.namespaces),
+            partitions: Arc::clone(&self.state.partitions),
+            admitter: Arc::clone(&self.coordinator.admitter),
+            sessions: Arc::clone(&self.coordinator.sessions),
+            regions: Arc::clone(&self.coordinator.regions),
+            access_keys: Arc::clone(&self.metadata.access_keys),
+            audit_heads: Arc::clone(&self.metadata.audit_heads),
+            iam: Arc::clone(&self.coordinator.iam),
+            departures: Arc::clone(&self.services.departures),
+            departure_survey: Arc::clone(&self.services.departure_survey),
+            inspector: Arc::clone(&self.services.inspector),
+            missing_objects: MissingObjects(self.objects.clone()),
+            objects: self.objects.clone(),
+            security: Arc::clone(security),
+            placements: Arc::clone(&self.coordinator.placements),
+            placement_admin: Arc::clone(&self.services.placement_admin),
+            region_admin: Arc::clone(&self.services.region_admin),
+            upgrades: Arc::clone(&self.metadata.upgrades),
+            erasures: Arc::clone(&self.services.erasures),
+            merge_handlers: Arc::clone(&self.metadata.merge_handlers),
+            kms_keys: Arc::clone(&self.metadata.kms_keys),
+            backups: Arc::clone(&self.services.backups),
+            feeds: Arc::clone(&self.services.feeds),
+            sinks: Arc::clone(&self.services.sinks),
+            node_admin: Arc::clone(&self.services.node_admin),
+            replication_admin: Arc::clone(&self.services.replication_admin),
+        }
+    }
+
+    fn s3_api(&self, settings: &Arc<ApiSettings>, security: &Arc<Security>) -> S3Api {
+        S3Api {
+            engines: Arc::clone(&self.engines),
+            scope: self.state.scope.clone(),
+            placements: Arc::clone(&self.coordinator.placements),
+            identity: self.state.identity,
+            settings: Arc::clone(settings),
+            security: Arc::clone(security),
+            clock: Arc::clone(&self.state.clock),
+            entropy: Arc::clone(&self.state.entropy),
+            namespaces: Arc::clone(&self.state.namespaces),
+            groups: Arc::clone(&self.state.groups),
+            admitter: Arc::clone(&self.coordinator.admitter),
+            sessions: Arc::clone(&self.coordinator.sessions),
+            regions: Arc::clone(&self.coordinator.regions),
+            kms_keys: Arc::clone(&self.metadata.kms_keys),
+            replicas: Arc::clone(&self.coordinator.replicas),
+            lookups: RemoteLookups {
+                executor: Arc::clone(&self.coordinator.executor),
+                peers: Arc::clone(&self.state.peers),
+                counters: Arc::clone(&self.state.counters),
+            },
+            objects: self.objects.clone(),
+            access_logs: AccessLogBuffer::new(&self.config.objects, Arc::clone(&self.state.counters)),
+            tracer: Arc::clone(&self.state.tracer),
+            observer: Arc::clone(&self.observer),
+        }
+    }
+}
+
+fn api_settings(config: &ClusterConfig, state: &EngineState) -> ApiSettings {
+    ApiSettings {
+        write_timeout: config.http.request_timeout,
+        body_timeout: Duration::from_millis(limits::BODY_READ_MS_MAX),
+        node_urls: config.http_urls(),
+        secondaries: config.secondaries.clone(),
+        zones: config
+            .nodes()
+            .filter_map(|(_, node)| Some((node.id.to_string(), node.zone.as_ref()?.to_string())))
+            .collect(),
+        s3_url: config.s3_url(&state.identity.node),
+        s3_urls: config
+            .nodes()
+            .filter_map(|(region, node)| Some((region.id, config.s3_url(&node.id)?)))
+            .collect(),
+        s3_domains: config
+            .dns
+            .iter()
+            .flat_map(|dns| dns.s3_domains())
+            .chain(config.objects.domain.clone())
+            .collect(),
+        dns: config.dns.clone(),
+        s3_global_names: config.objects.global_names,
+        s3_acls: config.objects.acls,
+        lifecycle_day: Day(config.objects.lifecycle_day),
+        sinks: config.sinks.clone(),
+    }
+}

@@ -4,7 +4,6 @@
 //! lists the formats that the release added, and its bytes never change. `unreleased.txt` lists the
 //! remaining formats.
 
-mod responses;
 mod roots;
 mod sampler;
 mod samples;
@@ -35,6 +34,7 @@ fn released_lines() -> BTreeSet<String> {
         .unwrap()
         .map(|entry| entry.unwrap().path());
     paths
+        .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
         .filter(|path| !path.ends_with(UNRELEASED))
         .flat_map(|path| read_lines(&path))
         .collect()

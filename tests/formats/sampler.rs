@@ -76,7 +76,7 @@ impl Sampler {
             return Err(Error::custom("encoding and decoding use different layouts"));
         }
         // A tuple or a collection has no line of its own otherwise.
-        if !type_name::<T>().starts_with("atoll::") {
+        if !type_name::<T>().starts_with("atoll_") {
             self.record(type_name::<T>(), String::new(), &[], 0);
         }
         Ok(())

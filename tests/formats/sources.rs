@@ -4,7 +4,13 @@ use std::fs;
 use std::path::Path;
 
 /// Modules that store nothing and send nothing to other nodes.
-const SKIPPED_MODULES: [&str; 6] = ["bin", "cli", "clients", "config", "fuzzing", "lab"];
+const SKIPPED_MODULES: [&str; 5] = [
+    "atoll_bin",
+    "atoll_cli",
+    "atoll_clients",
+    "atoll_core::config",
+    "atoll_core::model::samples",
+];
 
 pub(super) struct Source {
     module: String,
@@ -26,15 +32,15 @@ fn read_directory(directory: &Path, parent: &str, sources: &mut Vec<Source>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_stem().unwrap().to_str().unwrap();
-        if name.split('_').any(|word| word == "test")
-            || (parent == "atoll" && SKIPPED_MODULES.contains(&name))
-        {
-            continue;
-        }
         let module = match name {
-            "mod" => parent.to_owned(),
+            "lib" | "mod" => parent.to_owned(),
+            _ if parent == "atoll" => format!("atoll_{name}"),
             _ => format!("{parent}::{name}"),
         };
+        let is_test = name.split('_').any(|word| word == "test");
+        if is_test || SKIPPED_MODULES.contains(&module.as_str()) {
+            continue;
+        }
         if path.is_dir() {
             read_directory(&path, &module, sources);
         } else if path.extension().is_some_and(|extension| extension == "rs") {

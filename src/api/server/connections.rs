@@ -42,6 +42,20 @@ pub struct ConnectionLimits {
     pub trusted_proxies: Arc<[IpNetwork]>,
 }
 
+#[cfg(any(test, feature = "testing"))]
+impl ConnectionLimits {
+    /// Returns limits for `all` connections from any address.
+    pub fn for_test(all: usize) -> Self {
+        Self {
+            all,
+            per_address: all,
+            overflow: limits::OVERFLOW_CONNECTIONS_MIN,
+            idle: Duration::from_secs(75),
+            trusted_proxies: Arc::default(),
+        }
+    }
+}
+
 /// Identifies the tenant or access key that owns a connection, for fair sharing of the connection
 /// limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,19 +6,6 @@ const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1));
 const ATTACKER: ConnectionOwner = ConnectionOwner(100);
 const VICTIM: ConnectionOwner = ConnectionOwner(200);
 
-impl ConnectionLimits {
-    /// Returns limits for `all` connections from any address.
-    pub fn for_test(all: usize) -> Self {
-        Self {
-            all,
-            per_address: all,
-            overflow: limits::OVERFLOW_CONNECTIONS_MIN,
-            idle: Duration::from_secs(75),
-            trusted_proxies: Arc::default(),
-        }
-    }
-}
-
 fn connections(all: usize, per_address: usize) -> Arc<Connections> {
     Arc::new(Connections::new(ConnectionLimits {
         per_address,

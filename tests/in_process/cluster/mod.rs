@@ -22,6 +22,7 @@ mod quarantine;
 mod quota;
 mod raft_restart;
 mod regions;
+mod response_formats;
 mod restart;
 mod scrub;
 mod secondaries;

@@ -26,8 +26,9 @@ use atoll_core::model::namespaces::binding::{Binding, Location};
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_runtime::env::back_reference::BackReference;
 use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::wait::{ChangeNotifier, Subscription, wait_until_before};
 use parking_lot::RwLock;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::EngineApi;
 use crate::problem::Problem;
@@ -39,7 +40,6 @@ pub use residency::Residency;
 /// Maximum wait for a binding to settle or for an engine to start. Covers the round trips of a
 /// binding change, and leaves clients time to use another node.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
-const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Marks a request that has been routed, and the response to that request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,6 +100,7 @@ pub struct EngineRouter {
     rejections: Arc<selection::Rejections>,
     /// Weak, because the handlers of every engine use this router.
     running: RwLock<BTreeMap<Location, BackReference<EngineApi>>>,
+    attached: ChangeNotifier,
 }
 
 impl EngineRouter {
@@ -117,6 +118,7 @@ impl EngineRouter {
             recorder: Recorder::default(),
             rejections: Arc::default(),
             running: RwLock::default(),
+            attached: ChangeNotifier::default(),
         }
     }
 
@@ -125,6 +127,7 @@ impl EngineRouter {
         self.running
             .write()
             .insert(engine.location(), BackReference::new(engine));
+        self.attached.notify();
     }
 
     /// Stops passing new requests to a placement's engine.
@@ -187,8 +190,11 @@ impl EngineRouter {
         while_changing: WhileChanging,
     ) -> Result<Location, Problem> {
         let lookup = || self.residency.binding(&resolve());
-        let settled =
-            settle(|| lookup().filter(|binding| !matches!(binding, Binding::Changing { .. }))).await;
+        let settled = settle(
+            || self.residency.subscribe_to_bindings(),
+            || lookup().filter(|binding| !matches!(binding, Binding::Changing { .. })),
+        )
+        .await;
         let binding = settled
             .or_else(|| lookup().filter(|_| while_changing == WhileChanging::Accept))
             .ok_or_else(|| {
@@ -224,7 +230,7 @@ impl EngineRouter {
         if let Some(remote) = remote {
             return Ok(Some(EngineRoute::Remote(remote)));
         }
-        let running = settle(|| self.running(engine)).await;
+        let running = settle(|| self.attached.subscribe(), || self.running(engine)).await;
         let running = running.ok_or_else(|| unavailable("the placement is not running on this node"))?;
         self.last_members.switch_to_local(engine, &running).await;
         Ok(Some(EngineRoute::Local(running)))
@@ -271,14 +277,13 @@ impl EngineRouter {
     }
 }
 
-/// Polls `lookup` until it succeeds, for at most [`SETTLE_TIMEOUT`].
-async fn settle<T>(lookup: impl Fn() -> Option<T>) -> Option<T> {
-    let deadline = Instant::now() + SETTLE_TIMEOUT;
-    while Instant::now() < deadline {
-        if let Some(found) = lookup() {
-            return Some(found);
-        }
-        sleep(SETTLE_POLL_INTERVAL).await;
-    }
-    lookup()
+/// Waits until `lookup` succeeds, for at most [`SETTLE_TIMEOUT`].
+async fn settle<T>(subscribe: impl Fn() -> Subscription, lookup: impl Fn() -> Option<T>) -> Option<T> {
+    let mut found = None;
+    let is_found = || {
+        found = lookup();
+        found.is_some()
+    };
+    wait_until_before(Instant::now() + SETTLE_TIMEOUT, subscribe, is_found).await;
+    found
 }

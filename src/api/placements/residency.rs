@@ -8,6 +8,7 @@ use atoll_core::model::cluster::placement::Transit;
 use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::namespaces::binding::{Binding, Location};
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_runtime::wait::Subscription;
 
 /// This region's relation to the placements.
 #[derive(Clone)]
@@ -23,6 +24,12 @@ impl Residency {
     pub(super) fn binding(&self, namespace: &Namespace) -> Option<Binding> {
         let is_synced = self.groups.holds(SYSTEM_PARTITION);
         is_synced.then(|| self.scope.global_namespaces.binding(namespace))
+    }
+
+    /// Subscribes to the inputs of [`Self::binding`].
+    pub(super) fn subscribe_to_bindings(&self) -> Subscription {
+        let namespaces = &self.scope.global_namespaces;
+        self.groups.subscribe().or(namespaces.subscribe())
     }
 
     /// Returns whether the keys of every namespace may be relayed to `region`.

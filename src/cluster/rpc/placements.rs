@@ -14,6 +14,7 @@ use atoll_core::model::cluster::placement::{PlacementId, Transit};
 use atoll_core::model::limits;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::link::{CloseCode, Connection, DialTarget, LinkError, Network, Stream};
+use atoll_runtime::wait::{ChangeNotifier, Subscription, wait_until};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -26,20 +27,44 @@ use crate::rpc::tunnel::Tunnels;
 /// Maximum number of connections that wait for a starting engine. Further peers dial again.
 const BACKLOG_MAX: usize = limits::NODES_PER_REGION_MAX;
 
+/// Reports whether the engine of a placement can serve requests.
+pub trait EngineReadiness: Send + Sync {
+    fn is_ready(&self) -> bool;
+
+    /// Subscribes to the inputs of [`Self::is_ready`].
+    fn subscribe(&self) -> Subscription;
+}
+
 /// The networks of the placement engines on this node.
 #[derive(Default)]
-pub struct PlacementListeners(Mutex<BTreeMap<PlacementId, Weak<PlacementNetwork>>>);
+pub struct PlacementListeners {
+    networks: Mutex<BTreeMap<PlacementId, Weak<PlacementNetwork>>>,
+    engine_started: ChangeNotifier,
+}
 
 impl PlacementListeners {
     fn get(&self, id: PlacementId) -> Option<Arc<PlacementNetwork>> {
-        let network = self.0.lock().get(&id)?.upgrade();
+        let network = self.networks.lock().get(&id)?.upgrade();
         network.filter(|network| !network.stopped.is_cancelled())
     }
 
     /// Returns whether this node can serve requests for the placement.
     pub fn is_ready(&self, id: PlacementId) -> bool {
-        self.get(id)
-            .is_some_and(|network| network.readiness.get().is_some_and(|is_ready| is_ready()))
+        self.engine(id).is_some_and(|engine| engine.is_ready())
+    }
+
+    /// Waits until [`Self::is_ready`] holds.
+    pub async fn wait_until_ready(&self, id: PlacementId) {
+        let changes = || {
+            let starts = self.engine_started.subscribe();
+            let readiness = self.engine(id).map(|engine| engine.subscribe());
+            starts.or(readiness.unwrap_or_default())
+        };
+        wait_until(changes, || self.is_ready(id)).await;
+    }
+
+    fn engine(&self, id: PlacementId) -> Option<Arc<dyn EngineReadiness>> {
+        self.get(id)?.readiness.get()?.upgrade()
     }
 
     /// Responds to [`query_readiness`].
@@ -106,9 +131,10 @@ impl PlacementNetworks {
             backlog,
             accepted: accepted.into(),
             readiness: OnceLock::new(),
+            engine_started: self.listeners.engine_started.clone(),
             stopped: CancellationToken::new(),
         });
-        let mut listeners = self.listeners.0.lock();
+        let mut listeners = self.listeners.networks.lock();
         listeners.retain(|_, network| network.strong_count() > 0);
         listeners.insert(id, Arc::downgrade(&network));
         network
@@ -122,14 +148,16 @@ pub struct PlacementNetwork {
     tunnels: Arc<Tunnels>,
     backlog: mpsc::Sender<Arc<dyn Connection>>,
     accepted: tokio::sync::Mutex<mpsc::Receiver<Arc<dyn Connection>>>,
-    readiness: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    readiness: OnceLock<Weak<dyn EngineReadiness>>,
+    engine_started: ChangeNotifier,
     stopped: CancellationToken,
 }
 
 impl PlacementNetwork {
-    /// Sets the function that determines whether the engine can serve requests.
-    pub fn set_readiness(&self, is_ready: impl Fn() -> bool + Send + Sync + 'static) {
-        let _ = self.readiness.set(Box::new(is_ready));
+    /// Sets the engine whose readiness this node reports.
+    pub fn set_readiness(&self, engine: Weak<dyn EngineReadiness>) {
+        let _ = self.readiness.set(engine);
+        self.engine_started.notify();
     }
 
     /// Closes the engine's connections. The node's port stays open.

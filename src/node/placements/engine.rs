@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::rpc::placements::PlacementNetwork;
+use atoll_cluster::rpc::placements::{EngineReadiness, PlacementNetwork};
 use atoll_coordinator::construction::Coordinator;
 use atoll_core::config::ClusterConfig;
 use atoll_core::format::keys::meta;
@@ -21,7 +21,7 @@ use atoll_replication::multiraft::nodes_view::NodeState;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::{Family, Store};
 use atoll_runtime::supervision::{Activity, Failure, Supervisor};
-use atoll_runtime::wait::{ChangeWaiter, RetryPolicy};
+use atoll_runtime::wait::{ChangeWaiter, RetryPolicy, Subscription};
 use atoll_storage::Identity;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -49,9 +49,9 @@ pub struct PlacementEngine {
     pub objects: Arc<ObjectLayer>,
 }
 
-impl PlacementEngine {
+impl EngineReadiness for PlacementEngine {
     /// Returns whether the engine can serve requests at every consistency level.
-    pub fn is_ready(&self) -> bool {
+    fn is_ready(&self) -> bool {
         let EngineState {
             groups,
             peers,
@@ -69,6 +69,16 @@ impl PlacementEngine {
             && local_replica.is_confirmed()
             && peers.current().is_local_voter()
             && reachable.count() >= peers.majority()
+    }
+
+    fn subscribe(&self) -> Subscription {
+        let EngineState {
+            peers, local_replica, ..
+        } = &*self.handles;
+        // Verification depends on the groups and on the confirmation of the replica ID, too.
+        local_replica
+            .subscribe_to_verification()
+            .or(peers.subscribe_to_liveness())
     }
 }
 
@@ -205,9 +215,7 @@ impl EngineSlot {
         *self.running.lock() = Some(running);
         let weak = Arc::downgrade(&engine);
         self.set_status(Ok(engine));
-        attempt
-            .network
-            .set_readiness(move || weak.upgrade().is_some_and(|engine| engine.is_ready()));
+        attempt.network.set_readiness(weak);
         tracing::info!(node = %host.global.handles.identity.node, placement = %self.id.name, "started the placement's engine");
         Ok(())
     }

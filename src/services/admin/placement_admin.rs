@@ -223,8 +223,11 @@ impl PlacementAdmin {
     /// Waits until a node of `region` can serve the placement. In the local region, that must be
     /// this node.
     async fn wait_until_ready(&self, id: PlacementId, region: RegionId) {
+        if region == self.identity.region {
+            return self.placement_listeners.wait_until_ready(id).await;
+        }
         let mut retrier = RetryPolicy::ADMIN.start();
-        while region != self.identity.region || !self.placement_listeners.is_ready(id) {
+        loop {
             let connections = self.peers.connections(&region);
             let queries = broadcast(connections, |connection| async move {
                 query_readiness(connection.as_ref(), id).await.unwrap_or(false)

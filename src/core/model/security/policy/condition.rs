@@ -11,6 +11,24 @@ use crate::model::security::network::IpNetwork;
 use crate::model::security::policy::pattern::{PatternSyntax, Patterns, lower_case};
 use crate::model::security::policy::{Permission, PolicyInput};
 
+/// Shortest IPv4 prefix that keeps a statement from being public.
+const SPECIFIC_IPV4_BITS_MIN: u32 = 8;
+/// Shortest IPv6 prefix that keeps a statement from being public.
+const SPECIFIC_IPV6_BITS_MIN: u32 = 32;
+
+/// A group of condition operators. Converts to the prefix that their names share.
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
+enum OperatorFamily {
+    #[strum(serialize = "String")]
+    Text,
+    Numeric,
+    Date,
+    Bool,
+    Arn,
+    IpAddress,
+    NotIpAddress,
+}
+
 /// A request attribute that conditions can test. Variant order is part of the wire format, so only
 /// append new variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,24 +109,6 @@ impl ConditionKey {
     /// for the key. Other operators could never match.
     fn parse(name: &str) -> Option<(Self, &'static [OperatorFamily])> {
         use OperatorFamily::{Arn, Bool, Date, IpAddress, NotIpAddress, Numeric, Text};
-
-        /// Shortest IPv4 prefix that keeps a statement from being public.
-        const SPECIFIC_IPV4_BITS_MIN: u32 = 8;
-        /// Shortest IPv6 prefix that keeps a statement from being public.
-        const SPECIFIC_IPV6_BITS_MIN: u32 = 32;
-
-        /// A group of condition operators. Converts to the prefix that their names share.
-        #[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
-        enum OperatorFamily {
-            #[strum(serialize = "String")]
-            Text,
-            Numeric,
-            Date,
-            Bool,
-            Arn,
-            IpAddress,
-            NotIpAddress,
-        }
         const TAG: &[OperatorFamily] = &[Text, Numeric, Date, Bool];
         let (service, rest) = name.split_once('/').unwrap_or((name, ""));
         Some(match (service.to_ascii_lowercase().as_str(), rest) {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use atoll_cluster::rpc::request_handler::{PeerRequestHandler, RequestHandlerSlot};
 use atoll_cluster::rpc::{Rpc, RpcResult, calls};
 use atoll_cluster::state::identity::NodeIdentity;
@@ -35,6 +34,7 @@ use atoll_services::admin::exposure;
 use atoll_services::admin::inspector::Inspector;
 use atoll_services::cdc::region_log::RegionLog;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 /// The handlers of an engine's peer requests.
 pub struct PeerHandler {
@@ -95,81 +95,90 @@ impl PeerHandler {
     }
 }
 
-#[async_trait]
 impl PeerRequestHandler for PeerHandler {
-    async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], stream: Stream) {
-        self.relay_handler.serve_proxied(from, sealed, stream).await;
+    fn serve_proxied<'a>(&'a self, from: PeerNode, sealed: &'a [u8], stream: Stream) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            self.relay_handler.serve_proxied(from, sealed, stream).await;
+        })
     }
 
-    async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError> {
-        let request = PeerRequest::decode(request)?;
-        if from.region != self.identity.region {
-            if !request.is_background() {
-                self.counters.cross_region_requests.increment();
+    fn handle_peer_request<'a>(
+        &'a self,
+        from: PeerNode,
+        request: &'a [u8],
+    ) -> BoxFuture<'a, Result<Bytes, DecodeError>> {
+        Box::pin(async move {
+            let request = PeerRequest::decode(request)?;
+            if from.region != self.identity.region {
+                if !request.is_background() {
+                    self.counters.cross_region_requests.increment();
+                }
+                if let RpcScope::Region(rejection) = request.scope() {
+                    return self.reject(&from, rejection);
+                }
             }
-            if let RpcScope::Region(rejection) = request.scope() {
-                return self.reject(&from, rejection);
-            }
-        }
-        Ok(match request {
-            PeerRequest::Execute(mut request) => {
-                self.forwarded
-                    .execute(from, &mut request, ExecuteRequest::respond)
-                    .await
-            }
-            PeerRequest::Read(mut request) => {
-                self.forwarded
-                    .execute(from, &mut request, ReadWithFootprint::respond)
-                    .await
-            }
-            PeerRequest::ExecuteIn(placement, request) => {
-                let executing = Box::pin(self.forwarded.execute_in(from, placement, request));
-                calls::ExecuteIn::respond(&executing.await)
-            }
-            PeerRequest::Relay(request) => {
-                let executed = self.relay_handler.execute(from, &request).await;
-                executed.unwrap_or_else(|_| calls::RelayHttp::respond(&RelayOutcome::NotServing))
-            }
-            // Status and digest requests bypass admission control.
-            PeerRequest::Status => calls::GetStatus::respond(&self.inspector.status()),
-            PeerRequest::Digest => calls::GetDigest::respond(&self.inspector.digest().await),
-            PeerRequest::Exposure => {
-                calls::GetExposure::respond(&self.inspector.exposure_for(from.region).await)
-            }
-            PeerRequest::LinkUsage => calls::GetLinkUsage::respond(&self.bandwidth.report()),
-            PeerRequest::Rollback => GetRollbackReport::respond(&self.rollback_survey.report()),
-            PeerRequest::ConfirmSettings { change, timeout } => {
-                let confirming = self.confirmations.on_confirm_settings(&from, &change, timeout);
-                calls::ConfirmSettings::respond(&confirming.await)
-            }
-            PeerRequest::Vote { subject, proposal } => {
-                let executor = self.executor.as_ref();
-                let voting = self
-                    .agreement
-                    .on_proposal(from.region, &subject, &proposal, executor);
-                calls::CastVote::respond(&voting.await)
-            }
-            PeerRequest::Barrier(request) => {
-                calls::ServeBarrier::respond(&Box::pin(self.frontiers.serve(*request)).await)
-            }
-            PeerRequest::Log(partition, request) => {
-                calls::ReadLog::respond(&Box::pin(self.region_log.serve(partition, *request)).await)
-            }
-            PeerRequest::LogEnds => calls::GetLogEnds::respond(&Box::pin(self.region_log.log_ends()).await),
-            PeerRequest::IsReplicated(row, written) => {
-                calls::IsReplicated::respond(&exposure::check_replica(&self.chunk_replicator, &row, written))
-            }
-            PeerRequest::ChunksLost(lost) => {
-                let recorded = exposure::on_chunks_lost(&self.chunk_replicator, &lost).await;
-                calls::AnnounceLostChunks::respond(&recorded)
-            }
-            PeerRequest::Replicate(ids) => {
-                calls::ReplicateChunks::respond(&self.replicate(&from, &ids).await)
-            }
-            PeerRequest::Chunks(request) => self.serve_chunks(&from, request).await,
-            PeerRequest::Departure(request) => Box::pin(self.departure_survey.handle(request)).await,
-            PeerRequest::Packs(request) => Box::pin(self.pack_region.handle(*request)).await,
-            PeerRequest::Durability(request) => Box::pin(self.inventory.handle(request)).await,
+            Ok(match request {
+                PeerRequest::Execute(mut request) => {
+                    self.forwarded
+                        .execute(from, &mut request, ExecuteRequest::respond)
+                        .await
+                }
+                PeerRequest::Read(mut request) => {
+                    self.forwarded
+                        .execute(from, &mut request, ReadWithFootprint::respond)
+                        .await
+                }
+                PeerRequest::ExecuteIn(placement, request) => {
+                    let executing = Box::pin(self.forwarded.execute_in(from, placement, request));
+                    calls::ExecuteIn::respond(&executing.await)
+                }
+                PeerRequest::Relay(request) => {
+                    let executed = self.relay_handler.execute(from, &request).await;
+                    executed.unwrap_or_else(|_| calls::RelayHttp::respond(&RelayOutcome::NotServing))
+                }
+                // Status and digest requests bypass admission control.
+                PeerRequest::Status => calls::GetStatus::respond(&self.inspector.status()),
+                PeerRequest::Digest => calls::GetDigest::respond(&self.inspector.digest().await),
+                PeerRequest::Exposure => {
+                    calls::GetExposure::respond(&self.inspector.exposure_for(from.region).await)
+                }
+                PeerRequest::LinkUsage => calls::GetLinkUsage::respond(&self.bandwidth.report()),
+                PeerRequest::Rollback => GetRollbackReport::respond(&self.rollback_survey.report()),
+                PeerRequest::ConfirmSettings { change, timeout } => {
+                    let confirming = self.confirmations.on_confirm_settings(&from, &change, timeout);
+                    calls::ConfirmSettings::respond(&confirming.await)
+                }
+                PeerRequest::Vote { subject, proposal } => {
+                    let executor = self.executor.as_ref();
+                    let voting = self
+                        .agreement
+                        .on_proposal(from.region, &subject, &proposal, executor);
+                    calls::CastVote::respond(&voting.await)
+                }
+                PeerRequest::Barrier(request) => {
+                    calls::ServeBarrier::respond(&Box::pin(self.frontiers.serve(*request)).await)
+                }
+                PeerRequest::Log(partition, request) => {
+                    calls::ReadLog::respond(&Box::pin(self.region_log.serve(partition, *request)).await)
+                }
+                PeerRequest::LogEnds => {
+                    calls::GetLogEnds::respond(&Box::pin(self.region_log.log_ends()).await)
+                }
+                PeerRequest::IsReplicated(row, written) => calls::IsReplicated::respond(
+                    &exposure::check_replica(&self.chunk_replicator, &row, written),
+                ),
+                PeerRequest::ChunksLost(lost) => {
+                    let recorded = exposure::on_chunks_lost(&self.chunk_replicator, &lost).await;
+                    calls::AnnounceLostChunks::respond(&recorded)
+                }
+                PeerRequest::Replicate(ids) => {
+                    calls::ReplicateChunks::respond(&self.replicate(&from, &ids).await)
+                }
+                PeerRequest::Chunks(request) => self.serve_chunks(&from, request).await,
+                PeerRequest::Departure(request) => Box::pin(self.departure_survey.handle(request)).await,
+                PeerRequest::Packs(request) => Box::pin(self.pack_region.handle(*request)).await,
+                PeerRequest::Durability(request) => Box::pin(self.inventory.handle(request)).await,
+            })
         })
     }
 }

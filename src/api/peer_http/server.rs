@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use atoll_auth::relay::{RelayCipher, StreamCipher};
 use atoll_cluster::rpc::request_handler::{PeerRequestHandler, reject_proxied};
 use atoll_core::format::codec::{self, DecodeError};
@@ -18,6 +17,7 @@ use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::Response;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use serde::de::DeserializeOwned;
 
@@ -38,23 +38,28 @@ pub enum ArrivalPath {
     InProcess,
 }
 
-#[async_trait]
 impl PeerRequestHandler for EngineApi {
-    async fn handle_peer_request(&self, from: PeerNode, sealed: &[u8]) -> Result<Bytes, DecodeError> {
-        Ok(buffered::serve(&self.native, from, sealed).await)
+    fn handle_peer_request<'a>(
+        &'a self,
+        from: PeerNode,
+        sealed: &'a [u8],
+    ) -> BoxFuture<'a, Result<Bytes, DecodeError>> {
+        Box::pin(async move { Ok(buffered::serve(&self.native, from, sealed).await) })
     }
 
-    async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], stream: Stream) {
-        let api = &self.native;
-        let context = request_context(from, api.data.relay.local());
-        let Some((mut proxied, _)) = unseal::<ProxiedRequest>(&api.security, &context, sealed) else {
-            return reject_proxied(stream, RelayOutcome::KeyMismatch).await;
-        };
-        if take_header(&mut proxied.request.headers, TARGET_MARKER).is_some() {
-            relay::inbound::serve(api, from, proxied, stream).await;
-        } else {
-            placements::serve(api, from, proxied, stream).await;
-        }
+    fn serve_proxied<'a>(&'a self, from: PeerNode, sealed: &'a [u8], stream: Stream) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let api = &self.native;
+            let context = request_context(from, api.data.relay.local());
+            let Some((mut proxied, _)) = unseal::<ProxiedRequest>(&api.security, &context, sealed) else {
+                return reject_proxied(stream, RelayOutcome::KeyMismatch).await;
+            };
+            if take_header(&mut proxied.request.headers, TARGET_MARKER).is_some() {
+                relay::inbound::serve(api, from, proxied, stream).await;
+            } else {
+                placements::serve(api, from, proxied, stream).await;
+            }
+        })
     }
 }
 

@@ -24,6 +24,7 @@ use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::scratch::Scratch;
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use s3s::S3ErrorCode;
 use s3s::access::{S3Access, S3AccessContext};
 
@@ -524,59 +525,70 @@ fn object_condition_values(object: &ObjectView) -> impl Iterator<Item = (Conditi
 /// The authorization hook for s3s.
 pub(super) struct Access(pub(super) Arc<Call>);
 
-#[async_trait]
-impl S3Access for Access {
-    async fn check(&self, cx: &mut S3AccessContext<'_>) -> s3s::S3Result<()> {
-        if self.0.document.get().is_some() {
-            // Second pass with a rewritten document. The request is already authorized.
-            return Ok(());
-        }
-        let path = cx.s3_path();
-        let requested = RequestedOperation {
-            operation: cx.s3_op().name().to_owned(),
-            bucket: path.get_bucket_name().map(str::to_owned),
-            key: path.get_object_key().map(str::to_owned),
-        };
-        let call = &self.0;
-        let mut identity = CallerIdentity::ANONYMOUS;
-        let decision = call.authorize_request(&requested, &mut identity).await;
-        let mut audited = call.audited(&requested, &identity, false);
-        call.trail.lock().identified = Some((requested.clone(), identity));
-        let mut audit_result = Ok(());
-        if let Some(audited) = audited.as_mut().filter(|_| decision.is_ok()) {
-            let parameters = call.parameters();
-            let parameters: Vec<_> = parameters
-                .iter()
-                .map(|(name, value)| (name.as_str(), value.as_str()))
-                .collect();
-            audit_result = audited.begin(&call.api.security, &parameters).await;
-        }
-        call.trail.lock().audited = audited;
-        audit_result.map_err(S3Error::from)?;
-        // Check features before reporting a denial. A policy that requires a feature would
-        // otherwise hide the fact that the feature is unsupported.
-        guard::check_features(&call.head.headers)?;
-        let authorized = decision?;
-        guard::check_subresource(&requested.operation, &call.head)?;
-        let mut rewritten = None;
-        // Object data is streamed to storage. Every other body is a document.
-        if !matches!(
-            requested.operation.as_str(),
-            "PutObject" | "UploadPart" | "PostObject"
-        ) {
-            rewritten = check_document(call, &authorized.admission, &requested.operation).await?;
-        }
-        call.body.charge_to(authorized.admission.clone());
-        // Authorization runs once per request, so the cell is empty.
-        let _ = call.authorized.set(authorized);
-        match rewritten {
-            None => Ok(()),
-            Some(document) => {
-                let _ = call.document.set(document);
-                // The client never sees this error. The request is dispatched again.
-                Err(malformed_xml("the document was rewritten").into())
+impl Access {
+    fn authorize<'a>(&'a self, cx: &'a mut S3AccessContext<'_>) -> BoxFuture<'a, s3s::S3Result<()>> {
+        Box::pin(async move {
+            if self.0.document.get().is_some() {
+                // Second pass with a rewritten document. The request is already authorized.
+                return Ok(());
             }
-        }
+            let path = cx.s3_path();
+            let requested = RequestedOperation {
+                operation: cx.s3_op().name().to_owned(),
+                bucket: path.get_bucket_name().map(str::to_owned),
+                key: path.get_object_key().map(str::to_owned),
+            };
+            let call = &self.0;
+            let mut identity = CallerIdentity::ANONYMOUS;
+            let decision = call.authorize_request(&requested, &mut identity).await;
+            let mut audited = call.audited(&requested, &identity, false);
+            call.trail.lock().identified = Some((requested.clone(), identity));
+            let mut audit_result = Ok(());
+            if let Some(audited) = audited.as_mut().filter(|_| decision.is_ok()) {
+                let parameters = call.parameters();
+                let parameters: Vec<_> = parameters
+                    .iter()
+                    .map(|(name, value)| (name.as_str(), value.as_str()))
+                    .collect();
+                audit_result = audited.begin(&call.api.security, &parameters).await;
+            }
+            call.trail.lock().audited = audited;
+            audit_result.map_err(S3Error::from)?;
+            // Check features before reporting a denial. A policy that requires a feature would
+            // otherwise hide the fact that the feature is unsupported.
+            guard::check_features(&call.head.headers)?;
+            let authorized = decision?;
+            guard::check_subresource(&requested.operation, &call.head)?;
+            let mut rewritten = None;
+            // Object data is streamed to storage. Every other body is a document.
+            if !matches!(
+                requested.operation.as_str(),
+                "PutObject" | "UploadPart" | "PostObject"
+            ) {
+                rewritten = check_document(call, &authorized.admission, &requested.operation).await?;
+            }
+            call.body.charge_to(authorized.admission.clone());
+            // Authorization runs once per request, so the cell is empty.
+            let _ = call.authorized.set(authorized);
+            match rewritten {
+                None => Ok(()),
+                Some(document) => {
+                    let _ = call.document.set(document);
+                    // The client never sees this error. The request is dispatched again.
+                    Err(malformed_xml("the document was rewritten").into())
+                }
+            }
+        })
+    }
+}
+
+// Avoids `#[async_trait]`, which is slow to compile here. See "Build time" in CONTRIBUTING.md.
+impl S3Access for Access {
+    fn check<'a: 'f, 'b: 'f, 'c: 'f, 'f>(
+        &'a self,
+        cx: &'b mut S3AccessContext<'c>,
+    ) -> BoxFuture<'f, s3s::S3Result<()>> {
+        self.authorize(cx)
     }
 }
 

@@ -12,6 +12,7 @@ use atoll_auth::temporary::{self, CredentialTokenError, TemporaryKey};
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use atoll_core::model::security::access::AccessKeyId;
 use atoll_runtime::env::clock::Clock as _;
+use futures_util::future::BoxFuture;
 use s3s::S3ErrorCode;
 use s3s::auth::{S3Auth, SecretKey};
 
@@ -47,51 +48,62 @@ impl Signer {
 /// Supplies s3s with the secrets for one request.
 pub(super) struct SecretProvider(pub(super) Arc<Call>);
 
-#[async_trait]
-impl S3Auth for SecretProvider {
-    async fn get_secret_key(&self, access_key: &str) -> s3s::S3Result<SecretKey> {
-        self.0.trail.lock().claimed_key = Some(access_key.to_owned());
-        if let Some(token) = token(&self.0) {
-            return Ok(temporary_secret(&self.0, access_key, &token).await?);
-        }
-        if access_key.starts_with(temporary::ID_PREFIX) {
-            let detail = "temporary credentials require a session token: send it in x-amz-security-token";
-            return Err(errors::error(S3ErrorCode::InvalidToken, detail).into());
-        }
-        let security = &self.0.api.security;
-        let unknown = |detail: &str| errors::error(S3ErrorCode::InvalidAccessKeyId, detail);
-        if security.access.rules.auth_key.is_none() {
-            // Without `auth.key` the node cannot verify access keys, so they grant no access.
-            return if access_key == ANONYMOUS_ID {
-                Ok(SecretKey::from(ANONYMOUS_SECRET))
-            } else {
-                Err(unknown(
-                    "this node cannot verify access keys because it has no auth.key: use \
-                     \"anonymous\" as both the access key ID and the secret, or send the request \
-                     unsigned",
+impl SecretProvider {
+    fn find_secret<'a>(&'a self, access_key: &'a str) -> BoxFuture<'a, s3s::S3Result<SecretKey>> {
+        Box::pin(async move {
+            self.0.trail.lock().claimed_key = Some(access_key.to_owned());
+            if let Some(token) = token(&self.0) {
+                return Ok(temporary_secret(&self.0, access_key, &token).await?);
+            }
+            if access_key.starts_with(temporary::ID_PREFIX) {
+                let detail = "temporary credentials require a session token: send it in x-amz-security-token";
+                return Err(errors::error(S3ErrorCode::InvalidToken, detail).into());
+            }
+            let security = &self.0.api.security;
+            let unknown = |detail: &str| errors::error(S3ErrorCode::InvalidAccessKeyId, detail);
+            if security.access.rules.auth_key.is_none() {
+                // Without `auth.key` the node cannot verify access keys, so they grant no access.
+                return if access_key == ANONYMOUS_ID {
+                    Ok(SecretKey::from(ANONYMOUS_SECRET))
+                } else {
+                    Err(unknown(
+                        "this node cannot verify access keys because it has no auth.key: use \
+                         \"anonymous\" as both the access key ID and the secret, or send the request \
+                         unsigned",
+                    )
+                    .into())
+                };
+            }
+            let unknown_key = || {
+                unknown(
+                    "the access key is unknown or no longer valid: check the key, or request another \
+                     from an admin (`atoll key create`)",
                 )
-                .into())
             };
-        }
-        let unknown_key = || {
-            unknown(
-                "the access key is unknown or no longer valid: check the key, or request another \
-                 from an admin (`atoll key create`)",
-            )
-        };
-        let id = AccessKeyId::parse(access_key).ok_or_else(unknown_key)?;
-        let lookup = || {
-            let now = security.clock.now();
-            security.access.signer(id, now, |secret| SecretKey::from(secret))
-        };
-        let found = find_key(security, id, lookup).await.map_err(S3Error::from)?;
-        let (holder, mut secrets) = found.ok_or_else(unknown_key)?;
-        let mut signer = self.0.signer.lock();
-        // A secret may have expired since the last attempt, but at least one remains.
-        let attempt = signer.attempt.min(secrets.len() - 1);
-        signer.has_next = attempt + 1 < secrets.len();
-        signer.holder = Some(Verified::key(id, holder));
-        Ok(secrets.swap_remove(attempt))
+            let id = AccessKeyId::parse(access_key).ok_or_else(unknown_key)?;
+            let lookup = || {
+                let now = security.clock.now();
+                security.access.signer(id, now, |secret| SecretKey::from(secret))
+            };
+            let found = find_key(security, id, lookup).await.map_err(S3Error::from)?;
+            let (holder, mut secrets) = found.ok_or_else(unknown_key)?;
+            let mut signer = self.0.signer.lock();
+            // A secret may have expired since the last attempt, but at least one remains.
+            let attempt = signer.attempt.min(secrets.len() - 1);
+            signer.has_next = attempt + 1 < secrets.len();
+            signer.holder = Some(Verified::key(id, holder));
+            Ok(secrets.swap_remove(attempt))
+        })
+    }
+}
+
+// Avoids `#[async_trait]`, which is slow to compile here. See "Build time" in CONTRIBUTING.md.
+impl S3Auth for SecretProvider {
+    fn get_secret_key<'a: 'f, 'b: 'f, 'f>(
+        &'a self,
+        access_key: &'b str,
+    ) -> BoxFuture<'f, s3s::S3Result<SecretKey>> {
+        self.find_secret(access_key)
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use atoll_core::model::security::policy::Permission;
+use futures_util::future::BoxFuture;
 use s3s::{S3, S3ErrorCode, S3Request, S3Response, dto};
 
 use crate::reveals::Reveals;
@@ -21,6 +22,7 @@ use crate::s3::{
 
 type Req<T> = S3Request<T>;
 type Resp<T> = S3Result<S3Response<T>>;
+type RespFuture<'a, T> = BoxFuture<'a, s3s::S3Result<S3Response<T>>>;
 
 /// The s3s `S3` implementation for one request.
 pub(super) struct Operations(pub(super) Arc<Call>);
@@ -38,13 +40,20 @@ macro_rules! operations {
             reveals: Reveals::$reveals,
         },)*];
 
-        #[async_trait]
+        // Avoids `#[async_trait]`, which is slow to compile here. See "Build time" in CONTRIBUTING.md.
         impl S3 for Operations {
-            $(async fn $method(&self, request: Req<dto::$input>) -> s3s::S3Result<S3Response<dto::$output>> {
-                let $call = &self.0;
-                let $request = request;
-                let result: Resp<dto::$output> = $body;
-                result.map_err(Into::into)
+            $(fn $method<'a: 'f, 'f>(&'a self, request: Req<dto::$input>) -> RespFuture<'f, dto::$output> {
+                fn handle(call: &Arc<Call>, request: Req<dto::$input>) -> RespFuture<'_, dto::$output> {
+                    Box::pin(async move {
+                        // Moves the request into the future even if the handler ignores it.
+                        let owned_request = request;
+                        let $call = call;
+                        let $request = owned_request;
+                        let result: Resp<dto::$output> = $body;
+                        result.map_err(Into::into)
+                    })
+                }
+                handle(&self.0, request)
             })*
         }
     };

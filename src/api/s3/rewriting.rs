@@ -9,6 +9,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use atoll_core::model::limits;
 use axum::http::{Extensions, HeaderMap, Method, Uri, header};
+use futures_util::future::BoxFuture;
 use s3s::dto::{ETagCondition, Range, Timestamp, TimestampFormat};
 use s3s::route::S3Route;
 use s3s::{Body, HttpRequest, S3Request, S3Response, S3Result};
@@ -52,7 +53,44 @@ fn is_entity_tag(value: &str) -> bool {
 /// An s3s route that intercepts a request after signature verification and rewrites it.
 pub(super) struct RewriteRoute(pub(super) Arc<Call>);
 
-#[async_trait]
+impl RewriteRoute {
+    fn dispatch_rewritten(&self, request: S3Request<Body>) -> BoxFuture<'_, S3Result<S3Response<Body>>> {
+        Box::pin(async move {
+            let call = &self.0;
+            let mut headers = request.headers;
+            let mut body = request.input;
+            if let Some(document) = call.document.get() {
+                // Reading the original body makes s3s verify its hash.
+                let read = body.store_all_limited(limits::S3_DOCUMENT_BYTES_MAX).await;
+                read.map_err(|_| body_signature_error(&headers))?;
+                headers.insert(header::CONTENT_LENGTH, document.len().into());
+                body = Body::from(document.clone());
+            }
+            headers.remove(header::AUTHORIZATION);
+            for (name, _) in WITHHELD {
+                headers.remove(name);
+            }
+            let mut rewritten = HttpRequest::new(body);
+            *rewritten.method_mut() = request.method;
+            *rewritten.uri_mut() = without_signature(&request.uri);
+            *rewritten.headers_mut() = headers;
+            *rewritten.extensions_mut() = request.extensions;
+            if let Some(trailers) = request.trailing_headers {
+                rewritten.extensions_mut().insert(trailers);
+            }
+            let result = service_builder(call).build().call(rewritten).await;
+            let (head, body) = result.map_err(|_| internal())?.into_parts();
+            Ok(S3Response {
+                output: body,
+                status: Some(head.status),
+                headers: head.headers,
+                extensions: head.extensions,
+            })
+        })
+    }
+}
+
+// Avoids `#[async_trait]`, which is slow to compile here. See "Build time" in CONTRIBUTING.md.
 impl S3Route for RewriteRoute {
     fn is_match(&self, _: &Method, _: &Uri, headers: &HeaderMap, _: &mut Extensions) -> bool {
         let call = &self.0;
@@ -66,41 +104,12 @@ impl S3Route for RewriteRoute {
     }
 
     /// Allows everything. Access is checked when the rewritten request is dispatched.
-    async fn check_access(&self, _: &mut S3Request<Body>) -> S3Result<()> {
-        Ok(())
+    fn check_access<'a: 'f, 'b: 'f, 'f>(&'a self, _: &'b mut S3Request<Body>) -> BoxFuture<'f, S3Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
-    async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let call = &self.0;
-        let mut headers = request.headers;
-        let mut body = request.input;
-        if let Some(document) = call.document.get() {
-            // Reading the original body makes s3s verify its hash.
-            let read = body.store_all_limited(limits::S3_DOCUMENT_BYTES_MAX).await;
-            read.map_err(|_| body_signature_error(&headers))?;
-            headers.insert(header::CONTENT_LENGTH, document.len().into());
-            body = Body::from(document.clone());
-        }
-        headers.remove(header::AUTHORIZATION);
-        for (name, _) in WITHHELD {
-            headers.remove(name);
-        }
-        let mut rewritten = HttpRequest::new(body);
-        *rewritten.method_mut() = request.method;
-        *rewritten.uri_mut() = without_signature(&request.uri);
-        *rewritten.headers_mut() = headers;
-        *rewritten.extensions_mut() = request.extensions;
-        if let Some(trailers) = request.trailing_headers {
-            rewritten.extensions_mut().insert(trailers);
-        }
-        let result = service_builder(call).build().call(rewritten).await;
-        let (head, body) = result.map_err(|_| internal())?.into_parts();
-        Ok(S3Response {
-            output: body,
-            status: Some(head.status),
-            headers: head.headers,
-            extensions: head.extensions,
-        })
+    fn call<'a: 'f, 'f>(&'a self, request: S3Request<Body>) -> BoxFuture<'f, S3Result<S3Response<Body>>> {
+        self.dispatch_rewritten(request)
     }
 }
 

@@ -21,6 +21,7 @@ use atoll_runtime::env::clock::format_wall_time;
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use futures_util::future::BoxFuture;
 use quick_xml::escape::escape;
 use ring::digest::{SHA256, digest};
 use s3s::route::S3Route;
@@ -169,33 +170,44 @@ fn check_signed(call: &Call, body: &[u8]) -> S3Result<()> {
 /// An s3s route that handles `AssumeRole` after signature verification.
 struct AssumeRole(Arc<Call>, Parameters);
 
-#[async_trait]
+impl AssumeRole {
+    fn assume(&self, request: S3Request<Body>) -> BoxFuture<'_, s3s::S3Result<S3Response<Body>>> {
+        Box::pin(async move {
+            let Self(call, parameters) = self;
+            let mut identity = CallerIdentity::ANONYMOUS;
+            let key = call.caller(&mut identity).and_then(|caller| {
+                let signed = request
+                    .credentials
+                    .as_ref()
+                    .filter(|_| request.service.as_deref() == Some("sts"));
+                let secret = signed.ok_or_else(not_signed)?.secret_key.expose();
+                let parent = match caller.principal {
+                    Principal::Key(id) => Some(Parent::key(id, secret)),
+                    _ => None,
+                };
+                requested_key(call, parent, SessionOrigin::new(call.now()), parameters.clone())
+            });
+            audit(call, ASSUME_ROLE, &identity, key.as_ref().ok()).await?;
+            let mut response = S3Response::new(Body::from(issue_credentials(call, ASSUME_ROLE, &key?)));
+            response
+                .headers
+                .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/xml"));
+            Ok(response)
+        })
+    }
+}
+
+// Avoids `#[async_trait]`, which is slow to compile here. See "Build time" in CONTRIBUTING.md.
 impl S3Route for AssumeRole {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
         true
     }
 
-    async fn call(&self, request: S3Request<Body>) -> s3s::S3Result<S3Response<Body>> {
-        let Self(call, parameters) = self;
-        let mut identity = CallerIdentity::ANONYMOUS;
-        let key = call.caller(&mut identity).and_then(|caller| {
-            let signed = request
-                .credentials
-                .as_ref()
-                .filter(|_| request.service.as_deref() == Some("sts"));
-            let secret = signed.ok_or_else(not_signed)?.secret_key.expose();
-            let parent = match caller.principal {
-                Principal::Key(id) => Some(Parent::key(id, secret)),
-                _ => None,
-            };
-            requested_key(call, parent, SessionOrigin::new(call.now()), parameters.clone())
-        });
-        audit(call, ASSUME_ROLE, &identity, key.as_ref().ok()).await?;
-        let mut response = S3Response::new(Body::from(issue_credentials(call, ASSUME_ROLE, &key?)));
-        response
-            .headers
-            .insert(header::CONTENT_TYPE, HeaderValue::from_static("text/xml"));
-        Ok(response)
+    fn call<'a: 'f, 'f>(
+        &'a self,
+        request: S3Request<Body>,
+    ) -> BoxFuture<'f, s3s::S3Result<S3Response<Body>>> {
+        self.assume(request)
     }
 }
 

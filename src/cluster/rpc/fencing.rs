@@ -10,7 +10,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use atoll_core::format::messages::{Introduction, Message};
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::ids::{NodeId, PartitionId};
@@ -18,6 +17,7 @@ use atoll_runtime::env::error_chain;
 use atoll_runtime::env::link::{CloseCode, Connection, LinkError, Stream};
 use atoll_runtime::wait::RetryPolicy;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
 use crate::rpc::error::{ConnectionError, HANDSHAKE_TIMEOUT, HandlerError};
@@ -84,24 +84,25 @@ fn is_fence(error: &ConnectionError) -> bool {
     matches!(error, ConnectionError::Link(LinkError::ClosedByPeer { code, .. }) if *code == CloseCode::Fenced)
 }
 
-#[async_trait]
 impl PeerService for Fencing {
     fn is_paused(&self, node: &PeerNode) -> bool {
         self.inner.is_paused(node)
     }
 
-    async fn run_outbound(
-        &self,
-        remote: &Introduction,
-        connection: &Arc<dyn Connection>,
+    fn run_outbound<'a>(
+        &'a self,
+        remote: &'a Introduction,
+        connection: &'a Arc<dyn Connection>,
         control: Stream,
-    ) -> Result<Infallible, ConnectionError> {
-        tokio::select! {
-            biased;
-            error = self.until_fenced(remote) => Err(error),
-            result = self.inner.run_outbound(remote, connection, control) => result,
-            never = self.announce(connection.as_ref()) => Ok(never),
-        }
+    ) -> BoxFuture<'a, Result<Infallible, ConnectionError>> {
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                error = self.until_fenced(remote) => Err(error),
+                result = self.inner.run_outbound(remote, connection, control) => result,
+                never = self.announce(connection.as_ref()) => Ok(never),
+            }
+        })
     }
 
     fn on_outbound_error(&self, node: &PeerNode, error: &ConnectionError) {
@@ -120,49 +121,53 @@ impl PeerService for Fencing {
         self.inner.on_outbound_error(node, error);
     }
 
-    async fn run_inbound(
-        &self,
-        remote: &Introduction,
-        connection: &Arc<dyn Connection>,
+    fn run_inbound<'a>(
+        &'a self,
+        remote: &'a Introduction,
+        connection: &'a Arc<dyn Connection>,
         control: Stream,
-    ) -> Result<Infallible, ConnectionError> {
-        let Err(error) = tokio::select! {
-            biased;
-            error = self.until_fenced(remote) => return Err(error),
-            result = self.inner.run_inbound(remote, connection, control) => result,
-        };
-        if remote.region == self.fenced.region && is_fence(&error) {
-            self.fenced.add_local();
-        }
-        Err(error)
+    ) -> BoxFuture<'a, Result<Infallible, ConnectionError>> {
+        Box::pin(async move {
+            let Err(error) = tokio::select! {
+                biased;
+                error = self.until_fenced(remote) => return Err(error),
+                result = self.inner.run_inbound(remote, connection, control) => result,
+            };
+            if remote.region == self.fenced.region && is_fence(&error) {
+                self.fenced.add_local();
+            }
+            Err(error)
+        })
     }
 
     fn on_inbound_error(&self, node: &PeerNode, reason: &str) {
         self.inner.on_inbound_error(node, reason);
     }
 
-    async fn serve(
-        &self,
-        remote: &Introduction,
+    fn serve<'a>(
+        &'a self,
+        remote: &'a Introduction,
         first: Message,
         mut stream: Stream,
-    ) -> Result<(), ConnectionError> {
-        let Message::Fenced(members) = first else {
-            return self.inner.serve(remote, first, stream).await;
-        };
-        let stored = self.fenced.add(remote.region, &members).await;
-        let response = Message::ResponseEnd(stored.map_err(|error| error_chain(&error)));
-        // The peer repeats the announcement if it receives no response.
-        let _ = stream.sender.send(response.encode()).await;
-        Ok(())
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
+        Box::pin(async move {
+            let Message::Fenced(members) = first else {
+                return self.inner.serve(remote, first, stream).await;
+            };
+            let stored = self.fenced.add(remote.region, &members).await;
+            let response = Message::ResponseEnd(stored.map_err(|error| error_chain(&error)));
+            // The peer repeats the announcement if it receives no response.
+            let _ = stream.sender.send(response.encode()).await;
+            Ok(())
+        })
     }
 
-    async fn handle_call(
+    fn handle_call(
         &self,
         from: NodeId,
         partition: PartitionId,
         body: Bytes,
-    ) -> Result<Bytes, HandlerError> {
-        self.inner.handle_call(from, partition, body).await
+    ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
+        self.inner.handle_call(from, partition, body)
     }
 }

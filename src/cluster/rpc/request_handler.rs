@@ -2,7 +2,6 @@
 
 use std::sync::{OnceLock, Weak};
 
-use async_trait::async_trait;
 use atoll_core::format::codec::DecodeError;
 use atoll_core::format::relay::RelayOutcome;
 use atoll_core::format::requests::encode_response;
@@ -10,18 +9,22 @@ use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::link::Stream;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 use crate::rpc::error::HandlerError;
 
 /// Handles requests from nodes of any region in the same way as client requests.
-#[async_trait]
 pub trait PeerRequestHandler: Send + Sync + 'static {
     /// Executes an encoded request within its timeout and returns the encoded response. Dropping
     /// the future does not undo its writes.
-    async fn handle_peer_request(&self, from: PeerNode, request: &[u8]) -> Result<Bytes, DecodeError>;
+    fn handle_peer_request<'a>(
+        &'a self,
+        from: PeerNode,
+        request: &'a [u8],
+    ) -> BoxFuture<'a, Result<Bytes, DecodeError>>;
 
     /// Serves the stream of an HTTP request that another node relays or proxies.
-    async fn serve_proxied(&self, from: PeerNode, sealed: &[u8], stream: Stream);
+    fn serve_proxied<'a>(&'a self, from: PeerNode, sealed: &'a [u8], stream: Stream) -> BoxFuture<'a, ()>;
 }
 
 /// Holds the node's [`PeerRequestHandler`] once the node is serving. The reference is weak because

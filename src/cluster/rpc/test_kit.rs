@@ -20,6 +20,7 @@ use atoll_runtime::env::link::{CloseCode, Connection, DialTarget, LinkError, Net
 use atoll_runtime::env::link_conformance::{memory_stream, within};
 use atoll_runtime::supervision::Supervisor;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::rpc::connection::PeerConnection;
@@ -106,28 +107,29 @@ async fn expect_no_message(mut control: Stream) -> Result<Infallible, Connection
     Err(unexpected(&message, "no message"))
 }
 
-#[async_trait]
 impl PeerService for TestService {
     fn is_paused(&self, _: &PeerNode) -> bool {
         self.is_paused.load(Ordering::SeqCst)
     }
 
-    async fn run_outbound(
-        &self,
-        remote: &Introduction,
-        _: &Arc<dyn Connection>,
+    fn run_outbound<'a>(
+        &'a self,
+        remote: &'a Introduction,
+        _: &'a Arc<dyn Connection>,
         control: Stream,
-    ) -> Result<Infallible, ConnectionError> {
-        // The connection must not carry requests until the service has received the peer's
-        // introduction.
-        let is_usable = |peers: &PeerConnections| peers.connection(remote.node).is_ok();
-        let state = if self.connections.get().is_some_and(is_usable) {
-            Err("the connection became usable too early".to_owned())
-        } else {
-            Ok(())
-        };
-        self.dial_results.lock().unwrap().insert(remote.node, state);
-        expect_no_message(control).await
+    ) -> BoxFuture<'a, Result<Infallible, ConnectionError>> {
+        Box::pin(async move {
+            // The connection must not carry requests until the service has received the peer's
+            // introduction.
+            let is_usable = |peers: &PeerConnections| peers.connection(remote.node).is_ok();
+            let state = if self.connections.get().is_some_and(is_usable) {
+                Err("the connection became usable too early".to_owned())
+            } else {
+                Ok(())
+            };
+            self.dial_results.lock().unwrap().insert(remote.node, state);
+            expect_no_message(control).await
+        })
     }
 
     fn on_outbound_error(&self, node: &PeerNode, reason: &ConnectionError) {
@@ -135,13 +137,13 @@ impl PeerService for TestService {
         self.dial_results.lock().unwrap().insert(node.node, reason);
     }
 
-    async fn run_inbound(
-        &self,
-        _: &Introduction,
-        _: &Arc<dyn Connection>,
+    fn run_inbound<'a>(
+        &'a self,
+        _: &'a Introduction,
+        _: &'a Arc<dyn Connection>,
         control: Stream,
-    ) -> Result<Infallible, ConnectionError> {
-        expect_no_message(control).await
+    ) -> BoxFuture<'a, Result<Infallible, ConnectionError>> {
+        Box::pin(async move { expect_no_message(control).await })
     }
 
     fn on_inbound_error(&self, node: &PeerNode, reason: &str) {
@@ -151,47 +153,51 @@ impl PeerService for TestService {
             .insert(node.node, reason.to_owned());
     }
 
-    async fn serve(
-        &self,
-        remote: &Introduction,
+    fn serve<'a>(
+        &'a self,
+        remote: &'a Introduction,
         first: Message,
         stream: Stream,
-    ) -> Result<(), ConnectionError> {
-        match first {
-            Message::StreamRequest(request) => {
-                query::respond(self.handle_query(remote.node, request), stream).await;
-                Ok(())
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
+        Box::pin(async move {
+            match first {
+                Message::StreamRequest(request) => {
+                    query::respond(self.handle_query(remote.node, request), stream).await;
+                    Ok(())
+                }
+                other => Err(unexpected(&other, "a query")),
             }
-            other => Err(unexpected(&other, "a query")),
-        }
+        })
     }
 
-    async fn handle_call(
+    fn handle_call(
         &self,
         _: NodeId,
         partition: PartitionId,
         body: Bytes,
-    ) -> Result<Bytes, HandlerError> {
-        let count = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
-        let _in_flight = InFlightGuard(&self.in_flight);
-        self.peak_in_flight.fetch_max(count, Ordering::SeqCst);
-        match body.as_ref() {
-            b"hang" => std::future::pending().await,
-            b"held" => {
-                self.released.acquire().await.unwrap().forget();
-                Ok(body)
-            }
-            b"fail" => Err(HandlerError("injected failure".to_owned())),
-            b"panic" => panic!("injected panic"),
-            b"large" => Ok(Bytes::from(vec![7; limits::CALL_RESPONSE_BYTES_MAX + 1])),
-            _ => {
-                // Yield so that responses complete out of order.
-                for _ in 0..partition.0 % 8 {
-                    tokio::task::yield_now().await;
+    ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
+        Box::pin(async move {
+            let count = self.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
+            let _in_flight = InFlightGuard(&self.in_flight);
+            self.peak_in_flight.fetch_max(count, Ordering::SeqCst);
+            match body.as_ref() {
+                b"hang" => std::future::pending().await,
+                b"held" => {
+                    self.released.acquire().await.unwrap().forget();
+                    Ok(body)
                 }
-                Ok([partition.to_string().as_bytes(), b" ", &body].concat().into())
+                b"fail" => Err(HandlerError("injected failure".to_owned())),
+                b"panic" => panic!("injected panic"),
+                b"large" => Ok(Bytes::from(vec![7; limits::CALL_RESPONSE_BYTES_MAX + 1])),
+                _ => {
+                    // Yield so that responses complete out of order.
+                    for _ in 0..partition.0 % 8 {
+                        tokio::task::yield_now().await;
+                    }
+                    Ok([partition.to_string().as_bytes(), b" ", &body].concat().into())
+                }
             }
-        }
+        })
     }
 }
 

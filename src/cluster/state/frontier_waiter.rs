@@ -1,8 +1,8 @@
 //! Lets a partition wait for changes in other partitions, which other nodes of the region may hold.
 
-use async_trait::async_trait;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::replication::inbox::Blocked;
+use futures_util::future::BoxFuture;
 
 /// The result of waiting for the frontier of a remote commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,8 +16,11 @@ pub enum FrontierStatus {
 }
 
 /// Implemented by the coordinator, which can reach the leaders of all partitions.
-#[async_trait]
 pub trait FrontierWaiter: Send + Sync {
     /// Waits a few seconds for the frontier of a commit in `partition`, and fetches missing changes.
-    async fn wait_for_frontier(&self, partition: PartitionId, commit: Blocked<'_>) -> FrontierStatus;
+    fn wait_for_frontier<'a>(
+        &'a self,
+        partition: PartitionId,
+        commit: Blocked<'a>,
+    ) -> BoxFuture<'a, FrontierStatus>;
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use atoll_cluster::rpc::{Rpc, broadcast, calls};
 use atoll_cluster::state::frontier_waiter::{FrontierStatus, FrontierWaiter};
 use atoll_cluster::state::group_table::GroupTable;
@@ -28,6 +27,7 @@ use atoll_replication::partition::{PartitionHandle, PartitionMessage};
 use atoll_runtime::env::store::Family;
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -283,27 +283,32 @@ impl Frontiers {
     }
 }
 
-#[async_trait]
 impl FrontierWaiter for Frontiers {
-    async fn wait_for_frontier(&self, partition: PartitionId, commit: Blocked<'_>) -> FrontierStatus {
-        // A rollback or a lost quorum can destroy a dependency. The partition must not wait forever.
-        let without_lost_changes = Box::pin(async {
-            sleep(LOSS_CHECK_INTERVAL).await;
-            let Some(surviving) = self.surviving(partition, commit).await else {
-                return FrontierStatus::Lost;
-            };
-            if surviving == *commit.frontier {
-                return FrontierStatus::Pending;
+    fn wait_for_frontier<'a>(
+        &'a self,
+        partition: PartitionId,
+        commit: Blocked<'a>,
+    ) -> BoxFuture<'a, FrontierStatus> {
+        Box::pin(async move {
+            // A rollback or a lost quorum can destroy a dependency. The partition must not wait forever.
+            let without_lost_changes = Box::pin(async {
+                sleep(LOSS_CHECK_INTERVAL).await;
+                let Some(surviving) = self.surviving(partition, commit).await else {
+                    return FrontierStatus::Lost;
+                };
+                if surviving == *commit.frontier {
+                    return FrontierStatus::Pending;
+                }
+                self.wait(&surviving, commit.source).await;
+                tracing::warn!(%partition, commit = %commit.first, sender = %commit.source,
+                    "applying a conditional write without some earlier writes, which its sender has lost");
+                FrontierStatus::Applied
+            });
+            tokio::select! {
+                biased;
+                () = self.wait(commit.frontier, commit.source) => FrontierStatus::Applied,
+                status = timeout(2 * LOSS_CHECK_INTERVAL, without_lost_changes) => status.unwrap_or(FrontierStatus::Pending),
             }
-            self.wait(&surviving, commit.source).await;
-            tracing::warn!(%partition, commit = %commit.first, sender = %commit.source,
-                "applying a conditional write without some earlier writes, which its sender has lost");
-            FrontierStatus::Applied
-        });
-        tokio::select! {
-            biased;
-            () = self.wait(commit.frontier, commit.source) => FrontierStatus::Applied,
-            status = timeout(2 * LOSS_CHECK_INTERVAL, without_lost_changes) => status.unwrap_or(FrontierStatus::Pending),
-        }
+        })
     }
 }

@@ -5,7 +5,6 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use atoll_cluster::rpc::PeerService;
 use atoll_cluster::rpc::error::ConnectionError;
 use atoll_cluster::state::peer_regions::PeerRegions;
@@ -14,6 +13,7 @@ use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::ids::RegionId;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::link::{Connection, Stream};
+use futures_util::future::BoxFuture;
 
 use crate::geo::heartbeats::{HeartbeatReceiver, Peer};
 use crate::geo::inbound::CommitReceiver;
@@ -70,32 +70,33 @@ impl LinkService {
     }
 }
 
-#[async_trait]
 impl PeerService for LinkService {
     fn is_paused(&self, node: &PeerNode) -> bool {
         let region = self.peers.region(&node.region);
         region.is_some_and(|region| region.is_paused())
     }
 
-    async fn run_outbound(
-        &self,
-        remote: &Introduction,
-        connection: &Arc<dyn Connection>,
+    fn run_outbound<'a>(
+        &'a self,
+        remote: &'a Introduction,
+        connection: &'a Arc<dyn Connection>,
         control: Stream,
-    ) -> Result<Infallible, ConnectionError> {
-        let link = self.on_connected(remote)?.link;
-        let lanes = shipper::open_lanes(connection.as_ref(), self.lanes).await?;
-        link.set_outbound(Some(Arc::clone(connection)));
-        // Pausing closes only registered connections, so recheck in case this connection raced with
-        // a pause.
-        if link.is_paused() {
-            return Err(ConnectionError::Paused(self.region));
-        }
-        let handle = self
-            .shippers
-            .get(&link.peer())
-            .ok_or(ConnectionError::RegionsChanged)?;
-        shipper::run_streams(&handle, control, lanes).await
+    ) -> BoxFuture<'a, Result<Infallible, ConnectionError>> {
+        Box::pin(async move {
+            let link = self.on_connected(remote)?.link;
+            let lanes = shipper::open_lanes(connection.as_ref(), self.lanes).await?;
+            link.set_outbound(Some(Arc::clone(connection)));
+            // Pausing closes only registered connections, so recheck in case this connection raced with
+            // a pause.
+            if link.is_paused() {
+                return Err(ConnectionError::Paused(self.region));
+            }
+            let handle = self
+                .shippers
+                .get(&link.peer())
+                .ok_or(ConnectionError::RegionsChanged)?;
+            shipper::run_streams(&handle, control, lanes).await
+        })
     }
 
     fn on_outbound_error(&self, node: &PeerNode, reason: &ConnectionError) {
@@ -110,20 +111,22 @@ impl PeerService for LinkService {
         }
     }
 
-    async fn run_inbound(
-        &self,
-        remote: &Introduction,
-        connection: &Arc<dyn Connection>,
+    fn run_inbound<'a>(
+        &'a self,
+        remote: &'a Introduction,
+        connection: &'a Arc<dyn Connection>,
         mut control: Stream,
-    ) -> Result<Infallible, ConnectionError> {
-        let peer = self.on_connected(remote)?;
-        let number = peer.link.add_inbound(Arc::clone(connection));
-        let _accepted = InboundGuard {
-            links: self,
-            peer: &peer,
-            number: number.ok_or(ConnectionError::Paused(self.region))?,
-        };
-        self.heartbeats.receive(&peer, &mut control).await
+    ) -> BoxFuture<'a, Result<Infallible, ConnectionError>> {
+        Box::pin(async move {
+            let peer = self.on_connected(remote)?;
+            let number = peer.link.add_inbound(Arc::clone(connection));
+            let _accepted = InboundGuard {
+                links: self,
+                peer: &peer,
+                number: number.ok_or(ConnectionError::Paused(self.region))?,
+            };
+            self.heartbeats.receive(&peer, &mut control).await
+        })
     }
 
     fn on_inbound_error(&self, node: &PeerNode, reason: &str) {
@@ -134,16 +137,18 @@ impl PeerService for LinkService {
         }
     }
 
-    async fn serve(
-        &self,
-        remote: &Introduction,
+    fn serve<'a>(
+        &'a self,
+        remote: &'a Introduction,
         first: Message,
         stream: Stream,
-    ) -> Result<(), ConnectionError> {
-        let link = self.peer(remote)?.link;
-        match first {
-            Message::OpenLane { lane } => self.commits.serve_lane(link, lane, stream).await,
-            query => self.queries.serve(link.peer(), query, stream).await,
-        }
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
+        Box::pin(async move {
+            let link = self.peer(remote)?.link;
+            match first {
+                Message::OpenLane { lane } => self.commits.serve_lane(link, lane, stream).await,
+                query => self.queries.serve(link.peer(), query, stream).await,
+            }
+        })
     }
 }

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_core::format::keys::raft;
@@ -22,6 +21,7 @@ use atoll_storage::partition::{
     PartitionSlot, SnapshotError, SnapshotReceiver, read_applied, read_checkpoint,
 };
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
 
@@ -205,7 +205,6 @@ impl Dispatcher {
     }
 }
 
-#[async_trait]
 impl GroupMachine for Dispatcher {
     fn apply(&self, entries: Vec<CommittedEntry>) -> Result<(), RaftApplyError> {
         let mut idle = Vec::new();
@@ -242,77 +241,88 @@ impl GroupMachine for Dispatcher {
         self.handle(partition).apply_queue.last()
     }
 
-    async fn checkpoint(&self) -> Result<StoredApplied, RaftApplyError> {
-        let through = self.written_through()?;
-        let stored = self.stored_checkpoint()?;
-        if through.as_ref().map(|through| through.index) <= stored.last.map(|id| id.index) {
-            return Ok(stored);
-        }
-        self.store_checkpoint(through, Durability::Deferred).await?;
-        self.stored_checkpoint()
+    fn checkpoint(&self) -> BoxFuture<'_, Result<StoredApplied, RaftApplyError>> {
+        Box::pin(async move {
+            let through = self.written_through()?;
+            let stored = self.stored_checkpoint()?;
+            if through.as_ref().map(|through| through.index) <= stored.last.map(|id| id.index) {
+                return Ok(stored);
+            }
+            self.store_checkpoint(through, Durability::Deferred).await?;
+            self.stored_checkpoint()
+        })
     }
 
-    async fn stage(
+    fn stage(
         &self,
         partition: PartitionId,
         id: SnapshotId,
         chunk: Bytes,
-    ) -> Result<Option<u32>, RaftApplyError> {
-        let staging = self.handle(partition).lock_staging().await;
-        let receiver = self.take_receiver(partition, id)?;
-        let store = Arc::clone(&self.database.store);
-        let count = self.groups.layout().partitions();
-        let work = move || {
-            let _staging = staging;
-            let mut receiver = match receiver {
-                Some(receiver) => receiver,
-                None => SnapshotReceiver::start(store, PartitionSlot { partition, count }, id)?,
+    ) -> BoxFuture<'_, Result<Option<u32>, RaftApplyError>> {
+        Box::pin(async move {
+            let staging = self.handle(partition).lock_staging().await;
+            let receiver = self.take_receiver(partition, id)?;
+            let store = Arc::clone(&self.database.store);
+            let count = self.groups.layout().partitions();
+            let work = move || {
+                let _staging = staging;
+                let mut receiver = match receiver {
+                    Some(receiver) => receiver,
+                    None => SnapshotReceiver::start(store, PartitionSlot { partition, count }, id)?,
+                };
+                let next_chunk = if chunk.is_empty() {
+                    receiver.next_expected()
+                } else {
+                    receiver.receive(&chunk)?
+                };
+                Ok::<_, SnapshotError>((receiver, next_chunk))
             };
-            let next_chunk = if chunk.is_empty() {
-                receiver.next_expected()
-            } else {
-                receiver.receive(&chunk)?
-            };
-            Ok::<_, SnapshotError>((receiver, next_chunk))
-        };
-        let staged = self
-            .database
-            .blocking
-            .run(work)
-            .await
-            .map_err(RaftApplyError::caused_by)?;
-        let (receiver, next_chunk) = staged.map_err(RaftApplyError::caused_by)?;
-        self.lock_open()?.receiving = Some(((partition, id), receiver));
-        Ok(next_chunk)
+            let staged = self
+                .database
+                .blocking
+                .run(work)
+                .await
+                .map_err(RaftApplyError::caused_by)?;
+            let (receiver, next_chunk) = staged.map_err(RaftApplyError::caused_by)?;
+            self.lock_open()?.receiving = Some(((partition, id), receiver));
+            Ok(next_chunk)
+        })
     }
 
-    async fn install(
+    fn install(
         &self,
         partition: PartitionId,
         id: SnapshotId,
         upto: Option<RaftIndex>,
-    ) -> Result<(), RaftApplyError> {
-        let handle = self.handle(partition);
-        let staging = handle.lock_staging().await;
-        let incomplete = || RaftApplyError("the snapshot is incomplete: resend its chunks".to_owned());
-        let snapshot = ReceivedSnapshot {
-            receiver: Box::new(self.take_receiver(partition, id)?.ok_or_else(incomplete)?),
-            last_index: upto,
-            staging: Arc::new(staging),
-        };
-        let (done, installed) = oneshot::channel();
-        {
-            let _open = self.lock_open()?;
-            handle.send(PartitionMessage::Install(snapshot, done));
-        }
-        installed
-            .await
-            .map_err(|_| RaftApplyError(format!("partition {partition} has failed")))?
+    ) -> BoxFuture<'_, Result<(), RaftApplyError>> {
+        Box::pin(async move {
+            let handle = self.handle(partition);
+            let staging = handle.lock_staging().await;
+            let incomplete = || RaftApplyError("the snapshot is incomplete: resend its chunks".to_owned());
+            let snapshot = ReceivedSnapshot {
+                receiver: Box::new(self.take_receiver(partition, id)?.ok_or_else(incomplete)?),
+                last_index: upto,
+                staging: Arc::new(staging),
+            };
+            let (done, installed) = oneshot::channel();
+            {
+                let _open = self.lock_open()?;
+                handle.send(PartitionMessage::Install(snapshot, done));
+            }
+            installed
+                .await
+                .map_err(|_| RaftApplyError(format!("partition {partition} has failed")))?
+        })
     }
 
-    async fn finish_snapshot(&self, applied: &StoredApplied) -> Result<(), RaftApplyError> {
-        let checkpoint = AppliedRecord::new(applied).max(AppliedRecord::new(&self.stored_checkpoint()?));
-        self.store_checkpoint(checkpoint, Durability::Synced).await
+    fn finish_snapshot<'a>(
+        &'a self,
+        applied: &'a StoredApplied,
+    ) -> BoxFuture<'a, Result<(), RaftApplyError>> {
+        Box::pin(async move {
+            let checkpoint = AppliedRecord::new(applied).max(AppliedRecord::new(&self.stored_checkpoint()?));
+            self.store_checkpoint(checkpoint, Durability::Synced).await
+        })
     }
 }
 

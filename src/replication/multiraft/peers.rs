@@ -8,7 +8,6 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use atoll_cluster::rpc::error::{ConnectionError, HandlerError};
 use atoll_cluster::rpc::request_handler::reject_proxied;
 use atoll_cluster::rpc::serve_rows::RowServer;
@@ -28,6 +27,7 @@ use atoll_runtime::env::clock::Clock;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::link::{Connection, FrameReceiver, FrameSender, Stream};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::multiraft::bootstrap::{BootstrapHandle, BootstrapQueries};
@@ -170,98 +170,107 @@ impl RegionPeers {
     }
 }
 
-#[async_trait]
 impl PeerService for RegionPeers {
-    async fn run_outbound(
-        &self,
-        remote: &Introduction,
-        connection: &Arc<dyn Connection>,
+    fn run_outbound<'a>(
+        &'a self,
+        remote: &'a Introduction,
+        connection: &'a Arc<dyn Connection>,
         control: Stream,
-    ) -> Result<Infallible, ConnectionError> {
-        self.nodes.set_outbound(remote, Arc::clone(connection));
-        let Stream {
-            mut sender,
-            mut receiver,
-        } = control;
-        tokio::select! {
-            biased;
-            received = self.receive_acknowledgements(remote.node, receiver.as_mut()) => received,
-            sent = self.send_heartbeats(remote.node, sender.as_mut()) => sent,
-        }
+    ) -> BoxFuture<'a, Result<Infallible, ConnectionError>> {
+        Box::pin(async move {
+            self.nodes.set_outbound(remote, Arc::clone(connection));
+            let Stream {
+                mut sender,
+                mut receiver,
+            } = control;
+            tokio::select! {
+                biased;
+                received = self.receive_acknowledgements(remote.node, receiver.as_mut()) => received,
+                sent = self.send_heartbeats(remote.node, sender.as_mut()) => sent,
+            }
+        })
     }
 
     fn on_outbound_error(&self, node: &PeerNode, error: &ConnectionError) {
         self.nodes.clear_outbound(&node.node, &error_chain(error));
     }
 
-    async fn run_inbound(
-        &self,
-        remote: &Introduction,
-        connection: &Arc<dyn Connection>,
-        mut control: Stream,
-    ) -> Result<Infallible, ConnectionError> {
-        let _accepted = InboundGuard {
-            nodes: &self.nodes,
-            node: remote.node,
-            number: self.nodes.set_inbound(remote, Arc::clone(connection)),
-        };
-        loop {
-            match next(control.receiver.as_mut(), "a heartbeat").await? {
-                Message::NodeHeartbeat(heartbeat) => {
-                    self.handle_heartbeat(remote.node, heartbeat, control.sender.as_mut())
-                        .await?;
+    fn run_inbound<'a>(
+        &'a self,
+        remote: &'a Introduction,
+        connection: &'a Arc<dyn Connection>,
+        control: Stream,
+    ) -> BoxFuture<'a, Result<Infallible, ConnectionError>> {
+        Box::pin(async move {
+            // Captures the stream as a whole, so that its halves drop in the usual order.
+            let mut control = control;
+            let _accepted = InboundGuard {
+                nodes: &self.nodes,
+                node: remote.node,
+                number: self.nodes.set_inbound(remote, Arc::clone(connection)),
+            };
+            loop {
+                match next(control.receiver.as_mut(), "a heartbeat").await? {
+                    Message::NodeHeartbeat(heartbeat) => {
+                        self.handle_heartbeat(remote.node, heartbeat, control.sender.as_mut())
+                            .await?;
+                    }
+                    other => return Err(unexpected(&other, "a heartbeat")),
                 }
-                other => return Err(unexpected(&other, "a heartbeat")),
             }
-        }
+        })
     }
 
-    async fn serve(
-        &self,
-        remote: &Introduction,
+    fn serve<'a>(
+        &'a self,
+        remote: &'a Introduction,
         first: Message,
         mut stream: Stream,
-    ) -> Result<(), ConnectionError> {
-        match first {
-            Message::StreamRequest(request) => match self.groups() {
-                Some(groups) => {
-                    query::respond(groups.service.execute_forwarded(remote.node, &request), stream).await;
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
+        Box::pin(async move {
+            match first {
+                Message::StreamRequest(request) => match self.groups() {
+                    Some(groups) => {
+                        query::respond(groups.service.execute_forwarded(remote.node, &request), stream).await;
+                    }
+                    // The caller may have stopped waiting.
+                    None => drop(stream.sender.send(Message::Starting.encode()).await),
+                },
+                Message::Proxy(sealed) => match self.groups() {
+                    Some(groups) => groups.service.serve_http(remote.node, &sealed, stream).await,
+                    None => reject_proxied(stream, RelayOutcome::NotServing).await,
+                },
+                request @ (Message::GetRows { .. } | Message::GetDigest { .. }) => {
+                    if let Some(groups) = self.groups() {
+                        groups.rows.serve(remote.region, request, &mut stream).await;
+                    }
                 }
-                // The caller may have stopped waiting.
-                None => drop(stream.sender.send(Message::Starting.encode()).await),
-            },
-            Message::Proxy(sealed) => match self.groups() {
-                Some(groups) => groups.service.serve_http(remote.node, &sealed, stream).await,
-                None => reject_proxied(stream, RelayOutcome::NotServing).await,
-            },
-            request @ (Message::GetRows { .. } | Message::GetDigest { .. }) => {
-                if let Some(groups) = self.groups() {
-                    groups.rows.serve(remote.region, request, &mut stream).await;
+                // A node that is shutting down or was rejected closes the stream without a response.
+                Message::GetBootstrap => {
+                    if let Some(mut response) = self.bootstrap.handle_query(remote.member()).await {
+                        let members = self.groups().map(|groups| groups.consensus.members());
+                        response.members = members.unwrap_or_default();
+                        // A canceled request is no reason to close the connection.
+                        let _ = stream.sender.send(Message::Bootstrap(response).encode()).await;
+                    }
                 }
+                other => return Err(unexpected(&other, "a request")),
             }
-            // A node that is shutting down or was rejected closes the stream without a response.
-            Message::GetBootstrap => {
-                if let Some(mut response) = self.bootstrap.handle_query(remote.member()).await {
-                    let members = self.groups().map(|groups| groups.consensus.members());
-                    response.members = members.unwrap_or_default();
-                    // A canceled request is no reason to close the connection.
-                    let _ = stream.sender.send(Message::Bootstrap(response).encode()).await;
-                }
-            }
-            other => return Err(unexpected(&other, "a request")),
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
-    async fn handle_call(
+    fn handle_call(
         &self,
         from: NodeId,
         partition: PartitionId,
         body: Bytes,
-    ) -> Result<Bytes, HandlerError> {
-        match self.groups() {
-            Some(groups) => Box::pin(groups.service.handle_request(from, partition, body)).await,
-            None => Ok(GroupResponse::Starting.encode()),
-        }
+    ) -> BoxFuture<'_, Result<Bytes, HandlerError>> {
+        Box::pin(async move {
+            match self.groups() {
+                Some(groups) => Box::pin(groups.service.handle_request(from, partition, body)).await,
+                None => Ok(GroupResponse::Starting.encode()),
+            }
+        })
     }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use atoll_cluster::health::scrub::ScrubState;
 use atoll_cluster::rpc::CallError;
 use atoll_cluster::rpc::error::HandlerError;
@@ -15,7 +14,7 @@ use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::limits;
 use atoll_runtime::supervision::{Activity, Failure};
 use futures_util::StreamExt as _;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 
@@ -45,40 +44,41 @@ pub(super) struct RaftTransport {
     pub(super) scrub: Arc<ScrubState>,
 }
 
-#[async_trait]
 impl GroupNetwork for RaftTransport {
-    async fn send_rpc(
+    fn send_rpc(
         &self,
         member: MemberId,
         group: GroupId,
         request: GroupRequest,
         timeout: Duration,
-    ) -> Result<GroupResponse, GroupRpcError> {
-        let failed = |error: CallError| GroupRpcError(error.reason);
-        self.client.check_member(member).map_err(failed)?;
-        let last = match &request {
-            GroupRequest::Append { entries, .. } => entries.last().map(|entry| entry.id.index),
-            _ => None,
-        };
-        let response = match last {
-            Some(last) => self.send_entries(member, group, &request, last, timeout).await,
-            None => {
-                self.client
-                    .call_group(member.node, group.first, &request, timeout)
-                    .await
+    ) -> BoxFuture<'_, Result<GroupResponse, GroupRpcError>> {
+        Box::pin(async move {
+            let failed = |error: CallError| GroupRpcError(error.reason);
+            self.client.check_member(member).map_err(failed)?;
+            let last = match &request {
+                GroupRequest::Append { entries, .. } => entries.last().map(|entry| entry.id.index),
+                _ => None,
+            };
+            let response = match last {
+                Some(last) => self.send_entries(member, group, &request, last, timeout).await,
+                None => {
+                    self.client
+                        .call_group(member.node, group.first, &request, timeout)
+                        .await
+                }
+            };
+            if response.is_err()
+                && let GroupRequest::Install { position, .. } = &request
+            {
+                // If the local rows are corrupt, every snapshot is rejected until a scrub finds them.
+                self.scrub.progress().suspect.insert(position.partition);
             }
-        };
-        if response.is_err()
-            && let GroupRequest::Install { position, .. } = &request
-        {
-            // If the local rows are corrupt, every snapshot is rejected until a scrub finds them.
-            self.scrub.progress().suspect.insert(position.partition);
-        }
-        let response = response.map_err(failed)?;
-        if matches!(response, GroupResponse::Installed) {
-            self.partitions.counts().snapshots_sent.increment();
-        }
-        Ok(response)
+            let response = response.map_err(failed)?;
+            if matches!(response, GroupResponse::Installed) {
+                self.partitions.counts().snapshots_sent.increment();
+            }
+            Ok(response)
+        })
     }
 
     fn notify_commit(&self, member: MemberId, committed: CommittedUpto) {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use atoll_core::format::group::{Appended, CommittedUpto, GroupRequest, GroupResponse};
 use atoll_core::format::keys::raft::{self, RaftEntryKey};
 use atoll_core::format::raft::{
@@ -24,6 +23,7 @@ use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_storage::MemoryStore;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use openraft::network::RPCOption;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftLogStorage as _;
@@ -52,24 +52,25 @@ struct StubEnvironment {
     sent_commit_indexes: Mutex<Vec<(&'static str, u64)>>,
 }
 
-#[async_trait]
 impl GroupNetwork for StubEnvironment {
-    async fn send_rpc(
+    fn send_rpc(
         &self,
         _: MemberId,
         _: GroupId,
         request: GroupRequest,
         timeout: Duration,
-    ) -> Result<GroupResponse, GroupRpcError> {
-        self.sent.fetch_add(1, Ordering::SeqCst);
-        if let GroupRequest::Append { committed, .. } = request {
-            self.sent_commit_indexes
-                .lock()
-                .extend(committed.map(|id| ("inline", id.index.0)));
-        }
-        let in_time = self.response_delay.filter(|after| *after <= timeout);
-        let response = in_time.map(|_| GroupResponse::Appended(Appended::All));
-        response.ok_or_else(|| GroupRpcError("the request timed out".to_owned()))
+    ) -> BoxFuture<'_, Result<GroupResponse, GroupRpcError>> {
+        Box::pin(async move {
+            self.sent.fetch_add(1, Ordering::SeqCst);
+            if let GroupRequest::Append { committed, .. } = request {
+                self.sent_commit_indexes
+                    .lock()
+                    .extend(committed.map(|id| ("inline", id.index.0)));
+            }
+            let in_time = self.response_delay.filter(|after| *after <= timeout);
+            let response = in_time.map(|_| GroupResponse::Appended(Appended::All));
+            response.ok_or_else(|| GroupRpcError("the request timed out".to_owned()))
+        })
     }
 
     fn notify_commit(&self, _: MemberId, committed: CommittedUpto) {
@@ -79,7 +80,6 @@ impl GroupNetwork for StubEnvironment {
     }
 }
 
-#[async_trait]
 impl GroupMachine for StubEnvironment {
     fn last_dispatched(&self, _: PartitionId) -> Option<RaftIndex> {
         None
@@ -89,25 +89,30 @@ impl GroupMachine for StubEnvironment {
         Ok(())
     }
 
-    async fn checkpoint(&self) -> Result<StoredApplied, RaftApplyError> {
-        Ok(StoredApplied::default())
+    fn checkpoint(&self) -> BoxFuture<'_, Result<StoredApplied, RaftApplyError>> {
+        Box::pin(async move { Ok(StoredApplied::default()) })
     }
 
-    async fn finish_snapshot(&self, _: &StoredApplied) -> Result<(), RaftApplyError> {
-        Ok(())
+    fn finish_snapshot<'a>(&'a self, _: &'a StoredApplied) -> BoxFuture<'a, Result<(), RaftApplyError>> {
+        Box::pin(async move { Ok(()) })
     }
 
-    async fn stage(&self, _: PartitionId, _: SnapshotId, _: Bytes) -> Result<Option<u32>, RaftApplyError> {
-        Ok(None)
+    fn stage(
+        &self,
+        _: PartitionId,
+        _: SnapshotId,
+        _: Bytes,
+    ) -> BoxFuture<'_, Result<Option<u32>, RaftApplyError>> {
+        Box::pin(async move { Ok(None) })
     }
 
-    async fn install(
+    fn install(
         &self,
         _: PartitionId,
         _: SnapshotId,
         _: Option<RaftIndex>,
-    ) -> Result<(), RaftApplyError> {
-        Ok(())
+    ) -> BoxFuture<'_, Result<(), RaftApplyError>> {
+        Box::pin(async move { Ok(()) })
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use atoll_core::format::group::{CommittedUpto, GroupRequest, GroupResponse};
 use atoll_core::format::raft::{StoredApplied, StoredVote};
 use atoll_core::format::snapshot::SnapshotId;
@@ -14,6 +13,7 @@ use atoll_core::model::limits;
 use atoll_core::model::time::hlc::Hlc;
 use atoll_runtime::env::error_chain;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 
 use super::committed::CommittedEntry;
 
@@ -34,20 +34,19 @@ pub(super) fn rpc_error(error: impl std::error::Error) -> GroupRpcError {
 }
 
 /// Transport to the other members of a group.
-#[async_trait]
 pub trait GroupNetwork: Send + Sync + 'static {
     /// Sends a request to `member`. A node whose disk was wiped is a different member and must not
     /// respond in its place.
     ///
     /// # Errors
     /// Returns [`GroupRpcError`] on failure. The request may still have been received.
-    async fn send_rpc(
+    fn send_rpc(
         &self,
         member: MemberId,
         group: GroupId,
         request: GroupRequest,
         timeout: Duration,
-    ) -> Result<GroupResponse, GroupRpcError>;
+    ) -> BoxFuture<'_, Result<GroupResponse, GroupRpcError>>;
 
     /// Queues a commit index notification for entries that `member` already has. Notifications are
     /// batched across groups and coalesced within a group. The result is reported to
@@ -67,7 +66,6 @@ impl RaftApplyError {
 }
 
 /// State machine that applies committed entries.
-#[async_trait]
 pub trait GroupMachine: Send + Sync + 'static {
     /// Dispatches entries to their partitions in order, without waiting for the rows to be written.
     ///
@@ -83,38 +81,39 @@ pub trait GroupMachine: Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns [`RaftApplyError`] if the store fails or the group has stopped.
-    async fn checkpoint(&self) -> Result<StoredApplied, RaftApplyError>;
+    fn checkpoint(&self) -> BoxFuture<'_, Result<StoredApplied, RaftApplyError>>;
 
     /// Stores a snapshot chunk for later installation. An empty `chunk` only queries the progress.
     /// Returns the number of the next expected chunk, or `None` if the snapshot is complete.
     ///
     /// # Errors
     /// Returns [`RaftApplyError`] if the chunk was not stored.
-    async fn stage(
+    fn stage(
         &self,
         partition: PartitionId,
         id: SnapshotId,
         chunk: Bytes,
-    ) -> Result<Option<u32>, RaftApplyError>;
+    ) -> BoxFuture<'_, Result<Option<u32>, RaftApplyError>>;
 
     /// Durably replaces the partition with a staged snapshot that covers the entries through
     /// `upto`. Ignores a delayed snapshot if the partition has already reached that index.
     ///
     /// # Errors
     /// Returns [`RaftApplyError`] if the snapshot is incomplete or the store fails.
-    async fn install(
+    fn install(
         &self,
         partition: PartitionId,
         id: SnapshotId,
         upto: Option<RaftIndex>,
-    ) -> Result<(), RaftApplyError>;
+    ) -> BoxFuture<'_, Result<(), RaftApplyError>>;
 
     /// Durably raises the checkpoint to `applied`, unless the checkpoint is already higher. Every
     /// partition must contain all of its entries through `applied`.
     ///
     /// # Errors
     /// Returns [`RaftApplyError`] if the store fails or the group has stopped.
-    async fn finish_snapshot(&self, applied: &StoredApplied) -> Result<(), RaftApplyError>;
+    fn finish_snapshot<'a>(&'a self, applied: &'a StoredApplied)
+    -> BoxFuture<'a, Result<(), RaftApplyError>>;
 }
 
 /// Tracks this node's votes and leases ([`atoll_core::model::consensus::votes`]) and closed timestamps

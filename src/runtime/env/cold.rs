@@ -5,13 +5,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use atoll_core::model::cluster::placement::{CopyId, GLOBAL};
 use atoll_core::model::objects::chunk::{Chunk, ChunkId};
 use atoll_core::model::objects::pack::{Extent, PackId};
 use atoll_core::model::services::ownership::Tenure;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 
 /// Error from a cold store operation. The text names the object.
@@ -29,45 +29,48 @@ pub enum ColdError {
 }
 
 /// Stores packs under paths that are relative to the region's prefix.
-#[async_trait]
 pub trait ColdStore: Send + Sync + 'static {
     /// Proves that this cluster owns the store. Callers of [`Self::remove`] must check the result.
     ///
     /// # Errors
     /// [`ColdError::Unavailable`], also if another cluster owns the store.
-    async fn prove(&self) -> Result<Tenure, ColdError> {
-        Ok(Tenure::Confirmed)
+    fn prove(&self) -> BoxFuture<'_, Result<Tenure, ColdError>> {
+        Box::pin(async move { Ok(Tenure::Confirmed) })
     }
 
     /// Compresses, encrypts and durably stores chunks as one object. Returns their byte ranges.
     ///
     /// # Errors
     /// Fails if the upload fails, in which case the object may still have been created.
-    async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError>;
+    fn put<'a>(
+        &'a self,
+        path: &'a str,
+        chunks: Vec<(ChunkId, Bytes)>,
+    ) -> BoxFuture<'a, Result<Vec<Range<u32>>, ColdError>>;
 
     /// Reads the chunk at a range that [`Self::put`] has returned.
     ///
     /// # Errors
     /// [`ColdError`].
-    async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError>;
+    fn read<'a>(&'a self, path: &'a str, range: Range<u32>) -> BoxFuture<'a, Result<Bytes, ColdError>>;
 
     /// Downloads an object, and returns its intact chunks with their positions.
     ///
     /// # Errors
     /// [`ColdError::Missing`] or [`ColdError::Unavailable`].
-    async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError>;
+    fn read_all<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Vec<(Chunk, Extent)>, ColdError>>;
 
     /// Returns whether an object exists.
     ///
     /// # Errors
     /// [`ColdError::Unavailable`].
-    async fn exists(&self, path: &str) -> Result<bool, ColdError>;
+    fn exists<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<bool, ColdError>>;
 
     /// Deletes an object. Succeeds if it does not exist.
     ///
     /// # Errors
     /// [`ColdError::Unavailable`].
-    async fn remove(&self, path: &str) -> Result<(), ColdError>;
+    fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<(), ColdError>>;
 
     /// Lists the paths of all objects below a directory, in any order.
     fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>>;

@@ -5,13 +5,13 @@
 
 use std::ops::Range;
 
-use async_trait::async_trait;
 use atoll_core::config::{BackupLocation, BackupTarget};
 use atoll_core::model::ids::{ClusterName, RegionId};
 use atoll_core::model::objects::chunk::{Chunk, ChunkId};
 use atoll_core::model::objects::pack::Extent;
 use atoll_runtime::env::cold::{ColdError, ColdStore, parse_records};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::{ObjectStore as _, ObjectStoreExt as _};
@@ -59,65 +59,79 @@ impl S3ColdStore {
     }
 }
 
-#[async_trait]
 impl ColdStore for S3ColdStore {
-    async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError> {
-        let target = self.0.clone();
-        let name = path.to_owned();
-        let sealing = spawn_blocking(move || {
-            let mut file = Vec::new();
-            let mut ranges = Vec::new();
-            for (id, bytes) in chunks {
-                file.extend([0; LENGTH_BYTES]);
-                let start = file.len();
-                target.append_blob(&name, &[&id.to_bytes()[..], &bytes].concat(), &mut file);
-                let range = start as u32..file.len() as u32;
-                file[start - LENGTH_BYTES..start].copy_from_slice(&(range.end - range.start).to_be_bytes());
-                ranges.push(range);
+    fn put<'a>(
+        &'a self,
+        path: &'a str,
+        chunks: Vec<(ChunkId, Bytes)>,
+    ) -> BoxFuture<'a, Result<Vec<Range<u32>>, ColdError>> {
+        Box::pin(async move {
+            let target = self.0.clone();
+            let name = path.to_owned();
+            let sealing = spawn_blocking(move || {
+                let mut file = Vec::new();
+                let mut ranges = Vec::new();
+                for (id, bytes) in chunks {
+                    file.extend([0; LENGTH_BYTES]);
+                    let start = file.len();
+                    target.append_blob(&name, &[&id.to_bytes()[..], &bytes].concat(), &mut file);
+                    let range = start as u32..file.len() as u32;
+                    file[start - LENGTH_BYTES..start]
+                        .copy_from_slice(&(range.end - range.start).to_be_bytes());
+                    ranges.push(range);
+                }
+                (file, ranges)
+            });
+            let (file, ranges) = sealing.await.map_err(unavailable)?;
+            self.0.put(path, file.into()).await?;
+            Ok(ranges)
+        })
+    }
+
+    fn read<'a>(&'a self, path: &'a str, range: Range<u32>) -> BoxFuture<'a, Result<Bytes, ColdError>> {
+        Box::pin(async move {
+            let stored = self
+                .0
+                .get(path, Some(range.start.into()..range.end.into()))
+                .await?;
+            let target = self.0.clone();
+            let name = path.to_owned();
+            let opening = spawn_blocking(move || target.open_blob(&name, range.start.into(), &stored));
+            let record = opening.await.map_err(unavailable)??;
+            Ok(record.slice(ChunkId::BYTES.min(record.len())..))
+        })
+    }
+
+    fn read_all<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Vec<(Chunk, Extent)>, ColdError>> {
+        Box::pin(async move {
+            let object = self.0.get(path, None).await?;
+            let target = self.0.clone();
+            let name = path.to_owned();
+            let parse = move || {
+                parse_records(&object, |offset, record| {
+                    Ok(target.open_blob(&name, offset.into(), record)?)
+                })
+            };
+            spawn_blocking(parse).await.map_err(unavailable)?
+        })
+    }
+
+    fn exists<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<bool, ColdError>> {
+        Box::pin(async move {
+            match self.0.store.head(&path.into()).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(false),
+                found => found.map(|_| true).map_err(unavailable),
             }
-            (file, ranges)
-        });
-        let (file, ranges) = sealing.await.map_err(unavailable)?;
-        self.0.put(path, file.into()).await?;
-        Ok(ranges)
+        })
     }
 
-    async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError> {
-        let stored = self
-            .0
-            .get(path, Some(range.start.into()..range.end.into()))
-            .await?;
-        let target = self.0.clone();
-        let name = path.to_owned();
-        let opening = spawn_blocking(move || target.open_blob(&name, range.start.into(), &stored));
-        let record = opening.await.map_err(unavailable)??;
-        Ok(record.slice(ChunkId::BYTES.min(record.len())..))
-    }
-
-    async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError> {
-        let object = self.0.get(path, None).await?;
-        let target = self.0.clone();
-        let name = path.to_owned();
-        let parse = move || {
-            parse_records(&object, |offset, record| {
-                Ok(target.open_blob(&name, offset.into(), record)?)
-            })
-        };
-        spawn_blocking(parse).await.map_err(unavailable)?
-    }
-
-    async fn exists(&self, path: &str) -> Result<bool, ColdError> {
-        match self.0.store.head(&path.into()).await {
-            Err(object_store::Error::NotFound { .. }) => Ok(false),
-            found => found.map(|_| true).map_err(unavailable),
-        }
-    }
-
-    async fn remove(&self, path: &str) -> Result<(), ColdError> {
-        match self.0.store.delete(&path.into()).await {
-            Err(object_store::Error::NotFound { .. }) => Ok(()),
-            deleted => deleted.map_err(unavailable),
-        }
+    fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<(), ColdError>> {
+        Box::pin(async move {
+            match self.0.store.delete(&path.into()).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(()),
+                deleted => deleted.map_err(unavailable),
+            }
+        })
     }
 
     fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>> {

@@ -3,13 +3,13 @@
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
-use async_trait::async_trait;
 use atoll_cluster::health::conditions::Conditions;
 use atoll_core::model::objects::chunk::{Chunk, ChunkId};
 use atoll_core::model::objects::pack::Extent;
 use atoll_core::model::services::ownership::Tenure;
 use atoll_runtime::env::cold::{ColdError, ColdStore};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 
 use crate::backup::claim::{Claim, Purpose};
@@ -52,38 +52,47 @@ impl OwnedColdStore {
     }
 }
 
-#[async_trait]
 impl ColdStore for OwnedColdStore {
-    async fn prove(&self) -> Result<Tenure, ColdError> {
-        let claim = self
-            .claim
-            .get()
-            .and_then(Weak::upgrade)
-            .ok_or_else(|| ColdError::Unavailable("the node is not running".to_owned()))?;
-        let proved = claim.tenure(&self.inner.0).await;
-        proved.map_err(|error| ColdError::Unavailable(error.to_string()))
+    fn prove(&self) -> BoxFuture<'_, Result<Tenure, ColdError>> {
+        Box::pin(async move {
+            let claim = self
+                .claim
+                .get()
+                .and_then(Weak::upgrade)
+                .ok_or_else(|| ColdError::Unavailable("the node is not running".to_owned()))?;
+            let proved = claim.tenure(&self.inner.0).await;
+            proved.map_err(|error| ColdError::Unavailable(error.to_string()))
+        })
     }
 
-    async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError> {
-        self.prove().await?;
-        self.inner.put(path, chunks).await
+    fn put<'a>(
+        &'a self,
+        path: &'a str,
+        chunks: Vec<(ChunkId, Bytes)>,
+    ) -> BoxFuture<'a, Result<Vec<Range<u32>>, ColdError>> {
+        Box::pin(async move {
+            self.prove().await?;
+            self.inner.put(path, chunks).await
+        })
     }
 
-    async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError> {
-        self.inner.read(path, range).await
+    fn read<'a>(&'a self, path: &'a str, range: Range<u32>) -> BoxFuture<'a, Result<Bytes, ColdError>> {
+        self.inner.read(path, range)
     }
 
-    async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError> {
-        self.inner.read_all(path).await
+    fn read_all<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Vec<(Chunk, Extent)>, ColdError>> {
+        self.inner.read_all(path)
     }
 
-    async fn exists(&self, path: &str) -> Result<bool, ColdError> {
-        self.inner.exists(path).await
+    fn exists<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<bool, ColdError>> {
+        self.inner.exists(path)
     }
 
-    async fn remove(&self, path: &str) -> Result<(), ColdError> {
-        self.prove().await?;
-        self.inner.remove(path).await
+    fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<(), ColdError>> {
+        Box::pin(async move {
+            self.prove().await?;
+            self.inner.remove(path).await
+        })
     }
 
     fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>> {

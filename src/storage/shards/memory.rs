@@ -17,6 +17,7 @@ use atoll_runtime::env::shards::{ShardError, ShardStore};
 use atoll_runtime::env::store::StoreError;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -224,49 +225,60 @@ impl MemoryCold {
     }
 }
 
-#[async_trait]
 impl ColdStore for MemoryCold {
-    async fn put(&self, path: &str, chunks: Vec<(ChunkId, Bytes)>) -> Result<Vec<Range<u32>>, ColdError> {
-        let mut object = Vec::new();
-        let mut ranges = Vec::new();
-        for (id, bytes) in chunks {
-            let bytes = [&id.to_bytes()[..], &bytes].concat();
-            object.extend((bytes.len() as u32).to_be_bytes());
-            ranges.push(object.len() as u32..(object.len() + bytes.len()) as u32);
-            object.extend_from_slice(&bytes);
-        }
-        self.connect()?.insert(path.to_owned(), object.into());
-        Ok(ranges)
+    fn put<'a>(
+        &'a self,
+        path: &'a str,
+        chunks: Vec<(ChunkId, Bytes)>,
+    ) -> BoxFuture<'a, Result<Vec<Range<u32>>, ColdError>> {
+        Box::pin(async move {
+            let mut object = Vec::new();
+            let mut ranges = Vec::new();
+            for (id, bytes) in chunks {
+                let bytes = [&id.to_bytes()[..], &bytes].concat();
+                object.extend((bytes.len() as u32).to_be_bytes());
+                ranges.push(object.len() as u32..(object.len() + bytes.len()) as u32);
+                object.extend_from_slice(&bytes);
+            }
+            self.connect()?.insert(path.to_owned(), object.into());
+            Ok(ranges)
+        })
     }
 
-    async fn read(&self, path: &str, range: Range<u32>) -> Result<Bytes, ColdError> {
-        let object = self
-            .connect()?
-            .get(path)
-            .cloned()
-            .ok_or_else(|| ColdError::Missing(path.to_owned()))?;
-        let bytes = object
-            .get(range.start as usize + ChunkId::BYTES..range.end as usize)
-            .ok_or_else(|| ColdError::Corrupt(path.to_owned()))?;
-        Ok(object.slice_ref(bytes))
+    fn read<'a>(&'a self, path: &'a str, range: Range<u32>) -> BoxFuture<'a, Result<Bytes, ColdError>> {
+        Box::pin(async move {
+            let object = self
+                .connect()?
+                .get(path)
+                .cloned()
+                .ok_or_else(|| ColdError::Missing(path.to_owned()))?;
+            let bytes = object
+                .get(range.start as usize + ChunkId::BYTES..range.end as usize)
+                .ok_or_else(|| ColdError::Corrupt(path.to_owned()))?;
+            Ok(object.slice_ref(bytes))
+        })
     }
 
-    async fn read_all(&self, path: &str) -> Result<Vec<(Chunk, Extent)>, ColdError> {
-        let object = self
-            .connect()?
-            .get(path)
-            .cloned()
-            .ok_or_else(|| ColdError::Missing(path.to_owned()))?;
-        parse_records(&object, |_, record| Ok(object.slice_ref(record)))
+    fn read_all<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Vec<(Chunk, Extent)>, ColdError>> {
+        Box::pin(async move {
+            let object = self
+                .connect()?
+                .get(path)
+                .cloned()
+                .ok_or_else(|| ColdError::Missing(path.to_owned()))?;
+            parse_records(&object, |_, record| Ok(object.slice_ref(record)))
+        })
     }
 
-    async fn exists(&self, path: &str) -> Result<bool, ColdError> {
-        Ok(self.connect()?.contains_key(path))
+    fn exists<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<bool, ColdError>> {
+        Box::pin(async move { Ok(self.connect()?.contains_key(path)) })
     }
 
-    async fn remove(&self, path: &str) -> Result<(), ColdError> {
-        self.connect()?.remove(path);
-        Ok(())
+    fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<(), ColdError>> {
+        Box::pin(async move {
+            self.connect()?.remove(path);
+            Ok(())
+        })
     }
 
     fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>> {

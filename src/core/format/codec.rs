@@ -1,6 +1,8 @@
 //! The binary codec: bincode 2 through serde, with little-endian variable-length integers. No other
 //! module depends on this choice. Decision 0002 describes how to replace it.
 
+use bincode::de::{BorrowDecode, BorrowDecoder};
+use bincode::serde::BorrowCompat;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -97,29 +99,40 @@ pub fn decode_prefix<T: DeserializeOwned>(
     subject: &'static str,
     bytes: &[u8],
 ) -> Result<(T, usize), DecodeError> {
-    // bincode allocates for a declared length before checking that the data follows, and supports
-    // only compile-time limits. With a single limit, ten untrusted bytes could allocate as much as
-    // the largest frame. Each size class therefore has its own limit, which is enough for any valid
-    // input in that class. `<=`: the class bounds are inclusive.
-    let decoded = match bytes.len() {
-        len if len <= SMALL_BYTES_MAX => {
-            decode_with_limit::<T, { CLAIMED_BYTES_PER_BYTE_MAX * SMALL_BYTES_MAX }>(bytes)
-        }
-        len if len <= MEDIUM_BYTES_MAX => {
-            decode_with_limit::<T, { CLAIMED_BYTES_PER_BYTE_MAX * MEDIUM_BYTES_MAX }>(bytes)
-        }
-        len if len <= LARGE_BYTES_MAX => {
-            decode_with_limit::<T, { CLAIMED_BYTES_PER_BYTE_MAX * LARGE_BYTES_MAX }>(bytes)
-        }
-        _ => decode_with_limit::<T, CLAIMED_BYTES_MAX>(bytes),
-    };
-    decoded.map_err(|error| DecodeError::new(subject, error.to_string()))
+    let config = bincode::config::standard().with_limit::<CLAIMED_BYTES_MAX>();
+    let limit = allocation_limit(bytes.len());
+    match bincode::borrow_decode_from_slice_with_context(bytes, config, limit) {
+        Ok((WithinLimit(value), used)) => Ok((value, used)),
+        Err(error) => Err(DecodeError::new(subject, error.to_string())),
+    }
 }
 
-fn decode_with_limit<T: DeserializeOwned, const BYTES_MAX: usize>(
-    bytes: &[u8],
-) -> Result<(T, usize), bincode::error::DecodeError> {
-    bincode::serde::decode_from_slice(bytes, bincode::config::standard().with_limit::<BYTES_MAX>())
+/// Returns the limit on the decoded size of an input of `len` bytes.
+///
+/// bincode allocates for a declared length before checking that the data follows. With a single
+/// limit, ten untrusted bytes could allocate as much as the largest frame. Each size class
+/// therefore has its own limit, which is enough for any valid input in that class.
+fn allocation_limit(len: usize) -> usize {
+    let classes = [SMALL_BYTES_MAX, MEDIUM_BYTES_MAX, LARGE_BYTES_MAX];
+    let class = classes.into_iter().find(|bytes_max| len <= *bytes_max);
+    class.map_or(CLAIMED_BYTES_MAX, |bytes_max| CLAIMED_BYTES_PER_BYTE_MAX * bytes_max)
+}
+
+/// A value that is decoded within the limit in the decoder's context.
+///
+/// bincode supports only compile-time limits, and compiles every decoder again for each limit. This
+/// type lowers the limit at run time instead, by claiming the excess in advance.
+struct WithinLimit<T>(T);
+
+impl<'de, T: DeserializeOwned> BorrowDecode<'de, usize> for WithinLimit<T> {
+    fn borrow_decode<D: BorrowDecoder<'de, Context = usize>>(
+        decoder: &mut D,
+    ) -> Result<Self, bincode::error::DecodeError> {
+        let excess = CLAIMED_BYTES_MAX - *decoder.context();
+        decoder.claim_bytes_read(excess)?;
+        let BorrowCompat(value) = BorrowCompat::<T>::borrow_decode(decoder)?;
+        Ok(Self(value))
+    }
 }
 
 /// Encodes `value`, prefixed with a format number.
@@ -186,6 +199,22 @@ mod tests {
         bytes.extend_from_slice(&(32_u32 << 20).to_le_bytes());
         let error = decode::<String>("text", &bytes).unwrap_err();
         assert_eq!(error.detail, "LimitExceeded");
+    }
+
+    #[test]
+    fn each_size_class_has_its_own_limit() {
+        let exceeds_limit = |input_len: usize, declared_len: usize| {
+            let mut bytes = encode(&declared_len);
+            bytes.resize(input_len, 0);
+            decode::<String>("text", &bytes).unwrap_err().detail == "LimitExceeded"
+        };
+        for edge in [SMALL_BYTES_MAX, MEDIUM_BYTES_MAX, LARGE_BYTES_MAX] {
+            // The length prefix also counts against the limit.
+            let longest = CLAIMED_BYTES_PER_BYTE_MAX * edge - size_of::<u64>();
+            assert!(!exceeds_limit(edge, longest), "{edge}");
+            assert!(exceeds_limit(edge, longest + 1), "{edge}");
+            assert!(!exceeds_limit(edge + 1, longest + 1), "{edge}");
+        }
     }
 
     #[test]

@@ -115,7 +115,9 @@ pub fn decode_prefix<T: DeserializeOwned>(
 fn allocation_limit(len: usize) -> usize {
     let classes = [SMALL_BYTES_MAX, MEDIUM_BYTES_MAX, LARGE_BYTES_MAX];
     let class = classes.into_iter().find(|bytes_max| len <= *bytes_max);
-    class.map_or(CLAIMED_BYTES_MAX, |bytes_max| CLAIMED_BYTES_PER_BYTE_MAX * bytes_max)
+    class.map_or(CLAIMED_BYTES_MAX, |bytes_max| {
+        CLAIMED_BYTES_PER_BYTE_MAX * bytes_max
+    })
 }
 
 /// A value that is decoded within the limit in the decoder's context.

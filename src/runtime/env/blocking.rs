@@ -1,6 +1,8 @@
 //! Port for work that may block on disk I/O. Runs the work on dedicated threads, or inline when
 //! execution must be deterministic.
 
+use std::any::Any;
+
 use atoll_core::model::errors::RequestError;
 
 /// Amount added to the Unix nice value of background threads. Under CPU contention, a background
@@ -28,6 +30,27 @@ impl From<BlockingTaskError> for RequestError {
     }
 }
 
+/// Blocking work with its type erased. Tokio's task code is large, and would otherwise be compiled
+/// again for each closure.
+pub type ErasedWork = Box<dyn FnOnce() -> ErasedOutput + Send>;
+
+/// The result of [`ErasedWork`].
+pub type ErasedOutput = Box<dyn Any + Send>;
+
+/// Erases the type of `work`. Also returns the function that restores the type of its result.
+pub fn erase<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> (ErasedWork, fn(ErasedOutput) -> T) {
+    let erased = move || -> ErasedOutput { Box::new(work()) };
+    (Box::new(erased), restore_type::<T>)
+}
+
+fn restore_type<T: 'static>(output: ErasedOutput) -> T {
+    *output
+        .downcast::<T>()
+        .expect("the output comes from work that returns this type")
+}
+
 impl BlockingWork {
     /// Runs `work` and returns its result.
     ///
@@ -38,6 +61,11 @@ impl BlockingWork {
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
+        let (work, restore) = erase(work);
+        self.run_erased(work).await.map(restore)
+    }
+
+    async fn run_erased(self, work: ErasedWork) -> Result<ErasedOutput, BlockingTaskError> {
         match self {
             Self::Threads => tokio::task::spawn_blocking(work)
                 .await
@@ -58,10 +86,12 @@ impl BlockingWork {
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
-        match self {
-            Self::Threads => self.run(move || with_low_priority(work)).await,
-            Self::Inline => self.run(work).await,
-        }
+        let (work, restore) = erase(work);
+        let work: ErasedWork = match self {
+            Self::Threads => Box::new(move || with_low_priority(work)),
+            Self::Inline => work,
+        };
+        self.run_erased(work).await.map(restore)
     }
 
     /// Runs `work` at low priority if `is_long`. Otherwise runs it inline, which is cheaper than a
@@ -85,7 +115,7 @@ impl BlockingWork {
 /// Runs `work` on a temporary low-priority thread. An existing thread cannot be used, because an
 /// unprivileged thread cannot raise its priority after lowering it. Blocks the caller, and
 /// therefore runtime shutdown, until `work` finishes.
-fn with_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+fn with_low_priority(work: ErasedWork) -> ErasedOutput {
     let thread = std::thread::spawn(move || {
         lower_thread_priority();
         work()
@@ -109,6 +139,13 @@ mod tests {
     use rustix::process::getpriority_process;
 
     use super::*;
+
+    #[tokio::test]
+    async fn panic_in_work_is_returned_as_an_error() {
+        let work = || -> u8 { panic!("injected panic") };
+        assert!(BlockingWork::Threads.run(work).await.is_err());
+        assert!(BlockingWork::Threads.run_background(work).await.is_err());
+    }
 
     #[tokio::test]
     async fn only_background_work_runs_at_low_priority() {

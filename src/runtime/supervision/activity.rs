@@ -5,6 +5,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use ractor::ActorCell;
 use tokio::runtime::Handle;
@@ -129,10 +130,15 @@ impl Activity {
     /// Spawns a subtask that is canceled when this instance ends. A panic in the subtask fails the
     /// instance. Can be called from any thread.
     pub fn spawn(&self, subtask: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(subtask.boxed());
+    }
+
+    /// Not generic, so that tokio's task code is compiled only once for all subtasks.
+    fn spawn_boxed(&self, subtask: BoxFuture<'static, ()>) {
         let attempt = Arc::clone(&self.attempt);
         let actor = self.actor.clone();
         let guard = attempt.scope.guard();
-        let subtask = AssertUnwindSafe(subtask.boxed()).catch_unwind();
+        let subtask = AssertUnwindSafe(subtask).catch_unwind();
         self.runtime.spawn(async move {
             tokio::select! {
                 biased;

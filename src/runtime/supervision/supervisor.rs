@@ -91,7 +91,7 @@ impl Supervisor {
         create: impl Fn() -> W + Send + Sync + 'static,
     ) {
         let task = Task(Box::new(move |activity| {
-            Box::pin(schedule.drive(create(), activity))
+            Box::pin(schedule.drive(Box::new(create()), activity))
         }));
         self.add(spec, Kind::Worker, task, Start(None));
     }

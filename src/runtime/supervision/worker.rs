@@ -1,10 +1,10 @@
 //! Scheduling, retries and throttling for periodic jobs.
 
 use std::future::poll_fn;
-use std::pin::pin;
 use std::time::Duration;
 
 use atoll_core::model::time::backoff::Backoff;
+use futures_util::future::BoxFuture;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -29,6 +29,23 @@ pub trait Worker: Send + 'static {
     /// The future is dropped when the next run is due, which must not lose a notification.
     fn notified(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
+    }
+}
+
+/// A [`Worker`] as a trait object, so that the scheduling loop is compiled only once.
+pub(super) trait ErasedWorker: Send {
+    fn run_boxed<'a>(&'a mut self, activity: &'a Activity) -> BoxFuture<'a, Result<Next, Failure>>;
+
+    fn notified_boxed(&mut self) -> BoxFuture<'_, ()>;
+}
+
+impl<W: Worker> ErasedWorker for W {
+    fn run_boxed<'a>(&'a mut self, activity: &'a Activity) -> BoxFuture<'a, Result<Next, Failure>> {
+        Box::pin(self.run(activity))
+    }
+
+    fn notified_boxed(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.notified())
     }
 }
 
@@ -95,7 +112,11 @@ impl Schedule {
     }
 
     /// Runs `worker` until it returns [`Next::Never`].
-    pub(super) async fn drive(self, mut worker: impl Worker, activity: Activity) -> Result<(), Failure> {
+    pub(super) async fn drive(
+        self,
+        mut worker: Box<dyn ErasedWorker>,
+        activity: Activity,
+    ) -> Result<(), Failure> {
         let mut due = after(if activity.is_restart() {
             Duration::ZERO
         } else {
@@ -108,13 +129,13 @@ impl Schedule {
                 due = after(backoff.delay(errors));
                 sleep_until(due).await;
             }
-            let _ = timeout_at(due, worker.notified()).await;
+            let _ = timeout_at(due, worker.notified_boxed()).await;
             // Yield eventually, even if the worker is always ready.
             consume_budget().await;
             activity.leaf.record.lock().enter(ActivityState::Running);
             let started = Instant::now();
             let result = {
-                let mut run = pin!(worker.run(&activity));
+                let mut run = worker.run_boxed(&activity);
                 let watched = poll_fn(|context| {
                     activity.leaf.record.lock().polled_at = Some(Instant::now());
                     run.as_mut().poll(context)

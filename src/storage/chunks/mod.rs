@@ -36,6 +36,7 @@ use atoll_core::model::limits;
 use atoll_core::model::objects::chunk::{Chunk, ChunkOwner};
 use atoll_core::model::objects::object::ChunkId;
 use atoll_crypto::Cipher;
+use atoll_runtime::env::blocking::{ErasedOutput, ErasedWork, erase};
 use atoll_runtime::env::chunks::{
     ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, DiskChanges, IsUsed,
 };
@@ -241,8 +242,13 @@ impl FileChunks {
         &self,
         work: impl FnOnce(&SegmentReader) -> Result<T, ChunkError> + Send + 'static,
     ) -> Result<T, ChunkError> {
-        let reads = Arc::clone(&self.reads);
         let reader = Arc::clone(&self.reader);
+        let (work, restore) = erase(move || work(&reader));
+        restore(self.read_erased(work).await?)
+    }
+
+    async fn read_erased(&self, work: ErasedWork) -> Result<ErasedOutput, ChunkError> {
+        let reads = Arc::clone(&self.reads);
         let (_caller, canceled) = oneshot::channel::<()>();
         let reading = tokio::spawn(async move {
             // A canceled request has released its pool permits, so its read must leave the queue.
@@ -251,7 +257,7 @@ impl FileChunks {
                 _ = canceled => return Ok(Err(ChunkError::Store(StoreError::Closed))),
                 permit = reads.acquire() => permit.expect("the semaphore is never closed"),
             };
-            tokio::task::spawn_blocking(move || work(&reader)).await
+            tokio::task::spawn_blocking(work).await.map(Ok)
         });
         let done = reading.await.flatten();
         done.unwrap_or_else(|error| {

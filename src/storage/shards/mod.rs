@@ -38,6 +38,7 @@ use atoll_core::model::objects::pack::{PackDescription, ShardId, ShardState};
 use atoll_core::model::objects::storage_class::Tier;
 use atoll_core::model::objects::storage_report::DiskReport;
 use atoll_crypto::Cipher;
+use atoll_runtime::env::blocking::{ErasedOutput, ErasedWork, erase};
 use atoll_runtime::env::shards::{ShardError, ShardStore};
 use atoll_runtime::env::store::{Store, StoreError};
 
@@ -454,17 +455,22 @@ impl FileShards {
         work: impl FnOnce(&Files) -> Result<T, ShardError> + Send + 'static,
     ) -> Result<T, ShardError> {
         let files = Arc::clone(&self.files);
+        let (work, restore) = erase(move || work(&files));
+        restore(self.run_erased(work).await?)
+    }
+
+    async fn run_erased(&self, work: ErasedWork) -> Result<ErasedOutput, ShardError> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         // The task outlives a canceled caller, so the permit still limits the number of threads. It
         // releases the permit of a hung thread, because later calls skip the failed disk.
         let running = tokio::spawn(async move {
             let _permit = permit;
-            timeout(2 * CHECK_TIMEOUT, spawn_blocking(move || work(&files))).await
+            timeout(2 * CHECK_TIMEOUT, spawn_blocking(work)).await
         });
         let finished = async { Ok(running.await???) };
         finished
             .await
-            .map_err(|error: io::Error| store_error(&self.files.disks.data_root(), &error))?
+            .map_err(|error: io::Error| store_error(&self.files.disks.data_root(), &error).into())
     }
 }
 

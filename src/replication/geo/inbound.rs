@@ -68,7 +68,11 @@ impl CommitReceiver {
             mut receiver,
         } = stream;
         let queue = Arc::new(Semaphore::new(limits::REMOTE_COMMITS_QUEUED_MAX));
-        let vectors = VectorStream::new(!self.peers.routing.layout.is_mesh());
+        let vectors = if self.peers.routing.layout.is_mesh() {
+            VectorStream::default()
+        } else {
+            VectorStream::incremental()
+        };
         let receive = async {
             let mut window = ApplyWindow::new(&self.partitions, &self.peers);
             while let Some(frame) = receiver.receive().await? {

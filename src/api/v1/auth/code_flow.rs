@@ -100,32 +100,6 @@ impl Ticket for Approved {
     const PURPOSE: &'static str = "code";
 }
 
-/// The fields of a [`TokenRequest`]. Serde would buffer a tagged enum's unknown fields as a tree.
-#[derive(Deserialize)]
-pub struct TokenFields {
-    grant_type: String,
-    code: Option<String>,
-    code_verifier: Option<String>,
-    refresh_token: Option<String>,
-}
-
-impl TryFrom<TokenFields> for TokenRequest {
-    type Error = &'static str;
-
-    fn try_from(fields: TokenFields) -> Result<Self, Self::Error> {
-        match fields.grant_type.as_str() {
-            "authorization_code" => Ok(Self::AuthorizationCode {
-                code: fields.code.ok_or("missing field `code`")?,
-                code_verifier: fields.code_verifier.ok_or("missing field `code_verifier`")?,
-            }),
-            "refresh_token" => Ok(Self::RefreshToken {
-                refresh_token: fields.refresh_token.ok_or("missing field `refresh_token`")?,
-            }),
-            _ => Err("`grant_type` must be `authorization_code` or `refresh_token`"),
-        }
-    }
-}
-
 pub(super) async fn login(request: &AuthRequest<'_>) -> HttpResult {
     let destination = Destination::requested(request);
     let result = start(request, destination.clone()).await;

@@ -76,6 +76,32 @@ pub enum TokenRequest {
     RefreshToken { refresh_token: String },
 }
 
+/// The fields of a [`TokenRequest`]. Serde would buffer a tagged enum's unknown fields as a tree.
+#[derive(Deserialize)]
+struct TokenFields {
+    grant_type: String,
+    code: Option<String>,
+    code_verifier: Option<String>,
+    refresh_token: Option<String>,
+}
+
+impl TryFrom<TokenFields> for TokenRequest {
+    type Error = &'static str;
+
+    fn try_from(fields: TokenFields) -> Result<Self, Self::Error> {
+        match fields.grant_type.as_str() {
+            "authorization_code" => Ok(Self::AuthorizationCode {
+                code: fields.code.ok_or("missing field `code`")?,
+                code_verifier: fields.code_verifier.ok_or("missing field `code_verifier`")?,
+            }),
+            "refresh_token" => Ok(Self::RefreshToken {
+                refresh_token: fields.refresh_token.ok_or("missing field `refresh_token`")?,
+            }),
+            _ => Err("`grant_type` must be `authorization_code` or `refresh_token`"),
+        }
+    }
+}
+
 #[derive(Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Tokens {

@@ -65,7 +65,6 @@ use crate::rpc::dial::Dialer;
 use crate::rpc::placements::{PlacementListeners, PlacementNetworks};
 use crate::rpc::serve::Listener;
 use crate::rpc::tunnel::Tunnels;
-use crate::rpc::{EncodedRpc, Rpc, RpcError, RpcResult};
 
 pub use error::{CallError, HANDSHAKE_TIMEOUT};
 pub use fan_out::{Broadcast, broadcast};

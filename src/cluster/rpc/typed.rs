@@ -10,7 +10,6 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::rpc::Rpc;
 use crate::rpc::error::CallError;
 
 /// The response of a handler that can fail.

@@ -217,7 +217,7 @@ impl Coordinator {
 
     /// Starts the coordinator's workers.
     pub fn start(&self, node: &EngineState, supervisor: &Supervisor) {
-        Arc::clone(&self.handovers).start(Arc::clone(&self.executor), supervisor);
+        Arc::clone(&self.handovers).start(Arc::<Executor>::clone(&self.executor), supervisor);
         Arc::clone(&self.rollback_check).start(supervisor);
         Rebalancer::start(Arc::clone(&self.executor), supervisor);
         let peers = Arc::clone(&node.peers);

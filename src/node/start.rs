@@ -103,7 +103,6 @@ impl Node {
     /// `configuration` reports the active configuration and receives reload requests, which the
     /// caller must apply with [`Self::reload`]. On error, the ports are released and all supervised
     /// activities are canceled.
-    #[expect(clippy::too_many_lines, reason = "the startup order reads best as one list")]
     pub async fn start(
         cluster: &ClusterConfig,
         options: NodeOptions,

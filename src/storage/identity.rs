@@ -7,7 +7,6 @@
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use atoll_core::format::keys::meta;
 use atoll_core::inject_bug;
@@ -15,11 +14,8 @@ use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
 use atoll_core::model::ids::{ClusterName, Incarnation, NodeId, PartitionCount, RegionId};
 use atoll_core::model::time::hlc::WallTime;
 use atoll_core::model::time::steady_time::is_far_future;
-use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{CORRUPTION_ADVICE, Durability, Family, Store, StoreError, WriteSet};
 use serde::{Deserialize, Serialize};
-
-use crate::rocks::open;
 
 /// The newest data directory format that this version reads.
 pub const FORMAT_VERSION: u32 = FeatureLevel::LATEST.directory_format();
@@ -196,17 +192,6 @@ pub fn check_or_create(
     inject_bug!(ReuseNodeIncarnation, identity.incarnation = Incarnation::FIRST);
     write(store, dir, &identity)?;
     Ok(identity)
-}
-
-/// Checks the format of a data directory without modifying any file. Opening the database for
-/// writing would replay its log and rewrite its manifest.
-///
-/// # Errors
-/// [`IdentityError::Newer`], [`IdentityError::Older`] or [`IdentityError::Unreadable`]. A database
-/// that cannot be read passes the check, because opening it reports the cause.
-pub fn check_format(dir: &Path, cipher: Option<Arc<Cipher>>) -> Result<(), IdentityError> {
-    let stored = open::peek(dir, cipher, Family::Meta, IDENTITY_KEY);
-    stored.map_or(Ok(()), |bytes| decode(dir, &bytes).map(drop))
 }
 
 /// Returns the stored identity, or `None` if the directory has no identity.

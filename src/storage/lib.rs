@@ -15,6 +15,7 @@ mod commit_queue;
 mod committer;
 pub mod compression;
 mod database;
+#[cfg(any(test, feature = "rocksdb"))]
 mod disk_reserve;
 pub mod disks;
 mod fingerprint;
@@ -30,10 +31,13 @@ pub mod pack_catalog;
 pub mod partition;
 pub mod permissions;
 mod quarantine;
+#[cfg(any(test, feature = "rocksdb"))]
 pub mod rocks;
 mod shards;
+#[cfg(any(test, feature = "rocksdb"))]
 pub mod torn_tail;
 pub mod verify_chunks;
+#[cfg(any(test, feature = "rocksdb"))]
 pub mod wal_tail;
 
 #[cfg(test)]
@@ -41,9 +45,6 @@ mod conformance;
 #[cfg(test)]
 mod stopping_store;
 
-pub use crate::rocks::encryption::is_encrypted;
-pub use crate::rocks::open::OpenReport;
-pub use crate::rocks::options::RocksConfig;
 pub use chunk_markers::Garbage;
 pub use chunk_references::{needed_after, rows_needing};
 pub use chunks::FileChunks;
@@ -59,7 +60,7 @@ pub use disks::{
 };
 pub use fingerprint::DirectoryFingerprint;
 pub use identity::{
-    ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation, check_format,
+    ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation,
     check_or_create, read,
 };
 #[cfg(feature = "testing")]
@@ -68,9 +69,17 @@ pub use identity::{decode as decode_identity, encode as encode_identity};
 pub use memory::{FailedWrite, MemoryStore};
 pub use node_chunks::NodeChunks;
 pub use quarantine::QuarantineStore;
+#[cfg(any(test, feature = "rocksdb"))]
+pub use rocks::encryption::is_encrypted;
+#[cfg(any(test, feature = "rocksdb"))]
+pub use rocks::open::{OpenReport, check_format};
+#[cfg(any(test, feature = "rocksdb"))]
+pub use rocks::options::RocksConfig;
+#[cfg(any(test, feature = "rocksdb"))]
 pub use rocks::{EngineStats, RocksStore};
 pub use shards::{FileShards, crc64};
 #[cfg(any(test, feature = "testing"))]
 pub use shards::{MemoryCold, MemoryShards};
 pub use verify_chunks::{ChunkExamples, VerifiedChunks, verify_chunks};
+#[cfg(any(test, feature = "rocksdb"))]
 pub use wal_tail::TruncatedTail;

@@ -18,6 +18,7 @@ use super::encryption::is_encrypted;
 use super::errors;
 use super::options::{Resources, RocksConfig};
 use crate::disk_reserve::DiskReserve;
+use crate::identity::{self, IDENTITY_KEY, IdentityError};
 use crate::wal_tail::{self, TruncatedTail, WalTail};
 
 pub fn database_dir(dir: &Path) -> PathBuf {
@@ -137,8 +138,19 @@ pub fn open_read_only(dir: &Path, resources: &Resources) -> Result<DB, rocksdb::
     DB::open_cf_descriptors_read_only(&options, &database, families, false)
 }
 
+/// Checks the format of a data directory without modifying any file. Opening the database for
+/// writing would replay its log and rewrite its manifest.
+///
+/// # Errors
+/// [`IdentityError::Newer`], [`IdentityError::Older`] or [`IdentityError::Unreadable`]. A database
+/// that cannot be read passes the check, because opening it reports the cause.
+pub fn check_format(dir: &Path, cipher: Option<Arc<Cipher>>) -> Result<(), IdentityError> {
+    let stored = peek(dir, cipher, Family::Meta, IDENTITY_KEY);
+    stored.map_or(Ok(()), |bytes| identity::decode(dir, &bytes).map(drop))
+}
+
 /// Reads one value from a closed database without writing to disk. Returns `None` on any failure.
-pub fn peek(dir: &Path, cipher: Option<Arc<Cipher>>, family: Family, key: &[u8]) -> Option<Bytes> {
+fn peek(dir: &Path, cipher: Option<Arc<Cipher>>, family: Family, key: &[u8]) -> Option<Bytes> {
     let database = database_dir(dir);
     if !database.join("CURRENT").exists() {
         return None;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use atoll_client::admin::backups::{
-    Backup, BackupAction, BackupJob, BackupJobState, Backups, JobProgress, RestoredRowOutcome,
+    Backup, BackupAction, BackupJob, BackupJobState, JobProgress, RestoredRowOutcome,
 };
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::ids::BackupName;

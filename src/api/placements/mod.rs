@@ -80,7 +80,7 @@ pub(super) enum EngineRoute {
 }
 
 /// The regions that can execute a request instead of this region.
-pub(super) struct Remote {
+pub struct Remote {
     engine: Location,
     /// The placement that prevents local execution. Differs from `engine` for the source of a copy.
     pub(super) placement: PlacementName,

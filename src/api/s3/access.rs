@@ -8,7 +8,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use atoll_auth::audit::AuditCall as AuditedCall;
 use atoll_cluster::metadata::key_usage::KeyUsage;
 use atoll_core::model::causality::session::Consistency;

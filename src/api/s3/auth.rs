@@ -7,7 +7,6 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use atoll_auth::temporary::{self, CredentialTokenError, TemporaryKey};
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use atoll_core::model::security::access::AccessKeyId;

@@ -99,7 +99,7 @@ pub struct Call {
 
 /// A handle to an existing bucket, scoped to one request.
 #[derive(Clone)]
-pub(super) struct OpenBucket {
+pub struct OpenBucket {
     pub(super) name: Namespace,
     pub(super) settings: Arc<Bucket>,
     /// The policy context that access was authorized with. Other nodes use it to re-evaluate the

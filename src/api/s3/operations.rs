@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use atoll_core::model::security::policy::Permission;
 use futures_util::future::BoxFuture;
 use s3s::{S3, S3ErrorCode, S3Request, S3Response, dto};

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use atoll_core::model::limits;
 use axum::http::{Extensions, HeaderMap, Method, Uri, header};
 use futures_util::future::BoxFuture;

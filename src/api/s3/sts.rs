@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use atoll_auth::audit::AuditCall as AuditedCall;
 use atoll_auth::oidc::OidcError;
 use atoll_auth::session::{Parent, SessionOrigin};

@@ -31,7 +31,7 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Prevents a busy loop while the process has no free file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-pub(super) struct Shared {
+pub struct Shared {
     zone: RwLock<Arc<Zone>>,
     /// Number of received messages by transport and result.
     pub(super) queries: Mutex<BTreeMap<(&'static str, &'static str), u64>>,

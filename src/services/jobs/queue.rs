@@ -6,7 +6,6 @@ use std::time::Duration;
 use atoll_coordinator::iam::IamRecords;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Namespace;
-use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::env::store::Store;
 use tokio::time::sleep;
 

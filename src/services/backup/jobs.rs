@@ -20,7 +20,7 @@ use crate::backup::restore::RestoreRequest;
 use crate::cdc::region_log::RegionLog;
 use crate::jobs::{
     JobId, JobProgressTracker, JobQueue, JobState, JobStatus, JobStore, MISSING_MAX, QueuedJob,
-    RESULT_RETENTION, Report,
+    RESULT_RETENTION, Report, retry_message,
 };
 
 /// The data that failed restores are missing, by job and page.

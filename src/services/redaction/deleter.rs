@@ -58,7 +58,7 @@ impl Deleter {
         }
         if deletions != recorded {
             let parts = [ErasurePart::Deletions(node, deletions)];
-            self.records.write(erasure.id, &parts, &[]).await?;
+            self.records.write(erasure.id, &parts).await?;
         }
         Ok(result?)
     }

@@ -482,7 +482,7 @@ impl ErasurePurger {
         let progress = NodeProgress { stage, detail };
         if erasure.nodes.get(&node) != Some(&progress) {
             let parts = [ErasurePart::Node(node, progress)];
-            self.records.write(erasure.id, &parts, &[]).await?;
+            self.records.write(erasure.id, &parts).await?;
         }
         Ok(())
     }

@@ -141,7 +141,7 @@ impl Reader {
                     after: page.after.as_deref(),
                 };
                 let now = self.clock.now();
-                QueryResult::Keys(reading::list(store, &listing, page.limit, (now, count), within)?)
+                QueryResult::Keys(reading::list(store, &listing, page.limit, now, count, within)?)
             }
             Query::Objects(ObjectQuery::Search(search)) => {
                 let searcher = Searcher {

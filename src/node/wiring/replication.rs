@@ -50,6 +50,7 @@ pub fn resyncer(node: &EngineState, handles: &Arc<[PartitionHandle]>, start_empt
         partitions: Arc::clone(&node.partitions),
         salvage: Arc::clone(&node.salvage),
         resync_progress: Arc::clone(&node.resync_progress),
+        peers: Arc::clone(&node.peers),
         surveyor: PeerSurveyor {
             clock: Arc::clone(&node.clock),
             peers: Arc::clone(&node.peers),

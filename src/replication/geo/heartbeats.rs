@@ -195,7 +195,7 @@ impl HeartbeatReceiver {
     }
 
     /// Detects divergence by comparing a peer's digests with the local digests.
-    /// `replication/maintenance/compare.rs` then finds and repairs the differing rows.
+    /// `maintenance::compare` then finds and repairs the differing rows.
     ///
     /// Digests are comparable only at equal version vectors. A node sends its digests right after a
     /// heartbeat with all its version vectors, both taken from the same read of its partitions.
@@ -209,11 +209,10 @@ impl HeartbeatReceiver {
     ) -> Result<(), DecodeError> {
         let partitions = sums.iter().map(|(partition, _)| *partition);
         check_partitions_exist("digests", partitions, self.identity.partitions)?;
-        let groups = &self.groups;
         let leads = peer.link.leads();
         for (partition, remote) in sums {
             // Followers are compared with their leader within each region.
-            if !groups.leads(*partition) || !leads.contains(*partition) {
+            if !self.groups.leads(*partition) || !leads.contains(*partition) {
                 continue;
             }
             let Some(vector) = reported.vectors.get(partition) else {
@@ -224,7 +223,8 @@ impl HeartbeatReceiver {
             });
             let Some(local) = local else { continue };
             let is_equal = local == *remote;
-            if peer.link.record_comparison(*partition, is_equal) && !is_equal {
+            let has_changed = peer.link.record_comparison(*partition, is_equal);
+            if has_changed && !is_equal {
                 let region = self.identity.region;
                 let node = peer.link.peer();
                 tracing::error!(local = %region, peer = %node.region, node = %node.node, %partition, "data has diverged: partition digests differ at equal version vectors; \

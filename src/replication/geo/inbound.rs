@@ -170,11 +170,12 @@ impl CommitReceiver {
                 region: peer.region,
                 receipts: Some(lane),
             };
-            if !handle.send(PartitionMessage::Offer {
+            let is_delivered = handle.send(PartitionMessage::Offer {
                 origin,
                 commits,
                 permit,
-            }) {
+            });
+            if !is_delivered {
                 let restarting = "the partition failed on this node and is restarting";
                 match self.partitions.view(partition).stopped {
                     Some(cause) => reject(RewindReason::Poison, cause),

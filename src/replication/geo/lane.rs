@@ -87,10 +87,10 @@ impl LaneReceipts {
     pub fn register_traced(&self, commits: Vec<TracedCommit>) {
         let now = self.clock.now();
         let mut traced = self.traced.lock();
-        traced.extend(commits.into_iter().map(|mut commit| {
-            commit.2.truncate(limits::TRACES_PER_COMMIT_MAX);
-            commit.2.shrink_to_fit();
-            (now, commit)
+        traced.extend(commits.into_iter().map(|(partition, last, mut traces)| {
+            traces.truncate(limits::TRACES_PER_COMMIT_MAX);
+            traces.shrink_to_fit();
+            (now, (partition, last, traces))
         }));
         // Evict the oldest entries, since some commits never arrive.
         let surplus = traced.len().saturating_sub(limits::TRACED_COMMITS_MAX);
@@ -102,8 +102,10 @@ impl LaneReceipts {
         let mut traced = self.traced.lock();
         traced.retain(|(received, (commit_partition, last, traces))| {
             let is_applied = *commit_partition == partition && vector.covers(last);
-            for trace in traces.iter().filter(|_| is_applied) {
-                self.tracer.on_applied(partition, *last, *trace, *received);
+            if is_applied {
+                for trace in traces {
+                    self.tracer.on_applied(partition, *last, *trace, *received);
+                }
             }
             !is_applied
         });

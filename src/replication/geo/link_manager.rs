@@ -59,10 +59,9 @@ impl LinkManager {
         let peers = &self.shared.peers;
         let local = self.shared.identity.region;
         loop {
-            if peers
-                .routing
-                .refresh(local, peers, self.shared.clock.tick(), peers.timeout_ms())
-            {
+            let now = self.shared.clock.tick();
+            let has_changed = peers.routing.refresh(local, peers, now, peers.timeout_ms());
+            if has_changed {
                 for shipper in peers.links().filter_map(|link| self.shippers.get(&link.peer())) {
                     shipper.send(ShipperMessage::RoutesChanged);
                 }

@@ -8,7 +8,7 @@
 //!
 //! [`Link`](atoll_cluster::state::link::Link) holds the state for one pair of nodes, and
 //! [`PeerRegion`](atoll_cluster::state::peer_region::PeerRegion) the state for a whole region. Decisions
-//! about what to fetch from which region belong in `model/replication`.
+//! about what to fetch from which region belong in `atoll_core::model::replication`.
 
 mod construction;
 pub mod heartbeats;

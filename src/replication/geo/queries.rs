@@ -1,5 +1,5 @@
 //! Serves queries from other regions. Missing commits are sent exactly as stored in the log,
-//! regardless of their origin (design rule 5).
+//! regardless of their origin.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -20,6 +20,9 @@ use atoll_runtime::env::link::Connection;
 use atoll_runtime::telemetry::violations::{Violation, Violations};
 use tokio::time::timeout;
 
+/// Minimum timeout of a query, in round trips. A route through several hubs can take seconds.
+const QUERY_ROUND_TRIPS: u32 = 3;
+
 /// One node's report on the partitions it leads.
 struct SurveyResponse {
     region: RegionId,
@@ -99,9 +102,8 @@ impl PeerSurveyor {
         let mut requests = broadcast(self.peers.links(), |link| async move {
             let connection = link.outbound()?;
             let region = link.peer().region;
-            // A route through several hubs can have a round-trip time of seconds.
-            let limit =
-                Duration::from_millis(limits::RESYNC_QUERY_TIMEOUT_MS).max(3 * connection.round_trip());
+            let limit = Duration::from_millis(limits::RESYNC_QUERY_TIMEOUT_MS)
+                .max(QUERY_ROUND_TRIPS * connection.round_trip());
 
             let result = timeout(limit, fetch_vectors(connection.as_ref(), Vec::new())).await;
             let report = result.ok()?.ok()?;

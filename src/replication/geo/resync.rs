@@ -12,6 +12,7 @@ use std::time::Duration;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_cluster::state::salvage::{SalvageRequest, SalvageRequests};
 use atoll_core::inject_bug;
 use atoll_core::model::causality::vector::{Dot, VersionVector};
@@ -49,11 +50,44 @@ const FAST_POLL_WINDOW_MS: u64 = 10_000;
 /// Grows to about a minute, because each failure may waste a full partition transfer.
 const RESYNC_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(64));
 
+/// A partition that needs a resync.
+struct DueResync {
+    partition: PartitionId,
+    /// The missing changes, or `None` if the partition has no data yet.
+    missing: Option<VersionVector>,
+}
+
+impl DueResync {
+    fn initial(partition: PartitionId) -> Self {
+        Self {
+            partition,
+            missing: None,
+        }
+    }
+
+    fn lagging(partition: PartitionId, missing: VersionVector) -> Self {
+        Self {
+            partition,
+            missing: Some(missing),
+        }
+    }
+
+    fn is_initial(&self) -> bool {
+        self.missing.is_none()
+    }
+}
+
+/// A planned transfer of all rows of a partition.
+struct ResyncTransfer {
+    partition: PartitionId,
+    source: RegionId,
+    connection: Arc<dyn Connection>,
+}
+
 /// Actions for one resync round.
 #[derive(Default)]
 struct ResyncPlan {
-    /// Partitions to fetch, each with its source region and connection.
-    sources: Vec<(PartitionId, RegionId, Arc<dyn Connection>)>,
+    transfers: Vec<ResyncTransfer>,
     /// Partitions to initialize as empty.
     empty: Vec<PartitionId>,
 }
@@ -84,11 +118,14 @@ struct ResyncState {
     failures: BTreeMap<PartitionId, FailedResync>,
 }
 
-struct ResyncWorker(Arc<Resyncer>, ResyncState);
+struct ResyncWorker {
+    resyncer: Arc<Resyncer>,
+    state: ResyncState,
+}
 
 impl Worker for ResyncWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        Ok(Box::pin(self.0.poll(&mut self.1, activity)).await)
+        Ok(Box::pin(self.resyncer.poll(&mut self.state, activity)).await)
     }
 }
 
@@ -100,6 +137,7 @@ pub struct Resyncer {
     pub partitions: Arc<PartitionTable>,
     pub salvage: Arc<SalvageRequests>,
     pub resync_progress: Arc<Mutex<ResyncProgress>>,
+    pub peers: Arc<PeerRegions>,
     pub surveyor: PeerSurveyor,
     pub replica_id: ReplicaIdCheck,
     pub importer: RowImporter,
@@ -120,8 +158,9 @@ impl Resyncer {
         self.pending_resyncs(&mut new_state());
         let resyncer = Arc::new(self);
         let schedule = Schedule::every(RESYNC_POLL_INTERVAL).first_after(Duration::ZERO);
-        supervisor.spawn_worker(Spec::new("resync"), schedule, move || {
-            ResyncWorker(Arc::clone(&resyncer), new_state())
+        supervisor.spawn_worker(Spec::new("resync"), schedule, move || ResyncWorker {
+            resyncer: Arc::clone(&resyncer),
+            state: new_state(),
         });
     }
 
@@ -135,7 +174,7 @@ impl Resyncer {
             state.last_cleanup = now;
         }
         let is_id_confirmed = self.replica_id.is_confirmed();
-        let mut should_poll_fast = due.iter().any(|(_, missing)| missing.is_none());
+        let mut should_poll_fast = due.iter().any(DueResync::is_initial);
         if !due.is_empty() || !is_id_confirmed {
             let survey = self.surveyor.collect().await;
             if !is_id_confirmed && let Err(failure) = self.replica_id.confirm(&survey, state.started).await {
@@ -160,10 +199,9 @@ impl Resyncer {
         }
     }
 
-    /// Returns the partitions that need a resync. Each is paired with a version vector of its
-    /// missing changes, or with `None` if the partition has no data yet. The list is in ID order,
-    /// which puts the partition with the namespace configurations first.
-    fn pending_resyncs(&self, state: &mut ResyncState) -> Vec<(PartitionId, Option<VersionVector>)> {
+    /// Returns the partitions that need a resync. The list is in ID order, which puts the partition
+    /// with the namespace configurations first.
+    fn pending_resyncs(&self, state: &mut ResyncState) -> Vec<DueResync> {
         let now = self.clock.tick();
         let mut due = Vec::new();
         for partition in self.partitions.ids() {
@@ -175,9 +213,9 @@ impl Resyncer {
                 missing = None
             );
             if !self.groups.is_resynced(partition) {
-                due.push((partition, None));
+                due.push(DueResync::initial(partition));
             } else if let Some(request) = self.salvage_request(partition) {
-                due.push((partition, Some(request.vector)));
+                due.push(DueResync::lagging(partition, request.vector));
             } else if let Some(missing) = missing {
                 let since = *state.missing_since.entry(partition).or_insert(now);
                 let last = Dot {
@@ -189,13 +227,13 @@ impl Resyncer {
                     continue;
                 };
                 if now.millis_since(since) >= delay_ms {
-                    due.push((partition, Some([last].into_iter().collect())));
+                    due.push(DueResync::lagging(partition, [last].into_iter().collect()));
                 }
                 continue;
             }
             state.missing_since.remove(&partition);
         }
-        let empty = due.iter().filter(|(_, missing)| missing.is_none()).count();
+        let empty = due.iter().filter(|resync| resync.is_initial()).count();
         // A partition that is only lagging is not reported until a source is found.
         if empty > 0 || due.is_empty() {
             self.publish_progress(empty, 0);
@@ -211,7 +249,7 @@ impl Resyncer {
         if unlogged.is_some_and(|change| self.partitions.is_missing(partition, &change)) {
             return Some(limits::RESYNC_AFTER_MS);
         }
-        let reachable = self.surveyor.peers.reachable_changes(partition);
+        let reachable = self.peers.reachable_changes(partition);
         reachable.covers(last).then_some(2 * limits::FETCH_BACKOFF_MS_MAX)
     }
 
@@ -236,12 +274,7 @@ impl Resyncer {
 
     /// Decides how to resync each partition in `due`. Also updates the resync progress with the
     /// regions that have yet to respond.
-    fn plan(
-        &self,
-        state: &mut ResyncState,
-        due: Vec<(PartitionId, Option<VersionVector>)>,
-        survey: &PeerSurvey,
-    ) -> ResyncPlan {
+    fn plan(&self, state: &mut ResyncState, due: Vec<DueResync>, survey: &PeerSurvey) -> ResyncPlan {
         let mut plan = ResyncPlan::default();
         let mut waits_for = Vec::new();
         let mut empty_count = 0;
@@ -251,13 +284,13 @@ impl Resyncer {
         // Give links time to connect, so that a running region with data overrides the operator's
         // declaration.
         let may_start_empty = self.start_empty
-            && self.surveyor.peers.current().is_local_voter()
+            && self.peers.current().is_local_voter()
             && now.millis_since(state.started) >= limits::INCARNATION_CHECK_TIMEOUT_MS;
         // Source of a partition that is skipped in this round because of backoff.
         let mut backoff_source = None;
         let failures = &mut state.failures;
-        failures.retain(|partition, _| due.iter().any(|(due, _)| due == partition));
-        for (partition, missing) in due {
+        failures.retain(|partition, _| due.iter().any(|resync| resync.partition == *partition));
+        for DueResync { partition, missing } in due {
             let mut reports = survey.reports(partition);
             let failure = failures.get(&partition);
             if let Some(failure) = failure {
@@ -267,7 +300,11 @@ impl Resyncer {
             if let Some(request) = missing.as_ref().and_then(|_| self.salvage_request(partition)) {
                 lagging_count += 1;
                 if failure.is_none_or(|failure| failure.is_backoff_elapsed(now)) {
-                    plan.sources.push((partition, region, request.connection));
+                    plan.transfers.push(ResyncTransfer {
+                        partition,
+                        source: region,
+                        connection: request.connection,
+                    });
                 }
                 continue;
             }
@@ -291,9 +328,13 @@ impl Resyncer {
                     backoff_source = Some(source);
                 }
                 ResyncDecision::From(source) => {
-                    let connection = survey.connection(source, partition);
-                    plan.sources
-                        .extend(connection.map(|connection| (partition, source, connection)));
+                    if let Some(connection) = survey.connection(source, partition) {
+                        plan.transfers.push(ResyncTransfer {
+                            partition,
+                            source,
+                            connection,
+                        });
+                    }
                 }
                 ResyncDecision::Empty => plan.empty.push(partition),
                 ResyncDecision::WaitFor(_) if may_start_empty => plan.empty.push(partition),
@@ -304,7 +345,7 @@ impl Resyncer {
         let mut progress = self.resync_progress.lock();
         progress.waiting_for = waits_for;
         // Clients are directed to the source region during the resync.
-        let mut sources = plan.sources.iter().map(|(_, source, _)| *source);
+        let mut sources = plan.transfers.iter().map(|transfer| transfer.source);
         progress.source = sources.find(|source| *source != region).or(backoff_source);
         if progress.source.is_some() {
             self.groups.on_resync_planned();
@@ -316,7 +357,7 @@ impl Resyncer {
     /// stream's whole receive window.
     fn transfers_max(&self) -> usize {
         // A new node starts its resync before it has activated the level of its cluster.
-        if self.surveyor.peers.levels.state().required >= FeatureLevel::V3 {
+        if self.peers.levels.state().required >= FeatureLevel::V3 {
             limits::RESYNCS_MAX
         } else {
             limits::RESYNC_MERGES_MAX
@@ -327,11 +368,11 @@ impl Resyncer {
     async fn resync_round(
         &self,
         state: &mut ResyncState,
-        due: Vec<(PartitionId, Option<VersionVector>)>,
+        due: Vec<DueResync>,
         survey: &PeerSurvey,
         activity: &Activity,
     ) -> bool {
-        let ResyncPlan { sources, empty } = self.plan(state, due, survey);
+        let ResyncPlan { transfers, empty } = self.plan(state, due, survey);
         // The leader resyncs a partition on behalf of all its replicas.
         let is_led_locally = |partition: &PartitionId| self.groups.leads_group(*partition);
         let initializations = empty
@@ -348,21 +389,25 @@ impl Resyncer {
             return false;
         }
         let merges = &Semaphore::new(limits::RESYNC_MERGES_MAX);
-        let transfers = sources
+        let imports: Vec<_> = transfers
             .into_iter()
-            .filter(|(partition, ..)| is_led_locally(partition));
-        let transfers: Vec<_> = transfers
-            .map(|(partition, source, connection)| async move {
+            .filter(|transfer| is_led_locally(&transfer.partition))
+            .map(|transfer| async move {
+                let ResyncTransfer {
+                    partition,
+                    source,
+                    connection,
+                } = transfer;
                 let result = self.importer.import(partition, source, &connection, merges).await;
                 (partition, source, result)
             })
             .collect();
         let mut done = 0;
-        let total = transfers.len() as u64;
+        let total = imports.len() as u64;
         let mut failed = Vec::new();
         activity.set_progress(done, Some(total));
-        let mut transfers = stream::iter(transfers).buffer_unordered(self.transfers_max());
-        while let Some((partition, source, result)) = transfers.next().await {
+        let mut results = stream::iter(imports).buffer_unordered(self.transfers_max());
+        while let Some((partition, source, result)) = results.next().await {
             if let Err(error) = result {
                 let error = error_chain(&error);
                 let message = format!("failed to resync partition {partition} from {source}: {error}");

@@ -98,7 +98,8 @@ impl RowImporter {
             let staged = self.apply_step(partition, ResyncStep::Stage { number, chunk });
             let (staged, received) = join(staged, rows.next()).await;
             staged?;
-            (number, next) = (number + 1, received?);
+            next = received?;
+            number += 1;
         }
         let source = PeerNode::from(connection.peer());
         self.wait_for_origin_confirmation(source, partition, &rows.vector())

@@ -100,18 +100,17 @@ impl Comparer {
                 && found.conclusive.contains(&leader)
             {
                 let differs = found.differing.contains(&leader);
-                let partitions = &self.partitions;
-                partitions.update(partition, |view| view.differs_from_leader = differs);
+                self.partitions
+                    .update(partition, |view| view.differs_from_leader = differs);
             }
         } else {
             self.scrub.progress().nodes_not_compared.remove(&partition);
         }
-        let links = || self.peers.links();
         if !self.groups.leads(partition) {
             // The leader reports differences between regions.
             self.scrub.progress().undecided.remove(&partition);
             self.scrub.progress().regions_not_compared.remove(&partition);
-            for link in links() {
+            for link in self.peers.links() {
                 link.record_comparison(partition, true);
             }
             return Ok(());
@@ -123,7 +122,7 @@ impl Comparer {
             .progress()
             .regions_not_compared
             .insert(partition, found.inconclusive);
-        for link in links() {
+        for link in self.peers.links() {
             let region = link.peer().region;
             if found.conclusive.contains(&region) {
                 link.record_comparison(partition, !found.differing.contains(&region));

@@ -37,6 +37,16 @@ pub struct Holds {
 }
 
 impl Holds {
+    /// Returns the limit on the total size of the entries that are retained for consumers.
+    pub(super) fn retained_bytes_max(&self) -> u64 {
+        self.options.consumer_retention_bytes
+    }
+
+    /// Returns the total size of the logs.
+    pub(super) fn log_bytes(&self) -> u64 {
+        self.partitions.log_bytes()
+    }
+
     /// Records the current end of every log.
     pub(super) fn sample(&self) {
         let last = self
@@ -70,7 +80,7 @@ impl Holds {
         total_bytes: u64,
     ) -> Result<Vec<ConsumerHold>, ReadError> {
         let erasures = &self.counters.erasures;
-        let limit = self.options.consumer_retention_bytes;
+        let limit = self.retained_bytes_max();
         let hold = |from, limit| ConsumerHold::new(from, view.log_bytes, total_bytes, limit, self.count);
         let younger_than = |age: Duration| {
             let age = age.min(self.options.feed_retention);
@@ -81,12 +91,16 @@ impl Holds {
         let mut holds = vec![hold(younger_than(REGISTRATION_TIME), limit)];
         let is_watched = self.consumers.feed_lease()? > self.clock.passed_time();
         let is_erasing = erasures.truncating.load(Ordering::Relaxed) > 0;
-        holds.extend(match (is_watched, is_erasing) {
-            (true, true) => Some(hold(younger_than(RETENTION_DURING_ERASURE), limit)),
-            (true, false) => Some(hold(younger_than(Duration::MAX), limit)),
-            (false, false) => Some(hold(younger_than(Duration::MAX), UNWATCHED_BYTES_MAX)),
-            (false, true) => None,
-        });
+        if is_watched {
+            let age = if is_erasing {
+                RETENTION_DURING_ERASURE
+            } else {
+                Duration::MAX
+            };
+            holds.push(hold(younger_than(age), limit));
+        } else if !is_erasing {
+            holds.push(hold(younger_than(Duration::MAX), UNWATCHED_BYTES_MAX));
+        }
         let is_erasure_overdue =
             is_erasing && erasures.truncating_age_ms.load(Ordering::Relaxed) > ERASURE_DELAY_MS_MAX;
         // A consumer that keeps storing an old cursor does not count as stalled.

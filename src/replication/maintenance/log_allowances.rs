@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_core::format::codec;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::ids::{LogIndex, Namespace, PartitionId};
 use atoll_core::model::records::change::{Change, Commit};
 use atoll_core::model::services::redaction::{ErasureKeys, ErasureScope};
@@ -31,6 +30,8 @@ const SYSTEM_SHARES: u64 = 16;
 const SPANS: u64 = 256;
 /// Time per pass for charging, and again for redacting, so that truncations stay on schedule.
 const PHASE_TIME_MAX: Duration = Duration::from_millis(400);
+/// Timeout for one redaction, so that a partition without a quorum cannot block other partitions.
+const REDACTION_TIMEOUT: Duration = PHASE_TIME_MAX.saturating_mul(5);
 
 /// The size of a tenant's changes in a range of log entries.
 #[derive(Clone)]
@@ -40,7 +41,7 @@ struct Span {
     bytes: u64,
 }
 
-/// What an account retains changes for. The allowance for sinks is the larger one.
+/// The readers for which an account retains changes. Sinks have the larger allowance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Purpose {
     Feeds,
@@ -126,9 +127,9 @@ impl LogAllowances {
 
     /// Performs a bounded amount of work. The next call continues with the rest.
     pub(super) async fn enforce(&mut self, holds: &Holds) -> Result<(), Failure> {
-        if self.redactor.peers.levels.active() < FeatureLevel::V3
-            || holds.partitions.log_bytes() <= ALLOWANCE_BYTES_MIN
-            || holds.partitions.log_bytes() <= allowance_for(self.namespaces.tenant_quota_bytes_min(), holds)
+        if !self.redactor.is_supported()
+            || holds.log_bytes() <= ALLOWANCE_BYTES_MIN
+            || holds.log_bytes() <= allowance_for(self.namespaces.tenant_quota_bytes_min(), holds)
             || !(is_filling_up(holds) || holds.has_feeds()?)
         {
             return Ok(());
@@ -137,11 +138,8 @@ impl LogAllowances {
         let mut idle_steps = 0;
         while idle_steps < self.uncharged.len() && Instant::now() < deadline {
             self.uncharged.rotate_left(1);
-            idle_steps = if self.charge_step(holds).await? {
-                0
-            } else {
-                idle_steps + 1
-            };
+            let has_advanced = self.charge_step(holds).await?;
+            idle_steps = if has_advanced { 0 } else { idle_steps + 1 };
         }
         self.collect_excess(holds);
         self.redact_excess(holds).await
@@ -203,10 +201,10 @@ impl LogAllowances {
             for span in account.take_excess(allowance(&self.namespaces, holds, id)) {
                 let queued = self
                     .excess
-                    .iter()
-                    .position(|(owner, other)| other.partition == span.partition && owner == id);
+                    .iter_mut()
+                    .find(|(owner, other)| other.partition == span.partition && owner == id);
                 match queued {
-                    Some(queued) => self.excess[queued].1.entries.end = span.entries.end,
+                    Some((_, queued)) => queued.entries.end = span.entries.end,
                     None => self.excess.push_back((id.clone(), span)),
                 }
             }
@@ -238,9 +236,8 @@ impl LogAllowances {
                     .read(span.partition, |view| view.vector.clone()),
                 readers: id.purpose.protected_readers(),
             };
-            // A partition without a quorum must not hold up the retention of the other partitions.
             let step = tokio::time::timeout(
-                5 * PHASE_TIME_MAX,
+                REDACTION_TIMEOUT,
                 self.redactor.step(&selection, &mut span.entries),
             );
             let has_advanced = step.await.unwrap_or(Ok(false))?;
@@ -270,14 +267,14 @@ fn logged_sizes(commit: &Commit) -> Vec<usize> {
 
 /// Returns whether a sink's backlog may soon expire the cursors of all tenants.
 fn is_filling_up(holds: &Holds) -> bool {
-    let limit = holds.options.consumer_retention_bytes;
-    holds.partitions.log_bytes() > limit - limit / SHARES
+    let limit = holds.retained_bytes_max();
+    holds.log_bytes() > limit - limit / SHARES
 }
 
 /// Returns the size of the changes that a node retains in an account.
 fn allowance(namespaces: &NamespaceCatalog, holds: &Holds, id: &AccountId) -> u64 {
     if id.owner.is_system() {
-        return ALLOWANCE_BYTES_MIN.max(holds.options.consumer_retention_bytes / SYSTEM_SHARES);
+        return ALLOWANCE_BYTES_MIN.max(holds.retained_bytes_max() / SYSTEM_SHARES);
     }
     // A sink cannot recover from a snapshot as a feed can, so a small quota does not limit its backlog.
     if id.purpose == Purpose::Sinks {
@@ -287,6 +284,6 @@ fn allowance(namespaces: &NamespaceCatalog, holds: &Holds, id: &AccountId) -> u6
 }
 
 fn allowance_for(quota_bytes: Option<u64>, holds: &Holds) -> u64 {
-    let share = holds.options.consumer_retention_bytes / SHARES;
+    let share = holds.retained_bytes_max() / SHARES;
     ALLOWANCE_BYTES_MIN.max(share.min(quota_bytes.unwrap_or(u64::MAX)))
 }

@@ -71,7 +71,7 @@ struct PartitionProgress {
 impl PartitionProgress {
     /// Records the first row that is due, and returns whether the assigned region has failed to
     /// purge it in time.
-    fn is_overdue(&mut self, first: Option<&RowId>) -> bool {
+    fn record_first_due(&mut self, first: Option<&RowId>) -> bool {
         let previous = self.first_due.take().filter(|(row, _)| Some(row) == first);
         let rounds = previous.map_or(0, |(_, rounds)| rounds.saturating_add(1));
         self.first_due = first.map(|row| (row.clone(), rounds));
@@ -145,7 +145,9 @@ impl Purger {
         let mut stable = self.partitions.read(partition, |view| {
             // A region with a forked history reports sequence numbers that denote other changes.
             for (region, report) in &mut reports {
-                report.take_if(|_| view.forked_from.contains(&*region));
+                if view.forked_from.contains(&*region) {
+                    *report = None;
+                }
             }
             progress.stability.observe(&view.vector, reports)
         });
@@ -172,14 +174,16 @@ impl Purger {
             let (folds, first) = self.next_batch(partition, folds).await?;
             // A fold could move erased additions into a contribution that no cutoff covers.
             if first.is_some() && PENDING_ERASURES.count(self.database.store.as_ref(), "")? == 0 {
-                self.commit_all(partition, (folds, first)).await?;
+                self.commit_all(partition, folds, first).await?;
             }
         }
         let scan = PurgeScan::new(partition, self.expired_through(), stable);
         let (scan, first) = self.next_batch(partition, scan).await?;
-        let is_overdue = progress.is_overdue(first.as_ref().and_then(|batch| batch.rows.first()));
-        self.commit_all(partition, (scan, first.filter(|_| is_assigned || is_overdue)))
-            .await
+        let is_overdue = progress.record_first_due(first.as_ref().and_then(|batch| batch.rows.first()));
+        if is_assigned || is_overdue {
+            self.commit_all(partition, scan, first).await?;
+        }
+        Ok(())
     }
 
     /// Returns whether the retired incarnations of this region can have no further changes. An
@@ -195,9 +199,12 @@ impl Purger {
     async fn commit_all(
         &self,
         partition: PartitionId,
-        (mut scan, mut next): (PurgeScan, Option<PurgeBatch>),
+        mut scan: PurgeScan,
+        mut next: Option<PurgeBatch>,
     ) -> Result<(), Failure> {
-        while let Some(batch) = next.filter(|_| self.may_commit(partition)) {
+        while let Some(batch) = next
+            && self.may_commit(partition)
+        {
             let started = Instant::now();
             let purged = run_maintenance(&self.handles, partition, Maintenance::PurgeRows(batch)).await;
             purged.map_err(|reason| external(format!("failed to purge partition {partition}: {reason}")))?;

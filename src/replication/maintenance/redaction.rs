@@ -11,6 +11,7 @@ use atoll_cluster::tables::iam::SINK_PROGRESS;
 use atoll_core::config::SinkConfig;
 use atoll_core::format::consumer::ConsumerId;
 use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::ids::{LogIndex, PartitionId};
 use atoll_core::model::partitions::entry::Redaction;
 use atoll_core::model::records::change::Commit;
@@ -58,7 +59,12 @@ pub struct Redactor {
 }
 
 impl Redactor {
-    /// Redacts a batch of `entries`, and advances the range past those that have no selected changes
+    /// Returns whether the cluster's feature level allows redactions.
+    pub(super) fn is_supported(&self) -> bool {
+        self.peers.levels.active() >= FeatureLevel::V3
+    }
+
+    /// Redacts a batch of `entries`, and advances the range past the entries with no selected changes
     /// left. Returns `false` if the range is empty, or has to wait for a reader or the leader.
     /// Requires feature level 3.
     pub async fn step(
@@ -81,7 +87,9 @@ impl Redactor {
                 return Ok(false);
             }
         }
-        Ok(std::mem::replace(&mut entries.start, next) < next)
+        let has_advanced = entries.start < next;
+        entries.start = next;
+        Ok(has_advanced)
     }
 
     /// Returns the redactions that are possible now, and the first entry that is left.

@@ -42,6 +42,21 @@ pub struct ReplicaFinder {
 }
 
 impl ReplicaFinder {
+    /// Returns connections to all reachable replicas, starting with the nodes of this region.
+    pub(super) fn connections(&self, partition: PartitionId) -> Vec<Arc<dyn Connection>> {
+        let nodes = self
+            .nodes(partition)
+            .others
+            .into_iter()
+            .map(|node| node.connection);
+        let regions = self
+            .regions(partition)
+            .others
+            .into_iter()
+            .map(|region| region.connection);
+        nodes.chain(regions).collect()
+    }
+
     /// Returns the partition's replicas on the nodes of this region.
     pub(super) fn nodes(&self, partition: PartitionId) -> ReplicaSet<NodeId> {
         let local = self.identity.node;

@@ -130,17 +130,7 @@ impl Verifier {
         let (scrub, local_rows) = self.database.blocking.run(read).await?;
         let local_rows = Arc::new(local_rows?);
         let counters = counters_in(&local_rows);
-        let nodes = self
-            .replicas
-            .nodes(partition)
-            .others
-            .into_iter()
-            .map(|node| node.connection);
-        let regions = self.replicas.regions(partition).others.into_iter();
-        for connection in nodes
-            .chain(regions.map(|region| region.connection))
-            .collect::<Vec<_>>()
-        {
+        for connection in self.replicas.connections(partition) {
             let source = connection.peer().node;
             let fetched = self
                 .fetcher

@@ -118,7 +118,8 @@ impl CommitIndexQueue {
             Some((_, batch)) => batch.is_awaited = true,
             None => {
                 let (lowest, highest) = state.awaited.entry((node, group)).or_insert((index, index));
-                (*lowest, *highest) = (index.min(*lowest), index.max(*highest));
+                *lowest = index.min(*lowest);
+                *highest = index.max(*highest);
                 return;
             }
         }

@@ -80,6 +80,10 @@ impl Consensus {
         self.state.lock()
     }
 
+    pub(super) fn local_node(&self) -> NodeId {
+        self.local_id.node
+    }
+
     pub(super) fn now(&self) -> Tick {
         self.clock.tick()
     }

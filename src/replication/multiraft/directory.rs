@@ -34,7 +34,7 @@ impl GroupDirectory {
     /// Returns the memberships of the `wanted` groups that this node leads with a valid lease.
     pub(super) async fn led_groups(&self, wanted: &BTreeSet<GroupId>) -> Vec<LedGroup> {
         let mut found = Vec::new();
-        for raft in self.running.select(wanted) {
+        for raft in self.running.get_each(wanted) {
             let group = raft.id();
             if !self.partitions.is_serving(group) {
                 continue;
@@ -61,7 +61,7 @@ impl GroupDirectory {
             }
         }
         let calls = broadcast(by_leader, |(node, part)| async move {
-            if node == self.consensus.local_id.node {
+            if node == self.consensus.local_node() {
                 return self.led_groups(&part).await;
             }
             let request = GroupRequest::Groups(part.clone());

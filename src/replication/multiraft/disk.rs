@@ -33,18 +33,15 @@ impl DiskWatch {
         let region = self.region;
         let delay = self.health.commit_delay(self.committer.as_ref(), now);
         let is_stalled = delay.is_stalled();
-        match (self.was_stalled.swap(is_stalled, Ordering::Relaxed), is_stalled) {
-            (false, true) => {
-                let stalled_ms = delay.batch_ms;
-                tracing::warn!(%region, stalled_ms, "the disk is stalled: until it recovers, this node gives up leadership \
-                     wherever another node can lead; check the disk");
-            }
-            (true, false) => {
-                let stabilization_ms = limits::DISK_STABILIZATION_MS;
-                tracing::info!(%region, stabilization_ms, "the disk has recovered; this node resumes its share of leadership after a \
-                     stabilization period without further stalls");
-            }
-            (false, false) | (true, true) => {}
+        let was_stalled = self.was_stalled.swap(is_stalled, Ordering::Relaxed);
+        if is_stalled && !was_stalled {
+            let stalled_ms = delay.batch_ms;
+            tracing::warn!(%region, stalled_ms, "the disk is stalled: until it recovers, this node gives up leadership \
+                 wherever another node can lead; check the disk");
+        } else if was_stalled && !is_stalled {
+            let stabilization_ms = limits::DISK_STABILIZATION_MS;
+            tracing::info!(%region, stabilization_ms, "the disk has recovered; this node resumes its share of leadership after a \
+                 stabilization period without further stalls");
         }
         delay
     }

@@ -112,8 +112,13 @@ impl Dispatcher {
     }
 
     fn lock_open(&self) -> Result<MutexGuard<'_, State>, RaftApplyError> {
-        let state = Some(self.state.lock()).filter(|state| !state.is_closed);
-        state.ok_or_else(|| RaftApplyError("the Raft group has stopped on this node".to_owned()))
+        let state = self.state.lock();
+        if state.is_closed {
+            return Err(RaftApplyError(
+                "the Raft group has stopped on this node".to_owned(),
+            ));
+        }
+        Ok(state)
     }
 
     fn take_receiver(
@@ -211,7 +216,8 @@ impl GroupMachine for Dispatcher {
         let mut state = self.lock_open()?;
         for entry in entries.into_iter().map(Arc::new) {
             let push = |handle: &PartitionHandle| {
-                if handle.apply_queue.push(&entry, state.dispatched.as_ref())? {
+                let was_empty = handle.apply_queue.push(&entry, state.dispatched.as_ref())?;
+                if was_empty {
                     idle.push(handle.partition());
                 }
                 Ok::<_, RaftApplyError>(())

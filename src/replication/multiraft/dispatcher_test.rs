@@ -33,12 +33,14 @@ impl Committer for Disk {
         let is_q = set
             .iter()
             .any(|update| matches!(update, (Family::Raft, Update::Put { key, .. }) if key == &applied[..]));
-        done(match is_q && *self.blocks_q.lock() {
-            true => Err(StoreError::Overloaded {
+        let is_blocked = is_q && *self.blocks_q.lock();
+        done(if is_blocked {
+            Err(StoreError::Overloaded {
                 waiting_sets: 1,
                 waiting_bytes: 1,
-            }),
-            false => self.store.write(&[set], durability),
+            })
+        } else {
+            self.store.write(&[set], durability)
         });
     }
 }

@@ -23,8 +23,8 @@ use futures_util::future::join_all;
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::consensus::Consensus;
-use crate::multiraft::departures::{ReplicaTeardown, ReplicaTeardowns};
 use crate::multiraft::running::RunningGroups;
+use crate::multiraft::teardowns::{ReplicaTeardown, ReplicaTeardowns};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -33,7 +33,7 @@ pub(super) struct Salvager {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) client: Arc<NodeClient>,
-    pub(super) departures: Arc<ReplicaTeardowns>,
+    pub(super) teardowns: Arc<ReplicaTeardowns>,
     pub(super) groups: Arc<GroupTable>,
     pub(super) table: Arc<PartitionTable>,
     pub(super) salvage: Arc<SalvageRequests>,
@@ -44,7 +44,7 @@ impl Salvager {
     /// Requests that the leader merge the rows of each diverged local replica. Schedules a replica
     /// to be dropped once the merge has finished.
     pub(super) async fn resolve_divergences(&self) {
-        let diverged = self.departures.diverged().into_iter();
+        let diverged = self.teardowns.diverged().into_iter();
         let resolving = diverged.map(|(group, leader)| self.resolve(group, leader));
         let is_stalled = join_all(resolving).await.contains(&true);
         let condition = is_stalled.then(|| Condition {
@@ -65,8 +65,8 @@ impl Salvager {
             .partitions()
             .map(|partition| self.request_merge(node, partition, leader.term));
         let response = combine(join_all(requests).await);
-        self.departures.update(group, |departure| {
-            self.on_response(group, departure, (node, leader), response.as_ref());
+        self.teardowns.update(group, |teardown| {
+            self.on_response(group, teardown, node, leader, response.as_ref());
         });
         matches!(
             response,
@@ -122,12 +122,13 @@ impl Salvager {
     fn on_response(
         &self,
         group: GroupId,
-        departure: &mut ReplicaTeardown,
-        (node, leader): (NodeId, StoredVote),
+        teardown: &mut ReplicaTeardown,
+        node: NodeId,
+        leader: StoredVote,
         response: Option<&GroupResponse>,
     ) {
         let region = self.consensus.region;
-        let Some(divergence) = departure
+        let Some(divergence) = teardown
             .divergence
             .as_mut()
             .filter(|known| known.leader == leader)
@@ -139,11 +140,14 @@ impl Salvager {
                 %region, %group, leader = %node,
                 "rebuilding a replica that diverged when other nodes were restored from a snapshot; the leader has all of its writes"
             ),
-            Some(GroupResponse::NotLeader(_)) => return departure.divergence = None,
+            Some(GroupResponse::NotLeader(_)) => {
+                teardown.divergence = None;
+                return;
+            }
             _ => return,
         }
         divergence.is_resolved = true;
-        departure.is_leaving = true;
+        teardown.is_leaving = true;
     }
 
     /// Handles a follower's request to merge the rows of its diverged replica into this leader's
@@ -157,7 +161,7 @@ impl Salvager {
         vector: VersionVector,
     ) -> GroupResponse {
         if self.running.of(partition).is_none()
-            || self.groups.view(partition).leader != Some((self.consensus.local_id.node, term))
+            || self.groups.view(partition).leader != Some((self.consensus.local_node(), term))
         {
             return GroupResponse::NotLeader(None);
         }

@@ -26,12 +26,12 @@ use atoll_storage::partition::{ReplicaDrop, SnapshotError};
 use futures_util::future::join_all;
 
 use crate::multiraft::consensus::Consensus;
-use crate::multiraft::departures::ReplicaTeardowns;
 use crate::multiraft::directory::GroupDirectory;
 use crate::multiraft::divergence::Salvager;
-use crate::multiraft::group_partitions::GroupPartitions;
+use crate::multiraft::group_partitions::{GroupPartitions, ReplicaOutcome};
 use crate::multiraft::outdated::OutdatedReplicas;
 use crate::multiraft::running::RunningGroups;
+use crate::multiraft::teardowns::ReplicaTeardowns;
 
 /// Maximum number of drops started per pass, to spread the disk load. Drops in progress do not
 /// count, so a stuck drop cannot block the others.
@@ -45,7 +45,7 @@ const CONFIRM_ATTEMPTS_MAX: usize = 20;
 pub(super) struct ReplicaDropper {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
-    pub(super) departures: Arc<ReplicaTeardowns>,
+    pub(super) teardowns: Arc<ReplicaTeardowns>,
     pub(super) directory: Arc<GroupDirectory>,
     pub(super) outdated: Arc<OutdatedReplicas>,
     pub(super) salvager: Arc<Salvager>,
@@ -61,7 +61,7 @@ impl ReplicaDropper {
         self.leave_unwanted().await;
         self.salvager.resolve_divergences().await;
         Box::pin(self.leave_outdated()).await;
-        let leaving = self.running.select(&self.departures.leaving()).into_iter();
+        let leaving = self.running.get_each(&self.teardowns.leaving()).into_iter();
         join_all(leaving.map(|raft| async move { raft.stop().await })).await;
         Ok(())
     }
@@ -77,7 +77,7 @@ impl ReplicaDropper {
             }
             state.unplanned()
         };
-        let leaving = self.departures.leaving();
+        let leaving = self.teardowns.leaving();
         let staying = unplanned.difference(&leaving).copied();
         staying.filter(|group| self.partitions.has_data(*group)).collect()
     }
@@ -101,21 +101,21 @@ impl ReplicaDropper {
         }
         inject_bug!(DropReplicaUnconfirmed, to_leave = surplus.into_iter().collect());
         for group in to_leave.into_iter().take(DROPS_PER_PASS_MAX) {
-            self.departures
-                .update(group, |departure| departure.is_leaving = true);
+            self.teardowns
+                .update(group, |teardown| teardown.is_leaving = true);
         }
     }
 
     /// Marks one replica to be dropped if that frees a full disk.
     async fn leave_outdated(&self) {
-        if self.departures.leaving().is_empty()
+        if self.teardowns.leaving().is_empty()
             && let Some(group) = self.outdated.find().await
-            && !self.departures.is_diverged(group)
+            && !self.teardowns.is_diverged(group)
         {
             tracing::warn!(%group, "replacing a replica that cannot apply deletes because the disk is full");
-            self.departures.update(group, |departure| {
-                departure.is_leaving = true;
-                departure.is_outdated = true;
+            self.teardowns.update(group, |teardown| {
+                teardown.is_leaving = true;
+                teardown.is_outdated = true;
             });
         }
     }
@@ -127,7 +127,7 @@ impl ReplicaDropper {
             let vote = self.database.store.get(Family::Raft, &raft::vote(group));
             return decode_vote(&vote.ok()??).ok();
         });
-        if self.departures.update(group, |departure| departure.is_outdated)? {
+        if self.teardowns.update(group, |teardown| teardown.is_outdated)? {
             return Some(self.outdated.superseding(group).await?.vote);
         }
         let mut retrier = RetryPolicy::ADMIN.start();
@@ -149,8 +149,8 @@ impl ReplicaDropper {
         let region = self.consensus.region;
         self.partitions.leave(group).await;
         wait_for_store(&self.database, region).await;
-        let leader = self.departures.approval(group, self.confirm_drop(group)).await;
-        if let Some(vote) = leader {
+        let leader = self.teardowns.approval(group, self.confirm_drop(group)).await;
+        let outcome = if let Some(vote) = leader {
             let mut retrier = RetryPolicy::STORE.start();
             while let Err(error) = self.remove(group, vote).await {
                 tracing::warn!(%region, %group, %error, "failed to remove an obsolete replica; retrying");
@@ -158,9 +158,12 @@ impl ReplicaDropper {
                 wait_for_store(&self.database, region).await;
             }
             tracing::info!(%region, %group, "dropped this node's replica of the Raft group");
-        }
-        self.partitions.resume(group, leader.is_some()).await;
-        self.departures.finish(group);
+            ReplicaOutcome::Dropped
+        } else {
+            ReplicaOutcome::Kept
+        };
+        self.partitions.resume(group, outcome).await;
+        self.teardowns.finish(group);
     }
 
     /// Deletes a replica. An error may leave it partially deleted, so the call must be retried.

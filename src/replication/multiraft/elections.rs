@@ -33,11 +33,7 @@ impl LeaderElections {
         if now.millis_since(self.consensus.started) < VOTER_LEASE_MS || disk.is_stalled() {
             return Vec::new();
         }
-        let latency_ms = self
-            .leases
-            .nodes
-            .quorum_round_trip_ms(now)
-            .saturating_add(disk.mean_ms);
+        let latency_ms = self.leases.quorum_round_trip_ms(now).saturating_add(disk.mean_ms);
         let due = self
             .consensus
             .lock()
@@ -95,7 +91,7 @@ impl LeaderElections {
             }
         }
         drop(state);
-        self.running.select(&unconfirmed)
+        self.running.get_each(&unconfirmed)
     }
 
     /// Checks with the other members that this node still leads a group for which it has no lease.

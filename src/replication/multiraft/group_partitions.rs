@@ -6,7 +6,7 @@ use atoll_cluster::metadata::quotas::Quotas;
 use atoll_cluster::state::group_table::{GroupTable, GroupView};
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_core::format::keys::raft;
-use atoll_core::model::consensus::GroupId;
+use atoll_core::model::consensus::{GroupId, Layout};
 use atoll_core::model::ids::{Incarnation, NodeId, RegionId};
 use atoll_runtime::env::store::{Family, Store};
 use atoll_runtime::telemetry::counts::GroupCounts;
@@ -14,6 +14,13 @@ use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::join_all;
 
 use crate::partition::{Leadership, PartitionHandle, PartitionMessage};
+
+/// The state of a replica after its group was stopped for a drop or a rebuild.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReplicaOutcome {
+    Kept,
+    Dropped,
+}
 
 /// Reads and updates partition state by group.
 pub(super) struct GroupPartitions {
@@ -27,6 +34,10 @@ pub(super) struct GroupPartitions {
 impl GroupPartitions {
     pub(super) fn handles(&self, group: GroupId) -> &[PartitionHandle] {
         &self.handles[usize::from(group.first.0)..=usize::from(group.last.0)]
+    }
+
+    pub(super) fn layout(&self) -> Layout {
+        self.groups.layout()
     }
 
     pub(super) fn counts(&self) -> &GroupCounts {
@@ -113,14 +124,14 @@ impl GroupPartitions {
     }
 
     /// Resumes from the stored state after [`Self::leave`].
-    pub(super) async fn resume(&self, group: GroupId, was_dropped: bool) {
+    pub(super) async fn resume(&self, group: GroupId, outcome: ReplicaOutcome) {
         join_all(self.handles(group).iter().map(|handle| async move {
             let mut retrier = RetryPolicy::ADMIN.start();
             while !handle.resume().await && !handle.is_suspended() {
                 retrier.pause().await;
             }
             let partition = handle.partition();
-            if was_dropped {
+            if outcome == ReplicaOutcome::Dropped {
                 self.groups.set_held(partition, false);
             }
             self.groups.set_dropping(partition, false);

@@ -103,12 +103,11 @@ impl Leaders {
     /// Publishes another node as the leader, as reported by a heartbeat or by openraft. `group` may
     /// belong to another split level.
     pub(super) fn publish_leader(&self, group: GroupId, leader: NodeId, term: Term) {
-        if leader == self.consensus.local_id.node {
+        if leader == self.consensus.local_node() {
             return;
         }
-        let local = self.consensus.local_id.node;
-        let is_isolated =
-            self.disk.is_stalled() || self.partitions.groups.layout().group_of(group.first) != group;
+        let local = self.consensus.local_node();
+        let is_isolated = self.disk.is_stalled() || self.partitions.layout().group_of(group.first) != group;
         self.partitions.update_views(group, |view| {
             let should_update = view.leader.is_none_or(|(known, since)| {
                 if known == local {
@@ -141,7 +140,8 @@ impl Leaders {
         let unplanned = state.unplanned();
         for group in state.groups_mut() {
             let is_spare = group.id() != REGION_GROUP && unplanned.contains(&group.id());
-            if std::mem::replace(&mut group.is_spare, is_spare) != is_spare {
+            if group.is_spare != is_spare {
+                group.is_spare = is_spare;
                 self.partitions.set_spare(group.id(), is_spare);
             }
         }
@@ -172,11 +172,12 @@ impl Leaders {
             let Some(leading) = leading.filter(|leading| leading.epoch == epoch) else {
                 return;
             };
-            (leading.is_transferring, leading.is_yielding) = (false, false);
+            leading.is_transferring = false;
+            leading.is_yielding = false;
             floor
         };
         self.partitions.update_views(group, |view| {
-            view.leader = Some((self.consensus.local_id.node, Term(epoch.term)));
+            view.leader = Some((self.consensus.local_node(), Term(epoch.term)));
         });
         let leadership = Leadership {
             epoch,

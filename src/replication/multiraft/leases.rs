@@ -90,6 +90,11 @@ impl Leases {
         }
     }
 
+    /// Returns the round-trip time to a quorum of the region's nodes.
+    pub(super) fn quorum_round_trip_ms(&self, now: Tick) -> u64 {
+        self.nodes.quorum_round_trip_ms(now)
+    }
+
     fn quorums_needing(&self, nodes: &BTreeSet<NodeId>) -> BTreeSet<PartitionId> {
         let now = self.consensus.now();
         let state = self.consensus.lock();

@@ -66,15 +66,14 @@ impl LogUpkeep {
     /// missed it. Only includes groups that this node leads.
     pub(super) fn groups_needing_commit_resend(&self) -> Vec<Group> {
         let now = self.consensus.now();
-        let (led, suspected) = {
-            let state = self.consensus.lock();
-            let led: Vec<GroupMembers> = state
-                .groups()
-                .filter(|group| group.is_active_leader())
-                .map(|group| group.members.clone())
-                .collect();
-            (led, state.liveness.suspected(now))
-        };
+        let state = self.consensus.lock();
+        let led: Vec<GroupMembers> = state
+            .groups()
+            .filter(|group| group.is_active_leader())
+            .map(|group| group.members.clone())
+            .collect();
+        let suspected = state.liveness.suspected(now);
+        drop(state);
         let mut due = Vec::new();
         for members in led {
             let is_reachable =

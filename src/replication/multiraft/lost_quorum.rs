@@ -125,8 +125,10 @@ impl QuorumRecovery {
             .await?;
         // Only now are the logs out of reach of the lost nodes. The second survey also detects a
         // concurrent recovery that has changed a group in the middle of the first.
-        let plan = self.plan(named).await.ok();
-        let plan = plan
+        let plan = self
+            .plan(named)
+            .await
+            .ok()
             .filter(|plan| plan.makes_same_choices(&first))
             .ok_or_else(|| {
                 RecoverError::Interrupted(
@@ -152,7 +154,7 @@ impl QuorumRecovery {
             let leader = self
                 .groups
                 .leader(SYSTEM_PARTITION)
-                .unwrap_or(self.consensus.local_id.node);
+                .unwrap_or(self.consensus.local_node());
             let result = self.send(leader, RecoveryStep::AssignRoles(roles.clone())).await;
             if result.is_ok() || Instant::now() >= deadline {
                 return result;
@@ -163,7 +165,7 @@ impl QuorumRecovery {
 
     /// Executes a step on `node`, which may be this node.
     async fn send(&self, node: NodeId, step: RecoveryStep) -> Result<(), RecoverError> {
-        let result = if node == self.consensus.local_id.node {
+        let result = if node == self.consensus.local_node() {
             self.handle_step(step).await
         } else {
             let request = GroupRequest::Recover(step);

@@ -64,14 +64,15 @@ impl NodeMembership {
     pub async fn nodes_view(&self) -> NodesView {
         let groups = self.directory.all_groups().await;
         let now = self.consensus.now();
-        let (plan, suspected, is_split_pending) = {
+        let plan;
+        let suspected;
+        let is_split_pending;
+        {
             let state = self.consensus.lock();
-            (
-                Arc::clone(&state.plan),
-                state.liveness.suspected(now),
-                state.is_split_pending(),
-            )
-        };
+            plan = Arc::clone(&state.plan);
+            suspected = state.liveness.suspected(now);
+            is_split_pending = state.is_split_pending();
+        }
         let count = |holds: &dyn Fn(&GroupMembers) -> bool| {
             let found: usize = groups
                 .iter()
@@ -125,22 +126,24 @@ impl NodeMembership {
 
     fn is_connected(&self, node: NodeId) -> bool {
         let view = self.nodes.view(&node, self.consensus.now());
-        node == self.consensus.local_id.node || view.is_some_and(|view| view.down_reason.is_none())
+        node == self.consensus.local_node() || view.is_some_and(|view| view.down_reason.is_none())
     }
 
     fn group_view(&self, members: &GroupMembers) -> RegionGroupView {
-        let select = |is_voter: bool| {
-            let selected = members
-                .nodes
-                .keys()
-                .filter(|member| members.voters.contains(**member) == is_voter);
-            selected.map(|member| member.node).collect()
-        };
+        let mut voters = Vec::new();
+        let mut learners = Vec::new();
+        for member in members.nodes.keys() {
+            if members.voters.contains(*member) {
+                voters.push(member.node);
+            } else {
+                learners.push(member.node);
+            }
+        }
         RegionGroupView {
             group: members.group,
             leader: self.groups.leader(members.group.first),
-            voters: select(true),
-            learners: select(false),
+            voters,
+            learners,
         }
     }
 
@@ -171,7 +174,7 @@ impl NodeMembership {
                 }
             })?;
             was_sent = true;
-            let changed = if leader == self.consensus.local_id.node {
+            let changed = if leader == self.consensus.local_node() {
                 self.change_node_as_leader(node, change).await
             } else {
                 let request = GroupRequest::ChangeNode { node, change };
@@ -232,7 +235,7 @@ impl NodeMembership {
     /// Returns the region's members, or `None` if no node can confirm that its view is current.
     async fn confirmed_members(&self) -> Option<Members> {
         let leader = self.groups.leader(SYSTEM_PARTITION);
-        if leader == Some(self.consensus.local_id.node) {
+        if leader == Some(self.consensus.local_node()) {
             let has_lease = self.groups.leads_group_by_lease(SYSTEM_PARTITION);
             return has_lease.then(|| self.consensus.lock().plan.members().clone());
         }
@@ -241,7 +244,7 @@ impl NodeMembership {
             .configured
             .keys()
             .copied()
-            .filter(|node| *node != self.consensus.local_id.node && Some(*node) != leader);
+            .filter(|node| *node != self.consensus.local_node() && Some(*node) != leader);
         for node in leader.into_iter().chain(others) {
             let call = self
                 .client
@@ -302,7 +305,9 @@ impl NodeMembership {
         for (member, role) in &members {
             if self.has_new_directory(member) {
                 changes.retain(|(node, _)| *node != member.node);
-                changes.extend((*role != NodeRole::Leaving).then_some((member.node, REMOVE)));
+                if *role != NodeRole::Leaving {
+                    changes.push((member.node, REMOVE));
+                }
             }
         }
         let mut result = Ok(());
@@ -386,7 +391,7 @@ impl NodeMembership {
         change: NodeChange,
     ) -> Option<Result<(), ChangeNodeError>> {
         let running = match change {
-            _ if node == self.consensus.local_id.node => Some(self.consensus.local_id),
+            _ if node == self.consensus.local_node() => Some(self.consensus.local_id),
             NodeChange::Add => self.client.probe(node).await,
             NodeChange::Drain | NodeChange::Remove { .. } => None,
         };
@@ -493,10 +498,9 @@ impl NodeMembership {
             && remaining.len() < factor
             && !suspected.contains(&member)
         {
-            let remaining = remaining.len();
             return Err(ChangeNodeError::TooFewReplicas {
                 node,
-                left: remaining,
+                left: remaining.len(),
                 factor,
             });
         }

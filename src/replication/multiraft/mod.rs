@@ -4,7 +4,7 @@
 //! The components form four tiers. Each tier depends only on itself and on earlier tiers.
 //!
 //! 1. Foundations: `consensus` (with `state` and `group_state`), `running`, `client`, `disk`,
-//!    `departures`, `commit_index`, `group_partitions` and `dispatcher`.
+//!    `teardowns`, `commit_index`, `group_partitions` and `dispatcher`.
 //! 2. Protocols that address groups: `voting`, `leases`, `leaders`, `heartbeats`, `transport`,
 //!    `elections`, `transfers`, `log_upkeep`, `recovery`, `directory`, `reconcile`, `divergence`,
 //!    `outdated`, `dropping` and `rebuilding`.
@@ -13,13 +13,13 @@
 //! 4. Drivers: `peers` and `service` handle requests from other nodes, and `tasks` supervises
 //!    `split`, `runner`, `ticker`, `pauses` and `node_health`. `parts` creates all components.
 //!
-//! This module must use openraft only through `raft`. Decision logic belongs in `model/consensus`.
+//! This module must use openraft only through `raft`. Decision logic belongs in
+//! `atoll_core::model::consensus`.
 
 pub mod bootstrap;
 mod client;
 mod commit_index;
 mod consensus;
-mod departures;
 mod directory;
 mod disk;
 mod dispatcher;
@@ -52,6 +52,7 @@ mod service;
 mod split;
 mod state;
 mod tasks;
+mod teardowns;
 mod ticker;
 mod transfers;
 mod transport;

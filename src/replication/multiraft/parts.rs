@@ -33,7 +33,6 @@ use parking_lot::Mutex;
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::commit_index::CommitIndexQueue;
 use crate::multiraft::consensus::Consensus;
-use crate::multiraft::departures::ReplicaTeardowns;
 use crate::multiraft::directory::GroupDirectory;
 use crate::multiraft::disk::DiskWatch;
 use crate::multiraft::divergence::Salvager;
@@ -50,6 +49,7 @@ use crate::multiraft::node_health::HealthPoller;
 use crate::multiraft::outdated::OutdatedReplicas;
 use crate::multiraft::pauses::PauseSync;
 use crate::multiraft::peers::GroupEndpoints;
+use crate::multiraft::progress::ProgressProbe;
 use crate::multiraft::read_index::ReadIndex;
 use crate::multiraft::rebuilding::Rebuilder;
 use crate::multiraft::reconcile::Reconciler;
@@ -60,6 +60,7 @@ use crate::multiraft::running::RunningGroups;
 use crate::multiraft::service::GroupService;
 use crate::multiraft::split::Splitter;
 use crate::multiraft::tasks::{GroupTasks, RaftHandles};
+use crate::multiraft::teardowns::ReplicaTeardowns;
 use crate::multiraft::ticker::Ticker;
 use crate::multiraft::transfers::LeadershipTransfers;
 use crate::multiraft::transport::RaftTransport;
@@ -127,7 +128,7 @@ impl RaftParts {
         ));
         let running = Arc::new(RunningGroups::default());
         let log_purger = LogPurger(Arc::clone(&running));
-        let departures = Arc::new(ReplicaTeardowns::new(layout));
+        let teardowns = Arc::new(ReplicaTeardowns::new(layout));
         let commit_indexes = Arc::new(CommitIndexQueue::default());
         let client = Arc::new(NodeClient {
             connections: self.connections,
@@ -149,7 +150,7 @@ impl RaftParts {
 
         let voting = Arc::new(Voting {
             consensus: Arc::clone(&consensus),
-            departures: Arc::clone(&departures),
+            teardowns: Arc::clone(&teardowns),
         });
         let leases = Arc::new(Leases {
             consensus: Arc::clone(&consensus),
@@ -209,7 +210,7 @@ impl RaftParts {
             applied_at_last_check: BTreeMap::new(),
         };
         let surveyor = Arc::new(RecoverySurveyor {
-            departures: Arc::clone(&departures),
+            teardowns: Arc::clone(&teardowns),
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
             client: Arc::clone(&client),
@@ -238,7 +239,7 @@ impl RaftParts {
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
             client: Arc::clone(&client),
-            departures: Arc::clone(&departures),
+            teardowns: Arc::clone(&teardowns),
             groups: Arc::clone(&self.groups),
             table: Arc::clone(&self.table),
             salvage: self.salvage,
@@ -255,7 +256,7 @@ impl RaftParts {
             outdated: Arc::clone(&outdated),
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
-            departures: Arc::clone(&departures),
+            teardowns: Arc::clone(&teardowns),
             directory: Arc::clone(&directory),
             salvager: Arc::clone(&salvager),
             partitions: Arc::clone(&partitions),
@@ -264,7 +265,7 @@ impl RaftParts {
         let rebuilder = Arc::new(Rebuilder {
             consensus: Arc::clone(&consensus),
             running: Arc::clone(&running),
-            departures: Arc::clone(&departures),
+            teardowns: Arc::clone(&teardowns),
             partitions: Arc::clone(&partitions),
             database: self.database.clone(),
         });
@@ -275,7 +276,7 @@ impl RaftParts {
             groups: Arc::clone(&self.groups),
         });
         let reads = Arc::new(ReadIndex {
-            local_node: consensus.local_id.node,
+            local_node: consensus.local_node(),
             router: Arc::clone(&router),
             client: Arc::clone(&client),
             leases: Arc::clone(&leases),
@@ -348,7 +349,7 @@ impl RaftParts {
             voting,
             transport: Arc::clone(&transport),
             leaders: Arc::clone(&leaders),
-            departures: Arc::clone(&departures),
+            teardowns: Arc::clone(&teardowns),
             dropper: Arc::clone(&dropper),
             rebuilder,
             partitions,
@@ -358,10 +359,18 @@ impl RaftParts {
             subtrees: Mutex::default(),
             instances: Mutex::default(),
         });
+        let progress_probe = Arc::new(ProgressProbe {
+            consensus: Arc::clone(&consensus),
+            groups: Arc::clone(&self.groups),
+            leases: Arc::clone(&leases),
+            reads: Arc::clone(&reads),
+            health: Arc::clone(&self.health),
+            slow_probes: 0_u32.into(),
+        });
         let splitter = Splitter {
             consensus: Arc::clone(&consensus),
             runners: Arc::clone(&runners),
-            departures,
+            teardowns,
             groups: self.groups,
             database: self.database,
         };
@@ -381,6 +390,7 @@ impl RaftParts {
                 health: self.health,
                 clock: self.clock,
             }),
+            progress_probe,
             ticker: Ticker {
                 transfers: Arc::clone(&transfers),
                 leaders,

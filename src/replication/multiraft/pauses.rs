@@ -19,8 +19,12 @@ use crate::multiraft::client::NodeClient;
 /// Timeout for exchanging the link pause state with one node.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Connection number and pause state version of the last successful exchange with a node.
-type SyncedVersion = (u64, u64);
+/// Identifies the last successful exchange with a node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct SyncedVersion {
+    connection_number: u64,
+    pause_version: u64,
+}
 
 /// The worker that keeps the pause state in sync across the region.
 #[derive(Clone)]
@@ -52,7 +56,10 @@ impl PauseSync {
     /// Exchanges the pause state with `node`. Returns `None` if the node is already in sync or does
     /// not respond.
     async fn exchange(&self, node: NodeId, version: u64) -> Option<(NodeId, SyncedVersion)> {
-        let current = (self.nodes.outbound_number(&node)?, version);
+        let current = SyncedVersion {
+            connection_number: self.nodes.outbound_number(&node)?,
+            pause_version: version,
+        };
         if self.synced.get(&node) == Some(&current) {
             return None;
         }

@@ -8,10 +8,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_cluster::state::group_table::GroupTable;
 use atoll_runtime::supervision::{Activity, Failure};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
+use crate::multiraft::consensus::Consensus;
+use crate::multiraft::leases::Leases;
 use crate::multiraft::read_index::ReadIndex;
 
 /// Duration of a read at which the node is stalled: twice the default request timeout.
@@ -23,6 +26,9 @@ const SLOW_PROBES_MAX: u32 = 3;
 
 /// Reports to the health monitor whether requests can complete in time on this node.
 pub(super) struct ProgressProbe {
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) groups: Arc<GroupTable>,
+    pub(super) leases: Arc<Leases>,
     pub(super) reads: Arc<ReadIndex>,
     pub(super) health: Arc<HealthMonitor>,
     /// Number of consecutive slow probes.
@@ -32,23 +38,28 @@ pub(super) struct ProgressProbe {
 impl ProgressProbe {
     pub(super) async fn probe(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
         let mut reads = Vec::new();
-        for group in self.reads.groups.layout().groups() {
+        for group in self.groups.layout().groups() {
             reads.push(self.reads.catch_up_with_leader(group.first));
         }
         // A read fails only after a lost quorum or a removal, which have their own health checks.
-        let seconds = seconds_to_complete(join_all(reads)).await;
-        let leases = &self.reads.leases;
-        let round_trip_ms = leases.nodes.quorum_round_trip_ms(leases.consensus.now());
-        let seconds = seconds.map(|seconds| write_seconds(seconds, round_trip_ms));
-        if let Some(seconds) = seconds.filter(|seconds| *seconds <= SLOW_SECONDS) {
+        let read_seconds = seconds_to_complete(join_all(reads)).await;
+        let round_trip_ms = self.leases.quorum_round_trip_ms(self.consensus.now());
+        let Some(read_seconds) = read_seconds else {
+            self.health.set_requests_stalled(true);
+            return Ok(());
+        };
+        let seconds = write_seconds(read_seconds, round_trip_ms);
+        if seconds <= SLOW_SECONDS {
             self.slow_probes.store(0, Ordering::Relaxed);
             // A result in the last second does not end a stall, so that a slow node does not flap.
             if seconds < SLOW_SECONDS {
                 self.health.set_requests_stalled(false);
             }
-        } else if seconds.is_none() || self.slow_probes.fetch_add(1, Ordering::Relaxed) + 1 >= SLOW_PROBES_MAX
-        {
-            self.health.set_requests_stalled(true);
+        } else {
+            let slow_probes = self.slow_probes.fetch_add(1, Ordering::Relaxed) + 1;
+            if slow_probes >= SLOW_PROBES_MAX {
+                self.health.set_requests_stalled(true);
+            }
         }
         Ok(())
     }

@@ -121,7 +121,7 @@ impl ReadIndex {
             if let Ok(confirmed) = tokio::time::timeout(interval, round.as_mut()).await {
                 return confirmed;
             }
-            let has_quorum = self.router.consensus.lost_majority(partition).is_none();
+            let has_quorum = self.router.has_reachable_quorum(partition);
             let view = self.groups.view(partition);
             if !has_quorum || !view.is_serving || view.leader != leader {
                 return Err(GroupRpcError("the leadership changed during the read".to_owned()));

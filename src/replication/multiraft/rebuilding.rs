@@ -12,17 +12,17 @@ use atoll_storage::group_rebuild::rebuild_group;
 use atoll_storage::partition::SnapshotError;
 
 use crate::multiraft::consensus::Consensus;
-use crate::multiraft::departures::ReplicaTeardowns;
 use crate::multiraft::dropping::wait_for_store;
-use crate::multiraft::group_partitions::GroupPartitions;
+use crate::multiraft::group_partitions::{GroupPartitions, ReplicaOutcome};
 use crate::multiraft::group_state::GroupRecoveryState;
 use crate::multiraft::running::RunningGroups;
+use crate::multiraft::teardowns::ReplicaTeardowns;
 
 /// Schedules and executes rebuilds.
 pub(super) struct Rebuilder {
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
-    pub(super) departures: Arc<ReplicaTeardowns>,
+    pub(super) teardowns: Arc<ReplicaTeardowns>,
     pub(super) partitions: Arc<GroupPartitions>,
     pub(super) database: Database,
 }
@@ -39,11 +39,12 @@ impl Rebuilder {
         {
             return Err(changed());
         }
-        let is_scheduled = self.departures.update(group, |departure| {
-            let is_idle = !departure.is_leaving && departure.rebuild.is_none();
+        let is_scheduled = self.teardowns.update(group, |teardown| {
+            let is_idle = !teardown.is_leaving && teardown.rebuild.is_none();
             if is_idle {
                 // The leader from which the replica had diverged is lost.
-                (departure.rebuild, departure.divergence) = (Some(Arc::new(rebuild)), None);
+                teardown.divergence = None;
+                teardown.rebuild = Some(Arc::new(rebuild));
             }
             is_idle
         });
@@ -51,7 +52,7 @@ impl Rebuilder {
             return Err(changed());
         }
         tokio::spawn(async move { raft.stop().await });
-        self.departures.wait_until_rebuilt(group).await;
+        self.teardowns.wait_until_rebuilt(group).await;
         Ok(())
     }
 
@@ -60,7 +61,7 @@ impl Rebuilder {
     /// # Cancel safety
     /// A canceled call must be repeated before the group starts, or for each child after a split.
     pub(super) async fn run_pending(&self, group: GroupId) {
-        let Some(rebuild) = self.departures.rebuild(group) else {
+        let Some(rebuild) = self.teardowns.rebuild(group) else {
             return;
         };
         let region = self.consensus.region;
@@ -79,9 +80,8 @@ impl Rebuilder {
                 ..GroupRecoveryState::default()
             };
         });
-        self.partitions.resume(group, false).await;
-        self.departures
-            .update(group, |departure| departure.rebuild = None);
+        self.partitions.resume(group, ReplicaOutcome::Kept).await;
+        self.teardowns.update(group, |teardown| teardown.rebuild = None);
         self.partitions.counts().rebuilds.increment();
         tracing::warn!(
             %region, %group, term = rebuild.epoch.term, kept_through = %rebuild.keep_through,

@@ -39,15 +39,14 @@ impl Reconciler {
     /// Returns the next membership steps for the groups that this node leads. Run them with
     /// [`Self::execute_step`].
     pub(super) fn next_membership_steps(&self) -> Vec<(Group, MembershipStep)> {
-        let (plan, led) = {
-            let state = self.consensus.lock();
-            let led: Vec<_> = state
-                .groups()
-                .filter(|group| group.is_active_leader() && state.may_reconfigure(group))
-                .map(|group| group.members.clone())
-                .collect();
-            (Arc::clone(&state.plan), led)
-        };
+        let state = self.consensus.lock();
+        let led: Vec<_> = state
+            .groups()
+            .filter(|group| group.is_active_leader() && state.may_reconfigure(group))
+            .map(|group| group.members.clone())
+            .collect();
+        let plan = Arc::clone(&state.plan);
+        drop(state);
         let mut pending = Vec::new();
         for members in led {
             let group = members.group;
@@ -77,11 +76,15 @@ impl Reconciler {
             .filter_map(|other| other.leading.as_ref()?.catching_up_since)
             .filter(|since| now.millis_since(*since) < CATCH_UP_PERMIT_MS);
         let has_permit = catch_ups.count() < CONCURRENT_CATCH_UPS_MAX;
-        let (is_due, is_catching_up) = match step {
-            MembershipStep::None => (false, false),
-            MembershipStep::WaitFor(learners) => (false, !learners.is_subset(&state.liveness.suspected(now))),
-            MembershipStep::AddLearners(_) => (has_permit, has_permit),
-            MembershipStep::SetVoters(_) | MembershipStep::Remove(_) => (true, false),
+        let is_due = match step {
+            MembershipStep::None | MembershipStep::WaitFor(_) => false,
+            MembershipStep::AddLearners(_) => has_permit,
+            MembershipStep::SetVoters(_) | MembershipStep::Remove(_) => true,
+        };
+        let is_catching_up = match step {
+            MembershipStep::WaitFor(learners) => !learners.is_subset(&state.liveness.suspected(now)),
+            MembershipStep::AddLearners(_) => has_permit,
+            MembershipStep::None | MembershipStep::SetVoters(_) | MembershipStep::Remove(_) => false,
         };
         let Some(group) = state.group_mut(group) else {
             return false;
@@ -151,8 +154,9 @@ impl Reconciler {
         };
         // Openraft never completes some requests on a deposed leader. The next round observes the
         // outcome.
-        let done = tokio::time::timeout(STEP_TIMEOUT, execution).await;
-        let done = done.unwrap_or(Err(MembershipChangeError::NotLeader));
+        let done = tokio::time::timeout(STEP_TIMEOUT, execution)
+            .await
+            .unwrap_or(Err(MembershipChangeError::NotLeader));
         self.consensus
             .lock()
             .update(group, |group| group.change.is_in_flight = false);

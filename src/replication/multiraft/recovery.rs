@@ -23,15 +23,21 @@ use futures_util::future::join_all;
 
 use crate::multiraft::client::NodeClient;
 use crate::multiraft::consensus::Consensus;
-use crate::multiraft::departures::ReplicaTeardowns;
 use crate::multiraft::group_partitions::GroupPartitions;
 use crate::multiraft::group_state::{GroupRecoveryState, GroupState};
 use crate::multiraft::running::RunningGroups;
+use crate::multiraft::teardowns::ReplicaTeardowns;
 use crate::raft::Group;
 
 /// Timeout for requesting one node's Raft state during recovery. An unresponsive node delays every
 /// round of requests by this much.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The outcome of a group's survey.
+struct RejoinDecision {
+    rejoin: Rejoin,
+    starts_incarnation: bool,
+}
 
 /// A group that is still recovering.
 struct Pending {
@@ -42,7 +48,7 @@ struct Pending {
 
 /// Runs both sides of the survey with which a restarted node rejoins its groups.
 pub(super) struct RecoverySurveyor {
-    pub(super) departures: Arc<ReplicaTeardowns>,
+    pub(super) teardowns: Arc<ReplicaTeardowns>,
     pub(super) consensus: Arc<Consensus>,
     pub(super) running: Arc<RunningGroups>,
     pub(super) client: Arc<NodeClient>,
@@ -73,13 +79,19 @@ impl RecoverySurveyor {
                 }
             }
             let decided = pending.iter_mut().filter_map(|(id, group)| {
-                let (rejoin, is_new) = self.decide(group, &reachable)?;
-                let (id, rejoined) = (*id, self.rejoin(*id, rejoin));
-                Some(async move { rejoined.await.then_some((id, is_new)) })
+                let RejoinDecision {
+                    rejoin,
+                    starts_incarnation,
+                } = self.decide(group, &reachable)?;
+                let id = *id;
+                let rejoined = self.rejoin(id, rejoin);
+                Some(async move { rejoined.await.then_some((id, starts_incarnation)) })
             });
             let finished = join_all(decided.collect::<Vec<_>>()).await;
-            for (id, is_new) in finished.into_iter().flatten() {
-                restarted += usize::from(is_new) * id.partition_count();
+            for (id, starts_incarnation) in finished.into_iter().flatten() {
+                if starts_incarnation {
+                    restarted += id.partition_count();
+                }
             }
             pending = self.pending_groups(pending);
             let total = self.consensus.layout().groups().count() as u64;
@@ -99,10 +111,11 @@ impl RecoverySurveyor {
     /// Rejoining a recovered group could depose its leader and start a needless incarnation.
     fn pending_groups(&self, mut previous: BTreeMap<GroupId, Pending>) -> BTreeMap<GroupId, Pending> {
         let new = |group: &GroupState| {
-            let survey = RecoverySurvey::new(self.consensus.local_id);
-            let quorum_at = None;
-            let pending = previous.remove(&group.id());
-            (group.id(), pending.unwrap_or(Pending { survey, quorum_at }))
+            let pending = previous.remove(&group.id()).unwrap_or_else(|| Pending {
+                survey: RecoverySurvey::new(self.consensus.local_id),
+                quorum_at: None,
+            });
+            (group.id(), pending)
         };
         let state = self.consensus.lock();
         let recovering = state.groups().filter(|group| !group.recovery.is_finished);
@@ -146,11 +159,13 @@ impl RecoverySurveyor {
         reports
     }
 
-    /// Returns how to rejoin a group and whether that starts a new incarnation, or `None` while
-    /// more reports are needed.
-    fn decide(&self, group: &mut Pending, reachable: &BTreeSet<NodeId>) -> Option<(Rejoin, bool)> {
+    /// Returns how to rejoin a group, or `None` while more reports are needed.
+    fn decide(&self, group: &mut Pending, reachable: &BTreeSet<NodeId>) -> Option<RejoinDecision> {
         if let Some(rejoin) = group.survey.rejoin().filter(|_| !self.forces_new_incarnation) {
-            return Some((rejoin, false));
+            return Some(RejoinDecision {
+                rejoin,
+                starts_incarnation: false,
+            });
         }
         if !group.survey.has_quorum() {
             return None;
@@ -165,7 +180,10 @@ impl RecoverySurveyor {
         if waited_ms < REPORT_TIMEOUT_MS && group.survey.missing_voters().any(is_reachable) {
             return None;
         }
-        Some((self.start_incarnation(&group.survey), true))
+        Some(RejoinDecision {
+            rejoin: self.start_incarnation(&group.survey),
+            starts_incarnation: true,
+        })
     }
 
     fn start_incarnation(&self, survey: &RecoverySurvey) -> Rejoin {
@@ -209,17 +227,17 @@ impl RecoverySurveyor {
     /// the position required by recovery.
     pub(super) fn blocked_groups(&self) -> Vec<Group> {
         let now = self.consensus.now();
-        let is_overdue = |since: &mut Tick| now.millis_since(*since) >= REQUIRED_LOG_TIMEOUT_MS;
+        let is_overdue = |since: Tick| now.millis_since(since) >= REQUIRED_LOG_TIMEOUT_MS;
         let mut state = self.consensus.lock();
-        let blocked: BTreeSet<GroupId> = state
-            .groups_mut()
-            .filter_map(|group| {
-                group.recovery.blocked_since.take_if(is_overdue)?;
-                Some(group.id())
-            })
-            .collect();
+        let mut blocked = BTreeSet::new();
+        for group in state.groups_mut() {
+            if group.recovery.blocked_since.is_some_and(is_overdue) {
+                group.recovery.blocked_since = None;
+                blocked.insert(group.id());
+            }
+        }
         drop(state);
-        self.running.select(&blocked)
+        self.running.get_each(&blocked)
     }
 
     /// Reports this node's Raft state for `groups` to a node that is recovering after a restart.
@@ -228,7 +246,7 @@ impl RecoverySurveyor {
         // the leader probe its log even if the group is idle.
         let member = self.consensus.lock().member(from);
         if let Some(member) = member {
-            for raft in self.running.select(groups) {
+            for raft in self.running.get_each(groups) {
                 raft.on_commit_notice_result(member, RaftIndex(0), false);
             }
         }
@@ -236,7 +254,7 @@ impl RecoverySurveyor {
     }
 
     async fn node_report(&self, groups: &BTreeSet<GroupId>) -> NodeRaftReport {
-        let running = self.running.select(groups).into_iter();
+        let running = self.running.get_each(groups).into_iter();
         let reports =
             running.map(|raft| async move { Some((raft.id(), self.replica_report(raft.id()).await?)) });
         NodeRaftReport {
@@ -254,7 +272,7 @@ impl RecoverySurveyor {
         report.last_incarnation = report
             .last_incarnation
             .max(in_vector.unwrap_or(report.last_incarnation));
-        if self.departures.is_diverged(group) {
+        if self.teardowns.is_diverged(group) {
             report.exclude_from_quorum();
         }
         Some(report)

@@ -23,6 +23,8 @@ use crate::multiraft::consensus::Consensus;
 
 /// Time allowed for a deposed leader to report the outcome of an in-flight request.
 const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(300);
+/// Interval between checks for a lost quorum while a request waits for an election.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Node and partition pairs that have already been tried without success.
 pub type FailedAttempts = BTreeSet<(NodeId, PartitionId)>;
@@ -69,10 +71,14 @@ impl Router {
             let known = self
                 .groups
                 .wait_until(partition, |view| view.leader.map(|(node, _)| node));
-            if let Ok(leader) = tokio::time::timeout(Duration::from_millis(200), known).await {
+            if let Ok(leader) = tokio::time::timeout(QUORUM_CHECK_INTERVAL, known).await {
                 return Ok(leader);
             }
         }
+    }
+
+    pub(super) fn has_reachable_quorum(&self, partition: PartitionId) -> bool {
+        self.consensus.lost_majority(partition).is_none()
     }
 
     /// Awaits a future, or returns `None` if a node other than `leader` becomes the leader first.

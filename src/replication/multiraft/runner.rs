@@ -15,13 +15,13 @@ use atoll_storage::Database;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorRef};
 
-use crate::multiraft::departures::ReplicaTeardowns;
 use crate::multiraft::dispatcher::Dispatcher;
 use crate::multiraft::dropping::{ReplicaDropper, wait_for_store};
 use crate::multiraft::group_partitions::GroupPartitions;
 use crate::multiraft::leaders::Leaders;
 use crate::multiraft::rebuilding::Rebuilder;
 use crate::multiraft::running::RunningGroups;
+use crate::multiraft::teardowns::ReplicaTeardowns;
 use crate::multiraft::transport::RaftTransport;
 use crate::multiraft::voting::Voting;
 use crate::raft::{Group, GroupFailure, GroupMachine as _, GroupParts};
@@ -29,8 +29,13 @@ use crate::raft::{Group, GroupFailure, GroupMachine as _, GroupParts};
 /// Delay before restarting a group that has failed.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 
-/// An openraft instance, which is `None` while it starts, and its dispatcher.
-type Instance = (Option<Group>, Arc<Dispatcher>);
+/// An openraft instance and its dispatcher.
+#[derive(Clone)]
+pub(super) struct GroupInstance {
+    /// `None` while the instance starts.
+    raft: Option<Group>,
+    machine: Arc<Dispatcher>,
+}
 
 /// The dependencies that the runners of all groups share.
 pub(super) struct GroupRunners {
@@ -41,7 +46,7 @@ pub(super) struct GroupRunners {
     pub(super) voting: Arc<Voting>,
     pub(super) transport: Arc<RaftTransport>,
     pub(super) leaders: Arc<Leaders>,
-    pub(super) departures: Arc<ReplicaTeardowns>,
+    pub(super) teardowns: Arc<ReplicaTeardowns>,
     pub(super) dropper: Arc<ReplicaDropper>,
     pub(super) rebuilder: Arc<Rebuilder>,
     pub(super) partitions: Arc<GroupPartitions>,
@@ -52,13 +57,13 @@ pub(super) struct GroupRunners {
     pub(super) subtrees: Mutex<BTreeMap<GroupId, Arc<Supervisor>>>,
     /// Instances that have started and not yet stopped. Openraft keeps running after its runner
     /// panics, and two instances must never share a log.
-    pub(super) instances: Mutex<BTreeMap<GroupId, Instance>>,
+    pub(super) instances: Mutex<BTreeMap<GroupId, GroupInstance>>,
 }
 
 impl GroupRunners {
     /// Starts a runner for each group of the current layout that has none. Cancel safe.
     pub(super) async fn spawn_missing(self: &Arc<Self>) {
-        for group in self.partitions.groups.layout().groups() {
+        for group in self.partitions.layout().groups() {
             if self.subtrees.lock().contains_key(&group) {
                 continue;
             }
@@ -74,7 +79,7 @@ impl GroupRunners {
     /// Tries to store the checkpoint of a running group.
     pub(super) async fn checkpoint(&self, group: GroupId) {
         let instance = self.instances.lock().get(&group).cloned();
-        if let Some((_, machine)) = instance {
+        if let Some(GroupInstance { machine, .. }) = instance {
             // The previous checkpoint remains valid.
             let _ = machine.checkpoint().await;
         }
@@ -86,7 +91,7 @@ impl GroupRunners {
         if let Some(subtree) = subtree {
             subtree.stop_without_timeout().await;
         }
-        while !self.stop(group).await {}
+        self.stop_without_timeout(group).await;
         self.subtrees.lock().remove(&group);
     }
 
@@ -95,7 +100,7 @@ impl GroupRunners {
     pub(super) async fn stop(&self, group: GroupId) -> bool {
         self.leaders.on_group_stopped(group);
         let instance = self.instances.lock().get(&group).cloned();
-        let Some((raft, machine)) = instance else {
+        let Some(GroupInstance { raft, machine }) = instance else {
             return true;
         };
         if let Some(raft) = raft
@@ -108,23 +113,28 @@ impl GroupRunners {
         true
     }
 
+    /// Repeats [`Self::stop`] until the instance has stopped.
+    async fn stop_without_timeout(&self, group: GroupId) {
+        while !self.stop(group).await {}
+    }
+
     /// Runs a group until it fails. A group that was stopped to drop or rebuild its replica has not
     /// failed.
     async fn run(&self, group: GroupId, is_restart: bool) -> GroupFailure {
         if is_restart {
-            while !self.stop(group).await {}
+            self.stop_without_timeout(group).await;
             // Openraft must not read the log while a write with an unknown outcome could still
             // appear in it, or it would reuse a log ID.
             wait_for_store(&self.database, self.identity.region).await;
         }
         loop {
-            if self.departures.leaving().contains(&group) {
+            if self.teardowns.leaving().contains(&group) {
                 Box::pin(self.dropper.drop_replica(group)).await;
             }
             Box::pin(self.rebuilder.run_pending(group)).await;
             let Err(failure) = Box::pin(self.run_instance(group)).await;
-            while !self.stop(group).await {}
-            if !self.departures.leaving().contains(&group) && self.departures.rebuild(group).is_none() {
+            self.stop_without_timeout(group).await;
+            if !self.teardowns.leaving().contains(&group) && self.teardowns.rebuild(group).is_none() {
                 return failure;
             }
         }
@@ -134,7 +144,13 @@ impl GroupRunners {
     async fn run_instance(&self, group: GroupId) -> Result<Infallible, GroupFailure> {
         let machine = Arc::new(Dispatcher::new(group, &self.partitions, self.database.clone())?);
         // The dispatcher must be closed even if the start fails or is canceled.
-        self.instances.lock().insert(group, (None, Arc::clone(&machine)));
+        self.instances.lock().insert(
+            group,
+            GroupInstance {
+                raft: None,
+                machine: Arc::clone(&machine),
+            },
+        );
         let parts = GroupParts {
             group,
             local_id: self.local.local,
@@ -150,9 +166,13 @@ impl GroupRunners {
         };
         // Openraft spawns its core after its last `await`, so a canceled start leaves no instance.
         let raft = Group::start(parts).await?;
-        self.instances
-            .lock()
-            .insert(group, (Some(raft.clone()), Arc::clone(&machine)));
+        self.instances.lock().insert(
+            group,
+            GroupInstance {
+                raft: Some(raft.clone()),
+                machine: Arc::clone(&machine),
+            },
+        );
         self.running.insert(&raft);
         let mut watch = raft.watch();
         let mut status = watch.current();

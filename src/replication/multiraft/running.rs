@@ -27,7 +27,7 @@ impl RunningGroups {
     }
 
     /// Returns the local members of those `groups` that are running.
-    pub(super) fn select(&self, groups: &BTreeSet<GroupId>) -> Vec<Group> {
+    pub(super) fn get_each(&self, groups: &BTreeSet<GroupId>) -> Vec<Group> {
         groups.iter().filter_map(|group| self.get(*group)).collect()
     }
 

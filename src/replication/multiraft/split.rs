@@ -17,9 +17,9 @@ use atoll_storage::partition::SnapshotError;
 use futures_util::future::join_all;
 
 use crate::multiraft::consensus::Consensus;
-use crate::multiraft::departures::ReplicaTeardowns;
 use crate::multiraft::dropping::wait_for_store;
 use crate::multiraft::runner::GroupRunners;
+use crate::multiraft::teardowns::ReplicaTeardowns;
 
 /// The worker that brings the groups to the target layout.
 ///
@@ -29,7 +29,7 @@ use crate::multiraft::runner::GroupRunners;
 pub(super) struct Splitter {
     pub(super) consensus: Arc<Consensus>,
     pub(super) runners: Arc<GroupRunners>,
-    pub(super) departures: Arc<ReplicaTeardowns>,
+    pub(super) teardowns: Arc<ReplicaTeardowns>,
     pub(super) groups: Arc<GroupTable>,
     pub(super) database: Database,
 }
@@ -108,7 +108,7 @@ impl Splitter {
     /// Replaces the parents' in-memory state. Holding the consensus lock ensures that the children
     /// inherit every lease, including those granted during the copy.
     fn adopt(&self, layout: Layout) {
-        self.departures.split(layout);
+        self.teardowns.split(layout);
         let mut state = self.consensus.lock();
         let plan = self.consensus.plan(layout, state.plan.members().clone());
         state.split(self.consensus.now(), plan);

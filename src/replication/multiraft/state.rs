@@ -23,7 +23,8 @@ const SPLIT_GRACE_MS: u64 = 3_000;
 pub(super) struct State {
     local_id: MemberId,
     pub(super) plan: Arc<MembershipPlan>,
-    /// Layout that this node must split to. Its level never decreases.
+    /// The division of partitions into Raft groups that this node must reach. A split is pending
+    /// while the layout of `plan` differs. Groups never merge, so the split level never decreases.
     pub(super) target: Layout,
     /// Time of the last split in this process.
     split_at: Option<Tick>,

@@ -75,6 +75,7 @@ pub struct GroupTasks {
     pub(super) transfers: Arc<LeadershipTransfers>,
     pub(super) dropper: Arc<ReplicaDropper>,
     pub(super) health_poller: Arc<HealthPoller>,
+    pub(super) progress_probe: Arc<ProgressProbe>,
     /// Initial state of the worker, cloned for each instance.
     pub(super) ticker: Ticker,
     /// Initial state of the worker, cloned for each instance.
@@ -106,11 +107,7 @@ impl GroupTasks {
         let spec = Spec::new("node-health");
         let poller = Arc::clone(&self.health_poller);
         tree.spawn_periodic(spec, NODE_HEALTH, poller, HealthPoller::poll_peers);
-        let probe = Arc::new(ProgressProbe {
-            slow_probes: 0_u32.into(),
-            reads: Arc::clone(&self.handles.reads),
-            health: Arc::clone(&self.health_poller.health),
-        });
+        let probe = Arc::clone(&self.progress_probe);
         tree.spawn_periodic(Spec::new("progress"), PROGRESS, probe, ProgressProbe::probe);
         let spec = Spec::new("surplus-replicas");
         let dropper = Arc::clone(&self.dropper);

@@ -30,6 +30,9 @@ use crate::raft::{Group, VOTE_TIMEOUT_MS};
 const YIELD_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time allowed for the successor to win the election.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Wait after which openraft's vote timeout has expired on the followers, with a small margin.
+const VOTE_TIMEOUT_WAIT: Duration = Duration::from_millis(VOTE_TIMEOUT_MS + 10);
+/// Interval between checks for the end of this node's leadership.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Minimum time that this node must have led a group before it transfers the group.
@@ -56,12 +59,15 @@ impl LeadershipTransfers {
         if state.groups().any(is_busy) {
             return None;
         }
-        let led = state.groups().filter(|group| {
-            let leading = group.leading.as_ref();
-            let is_stable = leading.is_some_and(|leading| now.millis_since(leading.since) >= STABLE_MS);
-            is_stable && !group.has_yielded() && state.may_reconfigure(group)
-        });
-        let led: Vec<_> = led.map(|group| (group.id(), group.order(&state.plan))).collect();
+        let led: Vec<_> = state
+            .groups()
+            .filter(|group| {
+                let leading = group.leading.as_ref();
+                let is_stable = leading.is_some_and(|leading| now.millis_since(leading.since) >= STABLE_MS);
+                is_stable && !group.has_yielded() && state.may_reconfigure(group)
+            })
+            .map(|group| (group.id(), group.order(&state.plan)))
+            .collect();
         drop(state);
         led.into_iter().find_map(|(group, voters)| {
             let raft = self.running.get(group)?;
@@ -99,8 +105,7 @@ impl LeadershipTransfers {
         led.into_iter()
             .filter_map(|(group, order)| {
                 let raft = self.running.get(group)?;
-                let mut order = order.into_iter();
-                let next = order.find(|next| {
+                let next = order.into_iter().find(|next| {
                     *next != self.consensus.local_id && !unhealthy.contains(next) && raft.is_caught_up(*next)
                 })?;
                 Some((raft, next))
@@ -115,7 +120,7 @@ impl LeadershipTransfers {
         let Some(epoch) = self.leaders.start_transfer(group) else {
             return;
         };
-        sleep(Duration::from_millis(VOTE_TIMEOUT_MS + 10)).await;
+        sleep(VOTE_TIMEOUT_WAIT).await;
         self.release_lease(group, epoch);
         // After a split, each child steps down when it confirms its leadership.
         let Some(members) = self
@@ -173,7 +178,7 @@ impl LeadershipTransfers {
         next: NodeId,
     ) -> GroupResponse {
         self.release_lease(group, epoch);
-        if next == self.consensus.local_id.node {
+        if next == self.consensus.local_node() {
             self.elections.campaign_now(group).await;
         }
         GroupResponse::Released

@@ -103,14 +103,17 @@ impl RaftTransport {
         // buffer for longer.
         let is_urgent = body.len() >= limits::CALL_SLOT_BYTES;
         // The members that form a quorum without this follower, if it can be delayed.
-        let quorum = self.quorum_followers(group);
-        let quorum = quorum.filter(|quorum| !is_urgent && !quorum.contains(&member));
+        let quorum = self
+            .quorum_followers(group)
+            .filter(|quorum| !is_urgent && !quorum.contains(&member));
         let started = Instant::now();
         if quorum.is_some() {
             self.delay_append(member, group).await;
         }
-        let response = self.client.call_encoded(member.node, group.first, body, timeout);
-        let response = response.await?;
+        let response = self
+            .client
+            .call_encoded(member.node, group.first, body, timeout)
+            .await?;
         // The quorum members were sent the entries at least this long ago.
         if let Some(quorum) = quorum
             && started.elapsed() >= HEAD_START

@@ -9,13 +9,13 @@ use atoll_core::model::consensus::{GroupId, LeaderEpoch};
 use atoll_core::model::time::hlc::Hlc;
 
 use crate::multiraft::consensus::Consensus;
-use crate::multiraft::departures::ReplicaTeardowns;
+use crate::multiraft::teardowns::ReplicaTeardowns;
 use crate::raft::VotePolicy;
 
 /// Decides whether this node may vote, based on its recovery state and the leases it has granted.
 pub(super) struct Voting {
     pub(super) consensus: Arc<Consensus>,
-    pub(super) departures: Arc<ReplicaTeardowns>,
+    pub(super) teardowns: Arc<ReplicaTeardowns>,
 }
 
 impl VotePolicy for Voting {
@@ -91,6 +91,6 @@ impl VotePolicy for Voting {
     }
 
     fn on_diverged(&self, group: GroupId, leader: StoredVote) {
-        self.departures.on_diverged(group, leader);
+        self.teardowns.on_diverged(group, leader);
     }
 }

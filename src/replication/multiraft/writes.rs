@@ -76,7 +76,7 @@ impl LeaderWrites {
         transaction: Transaction,
         admission: Admission,
     ) -> Result<WriteResult, RequestError> {
-        if self.router.leader_of(partition).await? != self.consensus.local_id.node {
+        if self.router.leader_of(partition).await? != self.consensus.local_node() {
             return Err(self.not_leader(partition));
         }
         match requirement {
@@ -94,7 +94,7 @@ impl LeaderWrites {
         let epoch = self.consensus.lock().group_of(partition).led_epoch()?;
         let view = self.groups.view(partition);
         let is_serving =
-            view.is_serving && view.leader == Some((self.consensus.local_id.node, Term(epoch.term)));
+            view.is_serving && view.leader == Some((self.consensus.local_node(), Term(epoch.term)));
         is_serving.then_some(epoch)
     }
 
@@ -150,7 +150,7 @@ impl LeaderWrites {
     fn not_leader(&self, partition: PartitionId) -> RequestError {
         let leader = self.groups.leader(partition);
         RequestError::NotLeader {
-            leader: leader.filter(|leader| *leader != self.consensus.local_id.node),
+            leader: leader.filter(|leader| *leader != self.consensus.local_node()),
         }
     }
 
@@ -193,7 +193,7 @@ impl LeaderWrites {
     }
 
     async fn request_drain(&self, leader: NodeId, partition: PartitionId) -> Result<VersionVector, String> {
-        if leader == self.consensus.local_id.node {
+        if leader == self.consensus.local_node() {
             let drained = timeout(DRAIN_TIMEOUT, self.drain_home(partition)).await;
             let drained = drained.map_err(|_| {
                 format!(

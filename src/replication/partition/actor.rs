@@ -25,7 +25,7 @@ use tokio::task::coop::consume_budget;
 use crate::partition::engine::PartitionEngine;
 use crate::partition::fetch::Fetcher;
 use crate::partition::handle::PartitionHandle;
-use crate::partition::mailbox::{ActorMessage, Mailbox, Shell as _};
+use crate::partition::mailbox::{ActorMessage, Mailbox, ProcessingThread, Shell as _};
 use crate::partition::message::PartitionMessage;
 use crate::partition::services::EngineServices;
 use crate::partition::shell::PartitionShell;
@@ -134,7 +134,7 @@ impl Actor for PartitionActor {
             services.groups.on_actor_failure(partition, true);
             // A write with an unknown outcome may have succeeded.
             services.partitions.notify_subscribers(partition);
-            tracing::info!(region = %services.identity.region, %partition, "partition restarted");
+            tracing::info!(region = %services.region(), %partition, "partition restarted");
         }
         Ok(mailbox)
     }
@@ -152,7 +152,7 @@ impl Actor for PartitionActor {
         let (shell, waiting) = mailbox.take();
         let mut shell = shell.expect("queued messages reserve the partition for the actor");
         for message in waiting {
-            shell.process(mailbox, message, false);
+            shell.process(mailbox, message, ProcessingThread::Actor);
             // Yield to other tasks, because thousands of messages may be queued.
             consume_budget().await;
         }
@@ -162,7 +162,7 @@ impl Actor for PartitionActor {
 }
 
 impl Supervised for PartitionActor {
-    /// Publishes the failure. A panic message can contain user data, so `api/redact.rs` matches the
+    /// Publishes the failure. A panic message can contain user data, so `atoll_api` matches the
     /// words that precede `failure` to hide it from anonymous clients.
     fn on_failure(&self, phase: Phase, failure: &Failure) -> Directive {
         let services = &self.services;

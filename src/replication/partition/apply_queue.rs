@@ -68,7 +68,9 @@ impl State {
 
     fn clear(&mut self) {
         self.generation += 1;
-        (self.entries, self.overflow, self.memory_bytes) = (VecDeque::new(), VecDeque::new(), 0);
+        self.entries = VecDeque::new();
+        self.overflow = VecDeque::new();
+        self.memory_bytes = 0;
     }
 
     fn check(&self) -> Result<(), RaftApplyError> {
@@ -114,7 +116,8 @@ impl ApplyQueue {
         self.update(|state| {
             if state.pinned_bytes <= PINNED_BYTES_MAX {
                 state.clear();
-                (state.group, state.failure) = (Some(group), None);
+                state.group = Some(group);
+                state.failure = None;
             }
             state.check()
         })
@@ -136,7 +139,9 @@ impl ApplyQueue {
     pub(super) fn reset(&self) {
         self.update(|state| {
             state.clear();
-            (state.last, state.written, state.pinned_bytes) = (None, None, 0);
+            state.last = None;
+            state.written = None;
+            state.pinned_bytes = 0;
         });
     }
 
@@ -158,9 +163,9 @@ impl ApplyQueue {
             }
             state.last = state.last.max(Some(entry.applied.index));
             if state.overflow.is_empty() && state.memory_bytes < MEMORY_BYTES_MAX {
-                state.keep(Arc::clone(entry))
+                state.keep(Arc::clone(entry));
             } else {
-                state.overflow.push_back(entry.applied.index)
+                state.overflow.push_back(entry.applied.index);
             }
             Ok(was_empty)
         })
@@ -247,7 +252,9 @@ impl ApplyQueue {
     /// backward, the queued entries no longer follow it, so the group must restart.
     pub(super) fn on_loaded(&self, applied: Option<RaftIndex>) {
         self.update(|state| {
-            if std::mem::replace(&mut state.written, applied) > applied {
+            let has_lost_entries = applied < state.written;
+            state.written = applied;
+            if has_lost_entries {
                 self.fail(state, "lost applied entries when the store was reopened");
             }
         });
@@ -296,9 +303,9 @@ impl ApplyQueue {
         let mut bytes = 0;
         for index in indexes {
             let key = RaftEntryKey { group, index }.encode();
-            let stored =
-                read_value(store, Family::Raft, &key, decode_entry).map_err(RaftApplyError::caused_by)?;
-            let stored = stored.ok_or_else(|| RaftApplyError(format!("entry {index} is missing")))?;
+            let stored = read_value(store, Family::Raft, &key, decode_entry)
+                .map_err(RaftApplyError::caused_by)?
+                .ok_or_else(|| RaftApplyError(format!("entry {index} is missing")))?;
             let entry = CommittedEntry::decode(stored, &mut applied).map_err(RaftApplyError::caused_by)?;
             bytes += memory_bytes(&entry);
             entries.push(entry);

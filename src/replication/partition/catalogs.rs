@@ -7,9 +7,11 @@ use atoll_cluster::metadata::loader::CatalogLoader;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::quotas::Quotas;
 use atoll_cluster::metadata::scope::EngineScope;
+use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, PartitionCount, PartitionId};
 use atoll_core::model::namespaces::usage::{NamespaceUsage, Quota, allowance};
 use atoll_core::model::records::record::RecordId;
+use atoll_core::model::request::Transaction;
 use atoll_runtime::env::store::Store;
 use atoll_storage::partition::{EntryBuilder, EntryError, ReadError, outcome_bytes};
 
@@ -47,6 +49,15 @@ impl Catalogs {
         for stored in names {
             self.namespaces.on_rows_changed(stored);
         }
+    }
+
+    /// Checks that a transaction belongs to this engine and that its bucket settings are current.
+    pub(super) fn check_transaction(&self, transaction: &Transaction) -> Result<(), RequestError> {
+        self.scope.check_transaction(&self.namespaces, transaction)?;
+        if self.namespaces.is_superseded(transaction) {
+            return Err(RequestError::BucketChanged);
+        }
+        Ok(())
     }
 
     /// Prevents client writes from growing namespaces that have reached a quota. Remote commits are

@@ -19,6 +19,9 @@ use data_encoding::HEXLOWER;
 
 use crate::partition::reading::{PartitionFilter, page};
 
+/// Length of the first time window of a backward read. Each further window is twice as long.
+const FIRST_WINDOW_MICROS: u64 = 1_000;
+
 /// Executes a [`Query::Conflicts`](atoll_core::model::request::Query::Conflicts) on this node.
 pub fn read(
     store: &dyn Store,
@@ -60,7 +63,7 @@ fn read_backward(
 ) -> Result<RawConflictPage, RequestError> {
     let mut entries = Vec::new();
     let mut bytes = 0;
-    let mut window_micros = 1_000_u64;
+    let mut window_micros = FIRST_WINDOW_MICROS;
     while let Some((last, _)) = store.last(Family::ConflictLog, &[], &end)? {
         let last = ConflictLogKey::decode(&last)?;
         let lost_at = WallTime::from_micros(last.lost_at.as_micros().saturating_sub(window_micros));
@@ -89,7 +92,8 @@ fn read_backward(
                 entries.push((invert(&key), value));
             }
         }
-        (end, window_micros) = (window.from, window_micros.saturating_mul(2));
+        end = window.from;
+        window_micros = window_micros.saturating_mul(2);
     }
     Ok(RawConflictPage {
         entries,

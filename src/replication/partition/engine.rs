@@ -44,13 +44,21 @@ use crate::partition::space::{self, Space};
 /// are rare and always checked.
 const ENTRIES_PER_CHECK: u64 = 8;
 
+/// The part of a partition's in-memory state that must be reloaded after the store recovers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PartitionReload {
+    /// The store rejected the write outright, so only the digest is out of date.
+    Digest,
+    /// The stored state is unknown.
+    Everything,
+}
+
 /// Reason that a partition does not accept writes.
 pub(super) enum BlockReason {
     /// Stopped until the next retry.
     Stopped(String),
-    /// Waiting for the store to recover. The state is then reloaded, unless it is known to be
-    /// unchanged.
-    Store { reason: String, is_state_known: bool },
+    /// Waiting for the store to recover.
+    Store { reason: String, reload: PartitionReload },
     /// Installing a snapshot or another region's rows. The state is reloaded afterward.
     Installing,
 }
@@ -79,7 +87,7 @@ pub(super) struct PartitionEngine {
     pub(super) maintenance: MaintenanceQueue,
     pub(super) in_flight: Option<InFlight>,
     /// Callers to notify when the in-progress merge of another region's rows finishes.
-    pub(super) joining: Option<Waiters>,
+    pub(super) merge_waiters: Option<Waiters>,
     /// Whether this node has a complete replica, which is readable once the initial resync is done.
     pub(super) is_complete: bool,
     /// Whether the region has completed its initial resync of this partition.
@@ -132,10 +140,10 @@ impl PartitionEngine {
             return PartitionCommand::Wait;
         }
         self.discard_fenced_commits();
-        let next = self.next_repair(now);
-        let next = next.or_else(|| self.next_snapshot());
-        let next = next.or_else(|| self.next_committed());
-        next.unwrap_or_else(|| self.next_entry(now))
+        self.next_repair(now)
+            .or_else(|| self.next_snapshot())
+            .or_else(|| self.next_committed())
+            .unwrap_or_else(|| self.next_entry(now))
     }
 
     /// Starts a pending repair or search index step, which is local to this node and needs no
@@ -147,7 +155,7 @@ impl PartitionEngine {
             return None;
         }
         let (mut repair, done) = self.maintenance.next_local()?;
-        let store = self.services.database.store.as_ref();
+        let store = self.services.store();
         let checked =
             closed_reason.map_or_else(|| self.maintenance.check(&mut repair, store, &self.state), Err);
         let built = checked.and_then(|()| {
@@ -184,9 +192,7 @@ impl PartitionEngine {
             Readiness::Ready if self.blocked.is_none() => {}
             Readiness::Ready | Readiness::Busy => return PartitionCommand::Wait,
         }
-        let maintenance = self
-            .maintenance
-            .next(self.services.database.store.as_ref(), &self.state);
+        let maintenance = self.maintenance.next(self.services.store(), &self.state);
         let is_resyncing = matches!(maintenance, Some((Maintenance::Resync(_), _)));
         if !self.is_synced && !is_resyncing {
             let error = RequestError::unavailable(
@@ -213,7 +219,8 @@ impl PartitionEngine {
             None if self.inbox.is_empty() && self.pending.is_empty() => return self.go_idle(),
             None => self.build(now, |engine, builder| {
                 builder.record_loss(engine.services.local_replica.declared_loss());
-                let is_write_due = std::mem::take(&mut engine.is_write_due) && !engine.pending.is_empty();
+                let is_write_due = engine.is_write_due && !engine.pending.is_empty();
+                engine.is_write_due = false;
                 let space = Space::measure(&engine.services, engine.partition);
                 let bytes = if is_write_due {
                     0
@@ -249,9 +256,10 @@ impl PartitionEngine {
         populate: impl FnOnce(&mut Self, &mut EntryBuilder<'_>) -> Result<(), EntryError>,
     ) -> Result<BuiltEntry, EntryError> {
         let store = Arc::clone(&self.services.database.store);
-        let partition = self.partition;
-        let store = store.as_ref();
-        let rows = StoredRows { store, partition };
+        let rows = StoredRows {
+            store: store.as_ref(),
+            partition: self.partition,
+        };
         let level = self.services.peers.levels.active();
         let mut builder = EntryBuilder::new(self.state.clone(), &rows).at_level(level);
         populate(self, &mut builder)?;
@@ -283,7 +291,7 @@ impl PartitionEngine {
         // This assertion would detect the bug before the checkers do.
         inject_bug!(PurgeOneReplica, return Ok(built));
         if let Some(mut digest) = digest {
-            let store = self.services.database.store.as_ref();
+            let store = self.services.store();
             let partition = self.partition;
             let rows = StoredRows { store, partition };
             let mut builder = EntryBuilder::new(self.state.clone(), &rows);
@@ -334,7 +342,7 @@ impl PartitionEngine {
                     // Drift was checked when the commit was offered. Do not recheck, because the
                     // clock may have been set back since.
                     self.services.hybrid_clock.observe(next.commit.last_hlc());
-                    if next.commit.origin.region == self.services.identity.region {
+                    if next.commit.origin.region == self.services.region() {
                         builder.record_loss(Some(next.commit.origin.incarnation));
                     }
                     builder.add_commit(next)?;
@@ -389,7 +397,7 @@ impl PartitionEngine {
             return Ok(());
         }
         let catalogs = &self.services.catalogs;
-        let store = self.services.database.store.as_ref();
+        let store = self.services.store();
         catalogs.enforce_quotas(builder, &waiters.writes);
         catalogs.limit_outcomes(store, self.partition, builder, &waiters.writes)?;
         self.services.partitions.mark_timestamps_pending(self.partition);
@@ -421,7 +429,7 @@ impl PartitionEngine {
     /// membership, the leadership epoch, the binding, the bucket settings, the disk space and the
     /// client's limit on bytes read.
     fn check_write(&self, write: &PendingWrite, space: &Space, now: Tick) -> Result<(), RequestError> {
-        let region = self.services.identity.region;
+        let region = self.services.region();
         let list = self.services.peers.list();
         let writes = &write.transaction.writes;
         // A sealed region is still a voter, and its own removal may need its vote.
@@ -442,13 +450,7 @@ impl PartitionEngine {
         {
             return Err(self.not_leader());
         }
-        let catalogs = &self.services.catalogs;
-        catalogs
-            .scope
-            .check_transaction(&catalogs.namespaces, &write.transaction)?;
-        if catalogs.namespaces.is_superseded(&write.transaction) {
-            return Err(RequestError::BucketChanged);
-        }
+        self.services.catalogs.check_transaction(&write.transaction)?;
         if let Some(reason) = space.rejection(|| space::transaction_share(&write.transaction)) {
             return Err(RequestError::unavailable(reason));
         }
@@ -496,7 +498,7 @@ impl PartitionEngine {
     /// Writes a committed entry.
     pub(super) fn write(&mut self, mut entry: InFlight) -> PartitionCommand {
         if entry.built.entry.resync_step == Some(ResyncStep::Join) {
-            return self.join(entry);
+            return self.merge_staged_rows(entry);
         }
         let mut writes = std::mem::take(&mut entry.built.writes);
         if writes.is_empty() {

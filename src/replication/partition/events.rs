@@ -154,7 +154,8 @@ impl PageBuilder<'_> {
             self.page.has_activity = !position.covers_all(&skipped) && self.has_activity_after(&position)?;
             position.merge(&skipped);
             if self.tail.next_entry(&position)? == NextEntry::Gap {
-                (self.page.has_gap, self.page.has_activity) = (true, true);
+                self.page.has_gap = true;
+                self.page.has_activity = true;
                 self.tail.skip_gaps(&mut position)?;
             }
         }
@@ -184,9 +185,9 @@ impl PageBuilder<'_> {
                     if added < commit.last_seq() {
                         break;
                     }
-                    self.page
-                        .commits
-                        .extend((*filter == LogFilter::Commits).then_some(bytes));
+                    if *filter == LogFilter::Commits {
+                        self.page.commits.push(bytes);
+                    }
                 }
             }
         }
@@ -197,9 +198,11 @@ impl PageBuilder<'_> {
 
     /// Returns whether the log has any change after `position` other than consumer positions.
     fn has_activity_after(&self, position: &VersionVector) -> Result<bool, RequestError> {
-        let (SYSTEM_PARTITION, NextEntry::At(first)) =
-            (self.state.partition, self.tail.next_entry(position)?)
-        else {
+        let next = self.tail.next_entry(position)?;
+        if self.state.partition != SYSTEM_PARTITION {
+            return Ok(true);
+        }
+        let NextEntry::At(first) = next else {
             return Ok(true);
         };
         let entries = self.entries_from(first)?;
@@ -247,7 +250,10 @@ impl PageBuilder<'_> {
             let resolution = resolutions
                 .binary_search_by_key(&seq, |(seq, _)| *seq)
                 .ok()
-                .map(|found| resolutions[found].1);
+                .map(|found| {
+                    let (_, resolution) = resolutions[found];
+                    resolution
+                });
             if filter.selects(&commit.changes[index].record)
                 && !commit.changes[index].is_redacted()
                 && let Some(event) = self.event(commit, index, resolution)?

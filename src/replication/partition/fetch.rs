@@ -1,6 +1,5 @@
-//! Fetches missing commits from other regions (design rule 5). Tries their origin first, then the
-//! region known to have them, then all other regions. Skips unreachable nodes if another node has
-//! the commits.
+//! Fetches missing commits from other regions. Tries their origin first, then the region known to
+//! have them, then all other regions. Skips unreachable nodes if another node has the commits.
 //!
 //! Any region can relay another region's commits on this path, so responses are validated
 //! against the requested range (decision 0034).

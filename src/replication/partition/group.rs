@@ -48,7 +48,7 @@ pub(super) fn read_replica(
     services: &EngineServices,
     partition: PartitionId,
 ) -> Result<StoredReplica, ReadError> {
-    let store = services.database.store.as_ref();
+    let store = services.store();
     let dropped = read_drop(store, partition)?;
     if dropped.is_some_and(|dropped| dropped.is_in_progress) {
         return Ok(StoredReplica {
@@ -90,10 +90,9 @@ impl PartitionEngine {
     }
 
     /// Publishes the flags that determine whether the replica is readable.
-    pub(super) fn publish_replica_status(&mut self, is_complete: bool, is_synced: bool) {
-        (self.is_complete, self.is_synced) = (is_complete, is_synced);
-        self.services.groups.set_held(self.partition, is_complete);
-        self.services.groups.set_resynced(self.partition, is_synced);
+    pub(super) fn publish_replica_status(&self) {
+        self.services.groups.set_held(self.partition, self.is_complete);
+        self.services.groups.set_resynced(self.partition, self.is_synced);
         self.services
             .partitions
             .publish_residency(self.partition, &self.services.groups);
@@ -182,7 +181,7 @@ impl PartitionEngine {
         let member = self.replication.member()?;
         if !member.apply_queue.is_empty() {
             if !member.is_inline {
-                member.apply_queue.refill(self.services.database.store.as_ref());
+                member.apply_queue.refill(self.services.store());
             }
             return Some(PartitionCommand::Yield);
         }
@@ -232,7 +231,8 @@ impl PartitionEngine {
         let applied = &to_apply[to_apply.len() - 1].applied.bytes;
         let key = raft::applied(self.partition);
         entry.built.writes.put(Family::Raft, &key, applied);
-        (entry.committed, entry.is_barrier) = (to_apply, committed.is_barrier);
+        entry.committed = to_apply;
+        entry.is_barrier = committed.is_barrier;
         Ok(Some(self.write(entry)))
     }
 
@@ -254,9 +254,10 @@ impl PartitionEngine {
         }
         let can_batch = first.as_ref().is_some_and(Entry::has_only_commits);
         let store = Arc::clone(&self.services.database.store);
-        let partition = self.partition;
-        let store = store.as_ref();
-        let rows = StoredRows { store, partition };
+        let rows = StoredRows {
+            store: store.as_ref(),
+            partition: self.partition,
+        };
         let mut builder = EntryBuilder::new(self.state.clone(), &rows);
         let mut entry = first.unwrap_or_default();
         loop {
@@ -278,7 +279,7 @@ impl PartitionEngine {
     /// Records whether this replica has diverged from the leader, meaning that their digests differ
     /// at the same log position.
     fn record_divergence(&self, differs: bool) {
-        let region = self.services.identity.region;
+        let region = self.services.region();
         let partition = self.partition;
         let partitions = &self.services.partitions;
         if differs != partitions.read(partition, |view| view.differs_from_leader) {
@@ -297,7 +298,9 @@ impl PartitionEngine {
         if committed.is_membership {
             // On a read error, treat the replica as unavailable.
             let replica = read_replica(&self.services, self.partition).unwrap_or_default();
-            self.publish_replica_status(replica.is_complete, replica.is_synced);
+            self.is_complete = replica.is_complete;
+            self.is_synced = replica.is_synced;
+            self.publish_replica_status();
         }
         if is_barrier {
             self.serve();
@@ -321,7 +324,8 @@ impl PartitionEngine {
     pub(super) fn leave(&mut self, done: oneshot::Sender<()>) {
         self.abandon_proposal("this node is no longer a member of the partition's Raft group");
         let member = self.member();
-        (member.has_left, member.left_tx) = (true, Some(done));
+        member.has_left = true;
+        member.left_tx = Some(done);
         member.reject_snapshot(DROPPING_REPLICA);
         member.apply_queue.reset();
         self.notify_left();
@@ -340,7 +344,8 @@ impl PartitionEngine {
     /// Resumes from the stored state after a replica drop has completed or been canceled.
     pub(super) fn resume(&mut self, done: oneshot::Sender<()>) {
         let member = self.member();
-        (member.has_left, member.left_tx) = (false, None);
+        member.has_left = false;
+        member.left_tx = None;
         member.apply_queue.reset();
         self.reload();
         let _ = done.send(());

@@ -43,7 +43,8 @@ impl PartitionHandle {
     /// Removes and returns the messages sent to a handle without an actor.
     #[cfg(any(test, feature = "testing"))]
     pub fn take_waiting(&self) -> Vec<PartitionMessage> {
-        self.mailbox.read().take().1.into()
+        let (_, waiting) = self.mailbox.read().take();
+        waiting.into()
     }
 
     /// Returns whether the partition has failed repeatedly and is waiting for a retry. A suspended
@@ -81,9 +82,12 @@ impl PartitionHandle {
             reply,
         };
         if !self.send(PartitionMessage::Write(write)) {
-            return Err(self.failure_error(false));
+            return Err(RequestError::unavailable(self.failure_reason()));
         }
-        response.await.map_err(|_| self.failure_error(true))?
+        response.await.map_err(|_| RequestError::Unavailable {
+            reason: self.failure_reason(),
+            outcome_unknown: true,
+        })?
     }
 
     /// Sends a message, or returns `false` if the partition has stopped. A write may start
@@ -99,7 +103,7 @@ impl PartitionHandle {
     /// An error means that earlier writes may still take effect.
     pub async fn drain(&self) -> Result<(), RequestError> {
         let drained = self.call(PartitionMessage::Drain).await;
-        let drained = drained.ok_or_else(|| self.failure_error(false))?;
+        let drained = drained.ok_or_else(|| RequestError::unavailable(self.failure_reason()))?;
         drained.map_err(|reason| RequestError::unavailable(format!("partition {}: {reason}", self.partition)))
     }
 
@@ -128,14 +132,11 @@ impl PartitionHandle {
         response.await.ok()
     }
 
-    fn failure_error(&self, outcome_unknown: bool) -> RequestError {
-        RequestError::Unavailable {
-            reason: format!(
-                "partition {} has failed on this node and is restarting automatically: try \
-                 again; if the error persists, check the node's log",
-                self.partition
-            ),
-            outcome_unknown,
-        }
+    fn failure_reason(&self) -> String {
+        format!(
+            "partition {} has failed on this node and is restarting automatically: try \
+             again; if the error persists, check the node's log",
+            self.partition
+        )
     }
 }

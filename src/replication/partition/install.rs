@@ -8,7 +8,7 @@ use atoll_core::format::snapshot::PendingRowMerge;
 use atoll_core::model::partitions::entry::ResyncStep;
 use atoll_storage::partition::join_rows;
 
-use crate::partition::engine::{BlockReason, PartitionEngine};
+use crate::partition::engine::{BlockReason, PartitionEngine, PartitionReload};
 use crate::partition::entry::{InFlight, PartitionCommand};
 use crate::partition::maintenance::notify_done;
 
@@ -32,19 +32,19 @@ impl PartitionEngine {
 
     /// Merges another region's rows into the partition, once a resync has received and staged all
     /// of them. The merge takes multiple store writes.
-    pub(super) fn join(&mut self, mut entry: InFlight) -> PartitionCommand {
+    pub(super) fn merge_staged_rows(&mut self, mut entry: InFlight) -> PartitionCommand {
         // A join entry is never batched with other entries. It stays in the apply queue, where it
         // is skipped if the join succeeds, and retried otherwise.
         let applied = entry
             .committed
             .pop()
             .map(|committed| committed.applied.bytes.clone());
-        self.joining = Some(entry.waiters);
+        self.merge_waiters = Some(entry.waiters);
         self.begin_install();
         let at = entry.built.entry.at;
         let store = Arc::clone(&self.services.database.store);
         let partition = self.partition;
-        let region = self.services.identity.region;
+        let region = self.services.region();
         PartitionCommand::Install(Box::new(move || {
             join_rows(
                 store.as_ref(),
@@ -59,7 +59,8 @@ impl PartitionEngine {
     pub(super) fn begin_install(&mut self) {
         self.blocked = Some(BlockReason::Installing);
         self.services.partitions.mark_writing(self.partition);
-        self.publish_replica_status(false, self.is_synced);
+        self.is_complete = false;
+        self.publish_replica_status();
     }
 
     /// Updates the resync state after a step has been written. Not used for the final join step,
@@ -79,14 +80,15 @@ impl PartitionEngine {
             _ => 0,
         };
         if *step == ResyncStep::StartEmpty {
-            self.publish_replica_status(self.is_complete, true);
+            self.is_synced = true;
+            self.publish_replica_status();
         }
     }
 
     /// Handles the result of installing a snapshot or joining another region's rows.
     pub(super) fn on_installed(&mut self, result: Result<(), String>) {
-        let joining = self.joining.take();
-        if joining.is_none() {
+        let merge_waiters = self.merge_waiters.take();
+        if merge_waiters.is_none() {
             // This node cannot determine whether the snapshot includes its outstanding proposal.
             self.abandon_proposal(
                 "this node lost leadership of the partition and received a snapshot from the new leader",
@@ -96,16 +98,16 @@ impl PartitionEngine {
         self.reload();
         self.services.partitions.mark_rewritten(self.partition, WHOLE_LOG);
         if let Err(reason) = &result {
-            tracing::error!(region = %self.services.identity.region, partition = %self.partition, %reason, "failed to install rows");
+            tracing::error!(region = %self.services.region(), partition = %self.partition, %reason, "failed to install rows");
         }
-        match joining {
+        match merge_waiters {
             Some(waiting) => {
                 if let Err(reason) = &result
                     && self.blocked.is_none()
                 {
                     // Retry the committed entry after the store recovery delay instead of
                     // immediately.
-                    self.wait_for_store(reason.clone(), false);
+                    self.wait_for_store(reason.clone(), PartitionReload::Everything);
                 }
                 notify_done(waiting.done, result);
             }

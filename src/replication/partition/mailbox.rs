@@ -19,15 +19,22 @@ use ractor::ActorRef;
 
 use crate::partition::message::PartitionMessage;
 
+/// The context in which a partition processes a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ProcessingThread {
+    /// The sender's thread, which must not be occupied for long.
+    Sender,
+    Actor,
+}
+
 /// A loaded partition, which processes the messages of its mailbox.
 pub(super) trait Shell: Sized {
     /// Returns whether `message` may be processed on the sender's thread instead of by the actor.
     /// This is allowed if processing takes only microseconds.
     fn can_process_inline(&self, message: &PartitionMessage) -> bool;
 
-    /// Handles a message and runs the engine until it has to wait. `is_inline` is true on the
-    /// sender's thread.
-    fn process(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage, is_inline: bool);
+    /// Handles a message and runs the engine until it has to wait.
+    fn process(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage, thread: ProcessingThread);
 }
 
 /// A message to the partition's actor.
@@ -128,7 +135,7 @@ impl<S: Shell> Mailbox<S> {
     /// forwarded to the actor and does not affect the sender.
     fn process_inline(self: &Arc<Self>, mut partition: Box<S>, message: PartitionMessage) {
         let result = catch_unwind(AssertUnwindSafe(move || {
-            partition.process(self, message, true);
+            partition.process(self, message, ProcessingThread::Sender);
             self.put_back(partition);
         }));
         if let Err(panic) = result {

@@ -23,7 +23,7 @@ use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{ObjectRowReader, ReadError, StoredRows, scan};
 
 use crate::partition::reading::PartitionFilter;
-use crate::partition::search::Searcher;
+use crate::partition::search::{CandidateSource, Searcher};
 
 /// Executes a query on the objects of a bucket. A search scans the bucket: use [`Searcher::run`] to
 /// benefit from its index.
@@ -51,8 +51,14 @@ pub fn read(
             inline_part,
         } => {
             let record = RecordId::new(bucket.clone(), RecordType::Upload, key.clone());
-            let page = (*after, *limit, *inline_part);
-            QueryResult::Upload(upload(&rows_of(&record), &record, id, page)?)
+            QueryResult::Upload(upload(
+                &rows_of(&record),
+                &record,
+                id,
+                *after,
+                *limit,
+                *inline_part,
+            )?)
         }
         ObjectQuery::Search(search) => {
             let searcher = Searcher {
@@ -61,7 +67,7 @@ pub fn read(
                 filter,
                 search,
             };
-            QueryResult::Search(searcher.page(false)?)
+            QueryResult::Search(searcher.page(CandidateSource::Listing)?)
         }
         ObjectQuery::Listing(listing) => {
             let lister = Lister {
@@ -90,7 +96,9 @@ fn upload(
     rows: &StoredRows<'_>,
     record: &RecordId,
     id: &str,
-    (after, limit, inline_part): (u32, usize, u32),
+    after: u32,
+    limit: usize,
+    inline_part: u32,
 ) -> Result<UploadView, ReadError> {
     let mut view = UploadView {
         initiated: None,
@@ -153,6 +161,14 @@ pub fn merge_pages(left: ObjectPage, right: ObjectPage, limit: usize) -> ObjectP
     ObjectPage { entries, next }
 }
 
+/// A section of the listing index.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyVisibility {
+    Listed,
+    /// Keys that appear only in listings of versions.
+    Hidden,
+}
+
 /// Lists a bucket by scanning its keys and then expanding each key's versions or uploads.
 struct Lister<'a> {
     store: &'a dyn Store,
@@ -165,14 +181,22 @@ impl Lister<'_> {
     fn page(&self) -> Result<ObjectPage, ReadError> {
         let limit = self.listing.limit;
         let names = match self.listing.kind {
-            ObjectListingKind::Objects => return self.names(RecordType::Object, false),
-            ObjectListingKind::Uploads => self.names(RecordType::Upload, false)?,
+            ObjectListingKind::Objects => return self.names(RecordType::Object, KeyVisibility::Listed),
+            ObjectListingKind::Uploads => self.names(RecordType::Upload, KeyVisibility::Listed)?,
             ObjectListingKind::Versions => {
-                let hidden = self.names(RecordType::Object, true)?;
-                let both = merge_pages(self.names(RecordType::Object, false)?, hidden, limit);
+                let hidden = self.names(RecordType::Object, KeyVisibility::Hidden)?;
+                let both = merge_pages(
+                    self.names(RecordType::Object, KeyVisibility::Listed)?,
+                    hidden,
+                    limit,
+                );
                 // Scan the hidden keys again, because a key deleted between the first two scans
                 // appears in neither.
-                merge_pages(self.names(RecordType::Object, true)?, both, limit)
+                merge_pages(
+                    self.names(RecordType::Object, KeyVisibility::Hidden)?,
+                    both,
+                    limit,
+                )
             }
         };
         let mut page = ObjectPage {
@@ -205,13 +229,13 @@ impl Lister<'_> {
 
     /// Scans the listing index for keys and common prefixes. Keys under a common prefix are skipped
     /// with a single seek.
-    fn names(&self, record_type: RecordType, is_hidden: bool) -> Result<ObjectPage, ReadError> {
+    fn names(&self, record_type: RecordType, visibility: KeyVisibility) -> Result<ObjectPage, ReadError> {
         let listing = self.listing;
         let after = listing.after.as_ref().map(|position| position.name.as_str());
         let requested = Listing {
             namespace: &listing.bucket,
             record_type,
-            is_hidden,
+            is_hidden: visibility == KeyVisibility::Hidden,
             prefix: &listing.prefix,
             after,
         };
@@ -334,7 +358,12 @@ impl Lister<'_> {
             let row = values::decode_row(RecordType::Object, value)?;
             if let Some(summary) = ObjectSummary::from_row(&id, &row) {
                 let is_next = |version: &mut ObjectSummary| version.sort_key() < summary.sort_key();
-                is_full = unversioned.take_if(is_next).is_some_and(&mut push) || push(summary);
+                if let Some(version) = unversioned.take_if(is_next) {
+                    is_full = push(version);
+                }
+                if !is_full {
+                    is_full = push(summary);
+                }
             }
             Ok(if is_full {
                 ControlFlow::Break(())

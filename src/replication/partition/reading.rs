@@ -68,9 +68,11 @@ type Parts<T> = (Vec<(String, T)>, BTreeMap<String, WallTime>, Option<String>);
 
 impl LiveRowReader<'_> {
     fn stored(&self, id: &RowId) -> Result<Option<Row>, ReadError> {
-        let store = self.store;
-        let partition = self.partition;
-        StoredRows { store, partition }.row(id)
+        let rows = StoredRows {
+            store: self.store,
+            partition: self.partition,
+        };
+        rows.row(id)
     }
 
     /// Calls `read` with the drop marker of a set or map. The marker and the other rows are not
@@ -185,7 +187,8 @@ impl LiveRowReader<'_> {
                 }
                 let row = values::decode_row(record.record_type, value)?;
                 size += u64::from(row.visible_at(self.now, marker).has_value());
-                (unread, bytes) = (unread.saturating_sub(1), bytes + key.len() + value.len());
+                unread = unread.saturating_sub(1);
+                bytes += key.len() + value.len();
                 Ok(ControlFlow::Continue(()))
             })?;
             Ok((size > 0).then_some(size))
@@ -213,7 +216,8 @@ pub fn list(
     store: &dyn Store,
     listing: &Listing<'_>,
     limit: usize,
-    (now, count): (WallTime, PartitionCount),
+    now: WallTime,
+    count: PartitionCount,
     filter: Option<PartitionFilter>,
 ) -> Result<ListingPage, RequestError> {
     let mut keys = Vec::new();
@@ -235,13 +239,12 @@ pub fn list(
         for (mut listed, transient) in entries {
             if let Some(record) = transient {
                 let partition = partition_of(&record.namespace, &record.key, count);
-                match (LiveRowReader {
+                let reader = LiveRowReader {
                     store,
                     partition,
                     now,
-                })
-                .visible_size(&record, listed.size)?
-                {
+                };
+                match reader.visible_size(&record, listed.size)? {
                     Some(size) => listed.size = size,
                     None => continue,
                 }

@@ -15,7 +15,7 @@ use atoll_storage::partition::{LoadError, load, read_digest};
 use tokio::sync::oneshot;
 
 use crate::partition::apply_queue::ApplyQueue;
-use crate::partition::engine::{BlockReason, PartitionEngine};
+use crate::partition::engine::{BlockReason, PartitionEngine, PartitionReload};
 use crate::partition::group::read_replica;
 use crate::partition::maintenance::MaintenanceQueue;
 use crate::partition::message::DrainResult;
@@ -53,7 +53,7 @@ impl PartitionEngine {
             is_write_due: false,
             maintenance: MaintenanceQueue::default(),
             in_flight: None,
-            joining: None,
+            merge_waiters: None,
             is_complete: false,
             is_synced: false,
             dequeued_writes: 0,
@@ -73,15 +73,10 @@ impl PartitionEngine {
     fn read(&mut self) -> Result<(), LoadError> {
         let services = Arc::clone(&self.services);
         let partition = self.partition;
-        let loaded = load(
-            services.database.store.as_ref(),
-            partition,
-            &self.hasher,
-            services.clock.now(),
-        )?;
+        let loaded = load(services.store(), partition, &self.hasher, services.clock.now())?;
         if loaded.replayed_entries > 0 {
             tracing::info!(
-                region = %services.identity.region, %partition, entries = loaded.replayed_entries,
+                region = %services.region(), %partition, entries = loaded.replayed_entries,
                 "replayed unapplied log entries"
             );
         }
@@ -102,7 +97,9 @@ impl PartitionEngine {
             // The missing commits may be present now. Any remaining gap will be reported again.
             view.missing = None;
         });
-        self.publish_replica_status(replica.is_complete, replica.is_synced);
+        self.is_complete = replica.is_complete;
+        self.is_synced = replica.is_synced;
+        self.publish_replica_status();
         // A write with an unknown outcome, possibly by a failed actor, may have added chunk
         // references.
         services.chunks.new_references.request_rescan();
@@ -130,7 +127,7 @@ impl PartitionEngine {
     }
 
     fn read_digest(&mut self) -> Result<(), LoadError> {
-        self.digest = read_digest(self.services.database.store.as_ref(), self.partition)?;
+        self.digest = read_digest(self.services.store(), self.partition)?;
         self.replication.on_digest_reloaded();
         self.services.partitions.watchers.mark_all(self.partition);
         self.publish_state();
@@ -143,7 +140,8 @@ impl PartitionEngine {
     pub(super) fn on_store_recovered(&mut self) {
         match self.blocked {
             Some(BlockReason::Store {
-                is_state_known: true, ..
+                reload: PartitionReload::Digest,
+                ..
             }) => self.roll_back(),
             _ => self.reload(),
         }
@@ -154,8 +152,8 @@ impl PartitionEngine {
     fn finish_reload(&mut self, read: Result<(), LoadError>) {
         if let Err(error) = read {
             let error = error_chain(&error);
-            tracing::error!(region = %self.services.identity.region, partition = %self.partition, %error, "failed to reload the partition state");
-            return self.wait_for_store(error, false);
+            tracing::error!(region = %self.services.region(), partition = %self.partition, %error, "failed to reload the partition state");
+            return self.wait_for_store(error, PartitionReload::Everything);
         }
         if !matches!(self.blocked, Some(BlockReason::Stopped(_))) {
             self.blocked = None;
@@ -164,23 +162,19 @@ impl PartitionEngine {
     }
 
     /// Rejects writes until the store recovers. Has no effect on a stopped partition.
-    pub(super) fn wait_for_store(&mut self, reason: String, is_state_known: bool) {
+    pub(super) fn wait_for_store(&mut self, reason: String, reload: PartitionReload) {
         if !matches!(self.blocked, Some(BlockReason::Stopped(_))) {
             self.services
                 .partitions
                 .update(self.partition, |view| view.write_failure = Some(reason.clone()));
-            self.blocked = Some(BlockReason::Store {
-                reason,
-                is_state_known,
-            });
+            self.blocked = Some(BlockReason::Store { reason, reload });
         }
     }
 
-    /// Stops the partition until it is retried, and logs an error. Other partitions are
-    /// unaffected (lesson 12).
+    /// Stops the partition until it is retried, and logs an error. Other partitions are unaffected.
     pub(super) fn stop(&mut self, reason: String) {
         if !matches!(self.blocked, Some(BlockReason::Stopped(_))) {
-            tracing::error!(region = %self.services.identity.region, partition = %self.partition, %reason, "partition stopped");
+            tracing::error!(region = %self.services.region(), partition = %self.partition, %reason, "partition stopped");
             self.services
                 .partitions
                 .update(self.partition, |view| view.stopped = Some(reason.clone()));
@@ -194,7 +188,7 @@ impl PartitionEngine {
     pub(super) fn needs_retry(&self) -> bool {
         matches!(self.blocked, Some(BlockReason::Stopped(_)))
             && self.in_flight.is_none()
-            && self.reported_lost.len() < 2
+            && !self.is_loss_confirmed()
     }
 
     /// Resumes a stopped partition from its stored state. It stops again if the cause persists.
@@ -235,7 +229,7 @@ impl PartitionEngine {
         let is_open = self.replication.has_pending_proposal();
         // Timestamps are also unknown for a committed entry that is not applied yet, for example
         // because the disk is full.
-        let is_behind = self.replication.is_behind(false);
+        let is_behind = self.replication.is_behind();
         self.services.partitions.update(self.partition, |view| {
             // The digest already includes the outstanding proposal, but the rows do not.
             let root = if is_open { view.digest_root } else { root };
@@ -249,7 +243,7 @@ impl PartitionEngine {
         });
         // The closed timestamp sent to other regions starts from the latest durable local
         // timestamp.
-        if let Some(timestamp) = self.state.timestamps.get(&self.services.identity.region) {
+        if let Some(timestamp) = self.state.timestamps.get(&self.services.region()) {
             self.services.partitions.record_local_timestamp(*timestamp);
         }
     }
@@ -275,7 +269,7 @@ impl PartitionEngine {
             Some(BlockReason::Stopped(reason)) if self.replication.is_replicated() => Err(reason.clone()),
             // A committed but unapplied entry may have originated here and may already be visible
             // on other nodes.
-            None if self.replication.is_behind(false) => return,
+            None if self.replication.is_behind() => return,
             Some(BlockReason::Stopped(_)) | None => Ok(()),
         };
         // Ignore writes queued after the drain request, because the queue never empties under load.

@@ -8,7 +8,7 @@ use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::StoreError;
 use atoll_storage::partition::{EntryError, ReadError};
 
-use crate::partition::engine::PartitionEngine;
+use crate::partition::engine::{PartitionEngine, PartitionReload};
 use crate::partition::entry::{InFlight, PartitionCommand, Waiters};
 use crate::partition::maintenance::notify_done;
 
@@ -34,8 +34,13 @@ impl PartitionEngine {
         if nothing_written {
             self.roll_back();
         } else {
-            tracing::error!(region = %self.services.identity.region, partition = %self.partition, %error, "a write failed");
-            self.wait_for_store(error.to_string(), is_rejected);
+            tracing::error!(region = %self.services.region(), partition = %self.partition, %error, "a write failed");
+            let reload = if is_rejected {
+                PartitionReload::Digest
+            } else {
+                PartitionReload::Everything
+            };
+            self.wait_for_store(error.to_string(), reload);
         }
     }
 
@@ -69,8 +74,8 @@ impl PartitionEngine {
         };
         self.reject(waiters, &rejection, reason, &text);
         if may_recover {
-            tracing::error!(region = %self.services.identity.region, partition = %self.partition, error = %text, "failed to read rows");
-            self.wait_for_store(text, false);
+            tracing::error!(region = %self.services.region(), partition = %self.partition, error = %text, "failed to read rows");
+            self.wait_for_store(text, PartitionReload::Everything);
         } else {
             self.stop(text);
         }

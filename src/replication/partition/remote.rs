@@ -20,6 +20,9 @@ use atoll_runtime::telemetry::violations::Violation;
 use crate::partition::engine::{BlockReason, PartitionEngine};
 use crate::partition::message::CommitOrigin;
 
+/// Number of regions that must report lost local changes. A single report could be forged.
+const LOSS_REPORTS_MIN: usize = 2;
+
 impl PartitionEngine {
     /// Returns whether the partition needs no resync and this node is its serving leader.
     pub(super) fn is_serving_leader(&self) -> bool {
@@ -140,9 +143,10 @@ impl PartitionEngine {
     /// this partition reports after the eviction.
     pub(super) fn discard_fenced_commits(&mut self) {
         let list = self.services.peers.list();
-        if self.fenced_epoch.replace(list.epoch()) == Some(list.epoch()) {
+        if self.fenced_epoch == Some(list.epoch()) {
             return;
         }
+        self.fenced_epoch = Some(list.epoch());
         self.inbox.discard(|source| is_fenced(list, source));
         self.publish_missing(None);
         self.publish_buffered_count();
@@ -151,7 +155,7 @@ impl PartitionEngine {
     /// Notifies the sending region that its commit was rejected. If this node fetched the commit
     /// itself, the rejection is only logged.
     fn reject_commit(&self, origin: &CommitOrigin, reason: RewindReason, detail: &str) {
-        let region = self.services.identity.region;
+        let region = self.services.region();
         let partition = self.partition;
         match &origin.receipts {
             Some(receipts) => {
@@ -189,8 +193,8 @@ impl PartitionEngine {
                 // switch to a new one. Also, other nodes in the region may have applied and shipped
                 // committed entries that this node has yet to write. Neither case indicates data
                 // loss.
-                if self.services.local_replica.is_confirmed()
-                    && !self.replication.is_behind(self.in_flight.is_some())
+                let is_applying = self.replication.is_replicated() && self.in_flight.is_some();
+                if self.services.local_replica.is_confirmed() && !is_applying && !self.replication.is_behind()
                 {
                     self.on_loss_reported(holder, Dot { replica, seq });
                 }
@@ -206,6 +210,11 @@ impl PartitionEngine {
         missing
     }
 
+    /// Returns whether other regions confirm that the local disk has lost acknowledged writes.
+    pub(super) fn is_loss_confirmed(&self) -> bool {
+        self.reported_lost.len() >= LOSS_REPORTS_MIN
+    }
+
     /// Handles a report that region `holder` has changes that were written under the local replica
     /// ID but are missing on this node.
     ///
@@ -218,7 +227,8 @@ impl PartitionEngine {
         self.reported_lost.retain(|_, reported| !vector.covers(reported));
         let partition = self.partition;
         let applied = vector.get(&last.replica);
-        if self.reported_lost.insert(holder, last).is_none() {
+        let previous = self.reported_lost.insert(holder, last);
+        if previous.is_none() {
             self.services.partitions.update(partition, |view| {
                 view.forked_from.insert(holder);
             });
@@ -230,8 +240,7 @@ impl PartitionEngine {
                 .violations
                 .record(Violation::NonexistentChanges, &holder, &detail);
         }
-        // Require reports from at least two regions.
-        if self.reported_lost.len() > 1 {
+        if self.is_loss_confirmed() {
             let holders: Vec<String> = self.reported_lost.keys().map(ToString::to_string).collect();
             self.stop(format!(
                 "partition {partition} on this node has changes from {} only up to {applied}, \

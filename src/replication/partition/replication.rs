@@ -168,10 +168,9 @@ impl Replication {
         matches!(self, Self::Raft(member) if member.snapshot.is_some())
     }
 
-    /// Returns whether there may be committed entries that are not applied yet. `is_writing`
-    /// indicates that a write is in flight.
-    pub(super) fn is_behind(&self, is_writing: bool) -> bool {
-        matches!(self, Self::Raft(member) if is_writing || member.is_behind())
+    /// Returns whether there may be committed entries that are not applied yet.
+    pub(super) fn is_behind(&self) -> bool {
+        matches!(self, Self::Raft(member) if member.is_behind())
     }
 
     /// Returns whether the partition is replicated through Raft. If so, other nodes may have
@@ -254,7 +253,8 @@ impl RaftMember {
     /// Handles gaining or losing leadership. For a new leader, returns the command that proposes
     /// the barrier entry.
     pub(super) fn set_leadership(&mut self, leadership: Option<Leadership>) -> PartitionCommand {
-        (self.is_serving, self.barrier) = (false, None);
+        self.is_serving = false;
+        self.barrier = None;
         self.leadership = leadership;
         if self.leadership.is_none() {
             return PartitionCommand::Wait;

@@ -33,6 +33,14 @@ const POSTING_BYTES_PER_MISS: usize = 2048;
 /// Bytes of the listing index to read per candidate, which fits a typical key.
 const LISTING_BYTES_PER_MISS: usize = 128;
 
+/// The index from which a search takes its candidates.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CandidateSource {
+    SearchIndex,
+    /// The listing index, which yields every key of the bucket.
+    Listing,
+}
+
 /// A superset of the matching keys from the search's cursor through `end`.
 struct Candidates {
     /// Keys in ascending order.
@@ -91,23 +99,23 @@ impl Searcher<'_> {
                 .collect()
         };
         if let Some(before) = ready_states() {
-            let page = self.page(true)?;
+            let page = self.page(CandidateSource::SearchIndex)?;
             if ready_states() == Some(before) {
                 return Ok(page);
             }
         }
-        self.page(false)
+        self.page(CandidateSource::Listing)
     }
 
-    pub(super) fn page(&self, is_indexed: bool) -> Result<SearchPage, ReadError> {
+    pub(super) fn page(&self, source: CandidateSource) -> Result<SearchPage, ReadError> {
         let mut page = SearchPage {
             next: self.search.after.clone(),
-            is_indexed,
+            is_indexed: source == CandidateSource::SearchIndex,
             ..SearchPage::default()
         };
         let mut bytes = 0;
         for mut misses_left in MISSES_PER_ROUND {
-            let candidates = self.candidates(is_indexed, page.next.as_ref(), misses_left)?;
+            let candidates = self.candidates(source, page.next.as_ref(), misses_left)?;
             page.next = candidates.end;
             for key in candidates.keys {
                 let Some(object) = self.object(&key)? else {
@@ -155,13 +163,13 @@ impl Searcher<'_> {
 
     fn candidates(
         &self,
-        is_indexed: bool,
+        source: CandidateSource,
         after: Option<&Key>,
         misses: usize,
     ) -> Result<Candidates, ReadError> {
         let Search { bucket, prefix, .. } = self.search;
         let budget = misses * LISTING_BYTES_PER_MISS;
-        if is_indexed {
+        if source == CandidateSource::SearchIndex {
             let range = term_range(bucket, OVERSIZED_TERM, prefix, after);
             let oversized = || self.read_keys(Family::Search, &range, budget);
             // A concurrent write can move an object into or out of the oversized objects.

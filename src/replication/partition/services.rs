@@ -9,9 +9,11 @@ use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::model::consensus::LocalMembership;
+use atoll_core::model::ids::RegionId;
 use atoll_core::model::time::hlc::HybridClock;
 use atoll_runtime::env::clock::ClusterClock;
 use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::env::store::Store;
 use atoll_runtime::telemetry::counts::NodeCounters;
 use atoll_runtime::telemetry::tracer::Tracer;
 use atoll_runtime::telemetry::violations::Violations;
@@ -44,4 +46,14 @@ pub struct EngineServices {
     pub counters: Arc<NodeCounters>,
     pub tracer: Arc<Tracer>,
     pub violations: Arc<Violations>,
+}
+
+impl EngineServices {
+    pub(super) fn region(&self) -> RegionId {
+        self.identity.region
+    }
+
+    pub(super) fn store(&self) -> &dyn Store {
+        self.database.store.as_ref()
+    }
 }

@@ -21,8 +21,9 @@ use tokio::sync::OwnedMutexGuard;
 use crate::partition::engine::PartitionEngine;
 use crate::partition::entry::{InFlight, PartitionCommand};
 use crate::partition::fetch::Fetcher;
-use crate::partition::mailbox::{Mailbox, Shell};
+use crate::partition::mailbox::{Mailbox, ProcessingThread, Shell};
 use crate::partition::message::PartitionMessage;
+use crate::partition::services::EngineServices;
 
 /// Delay after a fetch that made no progress.
 const FETCH_BACKOFF: Backoff = Backoff::new(
@@ -36,6 +37,7 @@ const INLINE_CHANGES_MAX: usize = 16;
 
 /// The partition engine and the state of its timers and background tasks.
 pub(super) struct PartitionShell {
+    services: Arc<EngineServices>,
     engine: PartitionEngine,
     fetcher: Arc<Fetcher>,
     activity: Activity,
@@ -86,13 +88,13 @@ impl Shell for PartitionShell {
         }
     }
 
-    fn process(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage, is_inline: bool) {
+    fn process(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage, thread: ProcessingThread) {
         if let Some(member) = self.engine.replication.member() {
-            member.is_inline = is_inline;
+            member.is_inline = thread == ProcessingThread::Sender;
         }
         self.dispatch(mailbox, message);
         loop {
-            let now = self.engine.services.clock.now();
+            let now = self.services.clock.now();
             let next = self.engine.next(now);
             if !self.execute(mailbox, next) {
                 break;
@@ -100,7 +102,7 @@ impl Shell for PartitionShell {
         }
         self.set_timers(mailbox);
         self.await_frontiers(mailbox);
-        let queue = self.engine.services.partitions.queue(self.engine.partition);
+        let queue = self.services.partitions.queue(self.engine.partition);
         queue.set_writes(self.engine.pending.len());
     }
 }
@@ -113,6 +115,7 @@ impl PartitionShell {
         writer: OwnedMutexGuard<()>,
     ) -> Self {
         Self {
+            services: Arc::clone(&engine.services),
             engine,
             fetcher,
             activity,
@@ -130,8 +133,8 @@ impl PartitionShell {
 
     fn dispatch(&mut self, mailbox: &Arc<Mailbox<Self>>, message: PartitionMessage) {
         let engine = &mut self.engine;
-        let now = engine.services.clock.now();
-        let tick = engine.services.clock.tick();
+        let now = self.services.clock.now();
+        let tick = self.services.clock.tick();
         match message {
             PartitionMessage::Write(write) => engine.pending.push_back(write),
             PartitionMessage::Offer {
@@ -143,7 +146,7 @@ impl PartitionShell {
                 drop(permit);
             }
             PartitionMessage::Written(result) => {
-                engine.services.health.on_commit_finished(engine.partition, tick);
+                self.services.health.on_commit_finished(engine.partition, tick);
                 engine.on_written(result);
             }
             PartitionMessage::CheckMissing => {
@@ -194,7 +197,7 @@ impl PartitionShell {
 
     /// Executes an engine command and returns whether more work may be ready.
     fn execute(&self, mailbox: &Arc<Mailbox<Self>>, command: PartitionCommand) -> bool {
-        let services = &self.engine.services;
+        let services = &self.services;
         let partition = self.engine.partition;
         match command {
             PartitionCommand::Wait => return false,
@@ -221,9 +224,9 @@ impl PartitionShell {
                     .replication
                     .leadership()
                     .expect("only leaders propose");
-                let epoch = leadership.epoch;
-                let boot_id = services.identity.boot_id;
-                leadership.group.propose(epoch, boot_id, partition, proposal);
+                leadership
+                    .group
+                    .propose(leadership.epoch, services.identity.boot_id, partition, proposal);
                 return false;
             }
             PartitionCommand::Install(install) => {
@@ -261,7 +264,7 @@ impl PartitionShell {
             }
             let frontier = frontier.clone();
             let sender = Arc::clone(mailbox);
-            let waiter = &self.engine.services.partitions.frontier_waiter;
+            let waiter = &self.services.partitions.frontier_waiter;
             let waiter = waiter.read().as_ref().and_then(Weak::upgrade);
             self.activity.spawn(async move {
                 let commit = Blocked {
@@ -292,23 +295,25 @@ impl PartitionShell {
     fn set_timers(&mut self, mailbox: &Arc<Mailbox<Self>>) {
         if !self.engine.inbox.is_empty() && !self.is_check_scheduled {
             self.is_check_scheduled = true;
-            let sender = Arc::clone(mailbox);
-            self.activity.spawn(async move {
-                tokio::time::sleep(Duration::from_millis(limits::GAP_TIMEOUT_MS)).await;
-                sender.send(PartitionMessage::CheckMissing);
-            });
+            let delay = Duration::from_millis(limits::GAP_TIMEOUT_MS);
+            self.send_after(mailbox, delay, || PartitionMessage::CheckMissing);
         }
         if self.engine.needs_recovery() && !self.is_recovering {
             self.recover(mailbox);
         }
         if self.engine.needs_retry() && !self.is_recovering {
             self.is_recovering = true;
-            let sender = Arc::clone(mailbox);
-            self.activity.spawn(async move {
-                tokio::time::sleep(Duration::from_millis(limits::PARTITION_RETRY_DELAY_MS)).await;
-                sender.send(PartitionMessage::Reload);
-            });
+            let delay = Duration::from_millis(limits::PARTITION_RETRY_DELAY_MS);
+            self.send_after(mailbox, delay, || PartitionMessage::Reload);
         }
+    }
+
+    fn send_after(&self, mailbox: &Arc<Mailbox<Self>>, delay: Duration, message: fn() -> PartitionMessage) {
+        let sender = Arc::clone(mailbox);
+        self.activity.spawn(async move {
+            tokio::time::sleep(delay).await;
+            sender.send(message());
+        });
     }
 
     /// Retries store recovery in the background until it succeeds, then reloads the partition
@@ -317,7 +322,7 @@ impl PartitionShell {
         self.is_recovering = true;
         let sender = Arc::clone(mailbox);
         let activity = self.activity.clone();
-        let database = self.engine.services.database.clone();
+        let database = self.services.database.clone();
         self.activity.spawn(async move {
             let mut retrier = RetryPolicy::STORE.start();
             loop {
@@ -349,7 +354,7 @@ impl PartitionShell {
     }
 
     fn fetch(&mut self, mailbox: &Arc<Mailbox<Self>>, mut missing: Vec<MissingRange>) {
-        let services = &self.engine.services;
+        let services = &self.services;
         let partition = self.engine.partition;
         // Request only changes that the origin is known to have made. A peer could otherwise forge
         // future changes, which would block the real changes.

@@ -52,7 +52,8 @@ impl CommittedEntry {
             StoredPayload::Blank => (None, 0),
             StoredPayload::Proposal(bytes) => (Some(ProposalBatch::decode(&bytes)?), bytes.len()),
             StoredPayload::Members(members) => {
-                (applied.members_from, applied.members) = (Some(id), members);
+                applied.members_from = Some(id);
+                applied.members = members;
                 (None, 0)
             }
         };

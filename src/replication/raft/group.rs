@@ -47,6 +47,8 @@ pub const VOTE_TIMEOUT_MS: u64 = 400;
 const APPEND_ENTRIES_MAX: u64 = 256;
 /// Number of entries of any size by which a healthy follower can trail under load.
 const HEALTHY_LAG_ENTRIES: u64 = 4;
+/// Maximum wait for openraft to shut down, which a stalled disk can delay indefinitely.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Dependencies and settings for starting a Raft group.
 pub struct GroupParts {
@@ -196,8 +198,10 @@ impl Group {
         };
         let applied = read_checkpoint(parts.store.as_ref(), group).map_err(|error| failed(&error))?;
         let dropped = read_drop(parts.store.as_ref(), group.first).map_err(|error| failed(&error))?;
-        let log = parts.open_log(applied.last.map(IntoOpenraft::into_openraft), dropped.is_some());
-        let log = log.await.map_err(|error| failed(&error))?;
+        let log = parts
+            .open_log(applied.last.map(IntoOpenraft::into_openraft), dropped.is_some())
+            .await
+            .map_err(|error| failed(&error))?;
         let commit_tracker = Arc::new(CommitTracker::default());
         let store = Arc::clone(&parts.store);
         let peers = parts.peers(&commit_tracker, &log);
@@ -414,8 +418,11 @@ impl Group {
         let triggered = self.raft.trigger().elect().await;
         triggered.map_err(|error| failed(error.to_string()))?;
         // This query is queued behind the election trigger.
-        let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await;
-        let vote = vote.map_err(|error| failed(error.to_string()))?;
+        let vote = self
+            .raft
+            .with_raft_state(|state| *state.vote_ref())
+            .await
+            .map_err(|error| failed(error.to_string()))?;
         match epoch_of(&vote) {
             Some(epoch) if epoch.leader == self.local_id && !vote.committed => Ok(()),
             _ => Err(failed(format!(
@@ -553,7 +560,7 @@ impl Group {
     /// Shuts down the local member. Returns whether it stopped within five seconds.
     pub async fn stop(&self) -> bool {
         // An openraft error means that the member had already stopped.
-        let stopped = tokio::time::timeout(Duration::from_secs(5), self.raft.shutdown()).await;
+        let stopped = tokio::time::timeout(STOP_TIMEOUT, self.raft.shutdown()).await;
         stopped.is_ok()
     }
 }

@@ -91,6 +91,11 @@ impl VotePeriod {
         }
     }
 
+    /// Ends the current period for all clones.
+    fn end(&self) {
+        self.changes.fetch_add(1, Ordering::Release);
+    }
+
     pub(super) fn is_over(&self) -> bool {
         self.changes.load(Ordering::Acquire) != self.number
     }
@@ -271,10 +276,12 @@ impl GroupLog {
                 voters: vec![voters],
             }),
         };
-        let group = self.reader.group;
-        let index = entry.id.index;
         let mut set = WriteSet::new();
-        let key = RaftEntryKey { group, index }.encode();
+        let key = RaftEntryKey {
+            group: self.reader.group,
+            index: entry.id.index,
+        }
+        .encode();
         set.put(Family::Raft, &key, &encode_entry(&entry));
         self.write(set, Durability::Synced).await.map_err(write_logs)
     }
@@ -388,7 +395,7 @@ impl RaftLogStorage<GroupTypes> for GroupLog {
         let candidate = epoch_of(vote);
         if self.candidate != candidate {
             self.candidate = candidate;
-            self.reader.candidacy.changes.fetch_add(1, Ordering::Release);
+            self.reader.candidacy.end();
         }
         let mut set = WriteSet::new();
         let value = encode_vote(&vote.into_stored());

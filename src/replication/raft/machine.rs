@@ -126,7 +126,8 @@ impl RaftStateMachine<GroupTypes> for StateMachine {
             let error = AnyError::error("the snapshot data was not installed");
             return Err(StorageIoError::write_snapshot(None, error).into());
         }
-        (self.applied, self.snapshot) = (applied_of(meta), meta.clone());
+        self.applied = applied_of(meta);
+        self.snapshot = meta.clone();
         self.dispatched.send_replace(index_of(&self.applied));
         Ok(())
     }

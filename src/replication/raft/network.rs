@@ -182,11 +182,8 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
                     AppendEntriesResponse::PartialSuccess(id.map(IntoOpenraft::into_openraft))
                 }
                 Appended::Conflict => {
-                    if self
-                        .matching
-                        .take_if(|matching| previous <= Some(*matching))
-                        .is_some()
-                    {
+                    if self.matching.is_some() && previous <= self.matching {
+                        self.matching = None;
                         tracing::warn!(
                             group = %self.group, node = %member.node,
                             "a follower has lost Raft entries that it had acknowledged; replicating them again"

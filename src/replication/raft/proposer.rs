@@ -82,19 +82,29 @@ struct State {
     busy_until: Option<Instant>,
 }
 
-/// The boot ID of a batch, and the partition and number of its first proposal.
-type BatchId = (u64, PartitionId, u64);
+/// Identifies a batch by its first proposal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct BatchId {
+    boot_id: u64,
+    partition: PartitionId,
+    number: u64,
+}
 
 fn batch_id(batch: &ProposalBatch) -> Option<BatchId> {
     let (partition, proposal) = batch.proposals.first()?;
-    Some((batch.boot_id, *partition, proposal.number))
+    Some(BatchId {
+        boot_id: batch.boot_id,
+        partition: *partition,
+        number: proposal.number,
+    })
 }
 
 impl State {
     /// Stops waiting for a batch of an earlier epoch, which may never be committed.
     fn observe_epoch(&mut self, epoch: Option<LeaderEpoch>) {
         if epoch > self.epoch {
-            (self.epoch, self.in_flight) = (epoch, None);
+            self.epoch = epoch;
+            self.in_flight = None;
         }
     }
 

@@ -46,8 +46,8 @@ impl Group {
             // without this node has committed a longer log, which the survey covers instead.
             stored = None;
         }
-        let required_log = self.policy.required_log(self.id);
-        let required_log = required_log.max(stored.map(|id| id.rank()));
+        let required_log = self.policy.required_log(self.id).max(stored.map(|id| id.rank()));
+        let (required_term, ..) = required_log.unwrap_or_default();
         let dropped_log = self.dropped_last_log.map(position);
         let metrics = self.raft.data_metrics();
         let report = move |state: &RaftState<_, _, _>| {
@@ -55,8 +55,7 @@ impl Group {
             // log, and quorum recovery would ignore this replica.
             let last_log = metrics.borrow().last_log.map(position);
             let membership = state.membership_state.effective().membership();
-            let voters = membership.get_joint_config();
-            let voters = voters.iter().filter(|set| !set.is_empty());
+            let voters = membership.get_joint_config().iter().filter(|set| !set.is_empty());
             ReplicaReport {
                 vote: rank(state.vote_ref()),
                 last_log,
@@ -64,11 +63,7 @@ impl Group {
                 voters: voters
                     .map(|set| set.iter().filter_map(RaftNodeId::member).collect())
                     .collect(),
-                last_incarnation: required_log
-                    .unwrap_or_default()
-                    .0
-                    .incarnation()
-                    .max(last_incarnation),
+                last_incarnation: required_term.incarnation().max(last_incarnation),
                 is_recovered,
                 committed: state.committed.map(position).max(applied),
                 dropped_log,
@@ -137,7 +132,7 @@ impl Group {
         // Committed entries can be lost only between incarnations. Before openraft applies an entry
         // of the leader's incarnation, that entry is checked against every partition below.
         let applied = self.raft.data_metrics().borrow().last_applied;
-        let incarnation = applied.map(|id| position(id).0.incarnation());
+        let incarnation = applied.map(|id| id.into_stored().term.incarnation());
         inject_bug!(IgnoreDivergence, return Ok(()));
         if incarnation == Some(leader.term.incarnation()) {
             return Ok(());

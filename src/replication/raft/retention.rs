@@ -65,8 +65,13 @@ impl RaftLogRetention {
     /// Keeps the entries after `index` until `member` has caught up or stops making progress.
     /// Otherwise, a long snapshot transfer would have to be followed by another.
     pub(super) fn pin(&self, member: MemberId, index: u64) {
-        let idle_rounds = 0;
-        self.pins.lock().insert(member, Pin { index, idle_rounds });
+        self.pins.lock().insert(
+            member,
+            Pin {
+                index,
+                idle_rounds: 0,
+            },
+        );
     }
 
     /// Advances or releases each pin, and returns the lowest pinned index.
@@ -78,7 +83,8 @@ impl RaftLogRetention {
             };
             pin.idle_rounds += 1;
             if matched > pin.index {
-                (pin.index, pin.idle_rounds) = (matched, 0);
+                pin.index = matched;
+                pin.idle_rounds = 0;
             }
             matched < log.checkpoint && pin.idle_rounds <= PIN_IDLE_ROUNDS_MAX
         });

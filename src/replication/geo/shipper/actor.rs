@@ -33,7 +33,8 @@ pub async fn start(
     let handle = ShipperHandle::new(link.peer(), address.clone());
     // Subscriptions are permanent, so all instances share this subscription.
     shared.partitions.subscribe(Box::new(move |_| {
-        if !is_growth_announced.swap(true, Ordering::AcqRel) {
+        let was_announced = is_growth_announced.swap(true, Ordering::AcqRel);
+        if !was_announced {
             address.send(ShipperMessage::LogGrown);
         }
     }));

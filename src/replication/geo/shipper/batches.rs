@@ -225,7 +225,9 @@ pub(super) fn assemble_batch(
     for (partition, result) in read {
         match result {
             Ok(ReadOutcome::Commits(commits)) => {
-                if outbox.divert(partition, commits.iter().map(|commit| commit.bytes.len()).sum()) {
+                let bytes = commits.iter().map(|commit| commit.bytes.len()).sum();
+                let is_diverted = outbox.divert(partition, bytes);
+                if is_diverted {
                     collected.has_diverted = true;
                     continue;
                 }
@@ -374,7 +376,9 @@ fn read_interleaved(
             break;
         }
         span.first.seq += commits.last().map_or(0, |commit| commit.changes);
-        unread.extend((span.first.seq <= span.last_seq).then_some(span));
+        if span.first.seq <= span.last_seq {
+            unread.push(span);
+        }
     }
     Ok(ReadOutcome::Commits(commits))
 }

@@ -81,7 +81,7 @@ impl Shipper {
         peer: Arc<PeerRegion>,
         link: Arc<Link>,
     ) -> Self {
-        let outbox = Outbox::new(usize::from(shared.identity.partitions.get()));
+        let outbox = Outbox::new(usize::from(shared.partition_count().get()));
         let replication = &shared.replication;
         let packer = Arc::new(Mutex::new(BatchEncoder::new(replication.compression_level)));
         let pace = BatchPacer::new(
@@ -89,8 +89,8 @@ impl Shipper {
             replication.lanes.into(),
             replication.batch_changes,
         );
-        let local = shared.identity.region;
-        let is_tunneled = !shared.peers.routing.layout.are_neighbors(local, peer.region());
+        let local = shared.local_region();
+        let is_tunneled = !shared.hub_layout().are_neighbors(local, peer.region());
         Self {
             is_tunneled,
             origins: if is_tunneled { Vec::new() } else { vec![local] },
@@ -138,7 +138,7 @@ impl Shipper {
             }
             ShipperMessage::ShipNow => self.pump().await?,
             ShipperMessage::Expedite(partition) => {
-                self.expedite(partition, self.shared.identity.region).await?;
+                self.expedite(partition, self.shared.local_region()).await?;
             }
             ShipperMessage::ExpediteRelayed(partition, origin) => self.expedite(partition, origin).await?,
             ShipperMessage::SendClosedTimestamp => {
@@ -175,8 +175,8 @@ impl Shipper {
             lanes,
             vectors,
         } = connected;
-        let count = self.shared.identity.partitions.get();
-        let control = ControlStream::new(control, !self.shared.peers.routing.layout.is_mesh());
+        let count = self.shared.partition_count().get();
+        let control = ControlStream::new(control, !self.shared.hub_layout().is_mesh());
         self.session = Some(ShipperSession::new(control, lanes));
         self.receipts.check_for_lost_changes(&vectors);
         // Record the peer's version vectors before its first heartbeat, so that a node that just
@@ -192,7 +192,7 @@ impl Shipper {
                 .map(|(partition, vector)| (*partition, vector)),
         );
         self.outbox.restart(vectors);
-        for partition in self.shared.identity.partitions.ids() {
+        for partition in self.shared.partition_count().ids() {
             self.receipts.publish_watermark(&mut self.outbox, partition);
         }
         self.follow_routes();
@@ -209,7 +209,7 @@ impl Shipper {
         let now = self.shared.clock.tick();
         self.outbox.expedite(partition, now);
         let peers = &self.shared.peers;
-        let layout = &peers.routing.layout;
+        let layout = self.shared.hub_layout();
         if !layout.is_mesh()
             && layout.is_hub(self.peer.region())
             && peers.levels.active() >= FeatureLevel::V3
@@ -225,12 +225,12 @@ impl Shipper {
     /// subscriptions.
     fn follow_routes(&mut self) {
         let peers = &self.shared.peers;
-        let local = self.shared.identity.region;
+        let local = self.shared.local_region();
         let peer = self.peer.region();
-        if peers.routing.layout.is_mesh() || self.is_tunneled {
+        if self.shared.hub_layout().is_mesh() || self.is_tunneled {
             return;
         }
-        let is_hub = peers.routing.layout.is_hub(local);
+        let is_hub = self.shared.hub_layout().is_hub(local);
         let routes = self
             .routes
             .insert(peers.routing.table.get().announcement(peer, is_hub));
@@ -250,18 +250,18 @@ impl Shipper {
     async fn route(&mut self) -> Result<(), BlockingTaskError> {
         self.led = self.shared.groups.led();
         let is_alone = self.shared.groups.is_single_node();
-        let ids = self.shared.identity.partitions.ids();
         let mut led_by_peer = self
             .peer
-            .led_by(&self.link, self.shared.identity.partitions.ids())
+            .led_by(&self.link, self.shared.partition_count().ids())
             .into_iter()
             .peekable();
         let mut is_new = false;
-        for partition in ids {
+        for partition in self.shared.partition_count().ids() {
             // Both iterators are in ascending order.
             let is_led_by_peer = led_by_peer.next_if_eq(&partition).is_some();
             let is_led_locally = is_alone || self.led.contains_key(&partition);
-            if self.outbox.route(partition, is_led_locally && is_led_by_peer) {
+            let has_started = self.outbox.route(partition, is_led_locally && is_led_by_peer);
+            if has_started {
                 is_new = true;
                 self.receipts.publish_watermark(&mut self.outbox, partition);
             }
@@ -424,7 +424,7 @@ impl Shipper {
 
     /// Returns the partitions that currently use `lane`, in the order in which they are read.
     fn partitions_of(&self, session: &ShipperSession, lane: u16) -> Vec<PartitionId> {
-        let count = self.shared.identity.partitions;
+        let count = self.shared.partition_count();
         let kind = session.kind_of(lane);
         let uses_lane = |partition: &PartitionId| self.outbox.lane(*partition) == kind;
         if kind == LaneKind::Regular {
@@ -489,7 +489,7 @@ impl Shipper {
             .run_background_if(is_large, pack)
             .await?;
         send_batch(&self.link, &sender, collected, frame);
-        self.next_turn = (self.next_turn + 1) % self.shared.identity.partitions.get();
+        self.next_turn = (self.next_turn + 1) % self.shared.partition_count().get();
         self.pace.record_shipped(now);
         Ok(Shipped::Batch)
     }
@@ -556,8 +556,10 @@ impl Shipper {
             should_continue = true;
         }
         self.finish_pump();
+        if !should_continue {
+            return Ok(());
+        }
         match kind {
-            _ if !should_continue => Ok(()),
             LaneKind::Express => self.pump().await,
             LaneKind::Regular | LaneKind::Bulk => self.ship_when_due().await,
         }
@@ -566,7 +568,7 @@ impl Shipper {
     fn report_failures(&self, collected: &Collected) {
         for (partition, error) in &collected.failures {
             let error = error_chain(error);
-            tracing::error!(own = %self.shared.identity.region, peer = %self.peer.region(), %partition, %error, "reading the log for shipping failed");
+            tracing::error!(own = %self.shared.local_region(), peer = %self.peer.region(), %partition, %error, "reading the log for shipping failed");
             self.link
                 .record_error(format!("partition {partition}: {error}"), false);
         }
@@ -580,12 +582,17 @@ impl Shipper {
         if self.outbox.on_report() {
             self.route().await?;
         }
-        self.handle_vectors(&[]).await
+        self.on_peer_progress().await
     }
 
     async fn handle_vectors(&mut self, vectors: &[PartitionVector]) -> Result<(), BlockingTaskError> {
         self.receipts
             .record_vectors(&mut self.outbox, &self.origins, vectors);
+        self.on_peer_progress().await
+    }
+
+    /// Publishes the effects of the peer's new version vectors, and ships the commits that are due.
+    async fn on_peer_progress(&mut self) -> Result<(), BlockingTaskError> {
         // The peer may have caught up from another source, in which case no pump would run to clear
         // the flag.
         self.publish_needs_resync();

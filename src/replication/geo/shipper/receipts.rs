@@ -33,7 +33,7 @@ impl ReceiptHandler {
         if !self.shared.groups.is_single_node() {
             return;
         }
-        let local = self.shared.identity.region;
+        let local = self.shared.local_region();
         for (partition, vector) in vectors {
             let Some(handle) = self.shared.handles.get(usize::from(partition.0)) else {
                 continue;
@@ -61,7 +61,7 @@ impl ReceiptHandler {
         origins: &[RegionId],
         vectors: &[PartitionVector],
     ) {
-        let count = self.shared.identity.partitions.get();
+        let count = self.shared.partition_count().get();
         for (partition, vector) in vectors.iter().filter(|(partition, _)| partition.0 < count) {
             outbox.acknowledge(*partition, vector);
             self.publish_watermark(outbox, *partition);
@@ -88,11 +88,13 @@ impl ReceiptHandler {
         if is_confirmed
             && self.shared.groups.leads_by_lease(partition)
             && let Some(seq) = self.shared.local_replica.origin_seq(&replica, partition)
-            && outbox.clamp_watermark(partition, Dot { replica, seq })
         {
+            let was_clamped = outbox.clamp_watermark(partition, Dot { replica, seq });
             // The peer may hold different changes under the same sequence numbers, so its report
             // must not count toward a quorum.
-            return;
+            if was_clamped {
+                return;
+            }
         }
         self.link.set_watermark(partition, outbox.watermark(partition));
     }
@@ -104,7 +106,7 @@ impl ReceiptHandler {
             reason,
             detail,
         } = rewind;
-        if partition.0 >= self.shared.identity.partitions.get() {
+        if partition.0 >= self.shared.partition_count().get() {
             return;
         }
         let now = self.shared.clock.tick();
@@ -115,7 +117,7 @@ impl ReceiptHandler {
             RewindReason::Storage => ShippingPause::Until(now.plus(RETRY_DELAY)),
             RewindReason::Clock => {
                 if !self.link.is_quarantined(now) {
-                    tracing::warn!(own = %self.shared.identity.region, %peer, %partition, %detail, "link quarantined: the peer rejects this region's timestamps");
+                    tracing::warn!(own = %self.shared.local_region(), %peer, %partition, %detail, "link quarantined: the peer rejects this region's timestamps");
                 }
                 self.link.quarantine(
                     now.plus(QUARANTINE),
@@ -124,11 +126,11 @@ impl ReceiptHandler {
                 ShippingPause::Until(now.plus(RETRY_DELAY))
             }
             RewindReason::NotLeader => {
-                tracing::debug!(own = %self.shared.identity.region, %peer, node = %self.link.peer().node, %partition, %detail, "the node does not lead the partition");
+                tracing::debug!(own = %self.shared.local_region(), %peer, node = %self.link.peer().node, %partition, %detail, "the node does not lead the partition");
                 ShippingPause::NotLeader
             }
             RewindReason::Poison => {
-                tracing::error!(own = %self.shared.identity.region, %peer, %partition, %detail, "the peer failed to apply a commit: replication of this partition stops; \
+                tracing::error!(own = %self.shared.local_region(), %peer, %partition, %detail, "the peer failed to apply a commit: replication of this partition stops; \
                      other partitions continue");
                 self.link.record_error(
                     format!("{peer} has stopped partition {partition}: {detail}"),

@@ -17,6 +17,8 @@ use crate::geo::shipper::heartbeat::ControlStream;
 
 /// Minimum interval between identical `Expedite` messages, well below the duration of their effect.
 const EXPEDITE_INTERVAL_MIN: Duration = Duration::from_millis(limits::EXPEDITE_MS / 8);
+/// Number of lanes after the regular lanes: the express lane and the bulk lane.
+pub(super) const BACKLOG_LANES: usize = 2;
 
 /// The channels of an established connection. Dropping them closes the connection.
 pub(super) struct ShipperSession {
@@ -38,14 +40,18 @@ impl ShipperSession {
     /// Sends `Expedite` to a hub. A full lane drops the message, which the waiting write repeats.
     pub(super) fn send_expedite(&mut self, partition: PartitionId, origin: RegionId, now: Tick) {
         let due = self.next_expedite.entry((partition, origin)).or_insert(now);
+        if now < *due {
+            return;
+        }
         let message = Message::Expedite { partition, origin };
-        if *due <= now && self.lanes[0].try_send(message.encode()).is_ok() {
+        let sent = self.lanes[0].try_send(message.encode());
+        if sent.is_ok() {
             *due = now.plus(EXPEDITE_INTERVAL_MIN);
         }
     }
 
     pub(super) fn regular_lanes(&self) -> u16 {
-        u16::try_from(self.lanes.len() - 2).expect("the lane count fits in a u8")
+        u16::try_from(self.lanes.len() - BACKLOG_LANES).expect("the lane count fits in a u8")
     }
 
     pub(super) fn kind_of(&self, lane: u16) -> LaneKind {

@@ -8,6 +8,8 @@ use atoll_cluster::state::local_replica::LocalReplica;
 use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::config::ReplicationOptions;
+use atoll_core::model::cluster::hubs::HubLayout;
+use atoll_core::model::ids::{PartitionCount, RegionId};
 use atoll_core::model::time::hlc::HybridClock;
 use atoll_runtime::env::clock::ClusterClock;
 use atoll_runtime::telemetry::tracer::Tracer;
@@ -28,4 +30,18 @@ pub struct ShipperShared {
     pub partitions: Arc<PartitionTable>,
     pub handles: Arc<[PartitionHandle]>,
     pub tracer: Arc<Tracer>,
+}
+
+impl ShipperShared {
+    pub(super) fn local_region(&self) -> RegionId {
+        self.identity.region
+    }
+
+    pub(super) fn partition_count(&self) -> PartitionCount {
+        self.identity.partitions
+    }
+
+    pub(super) fn hub_layout(&self) -> &HubLayout {
+        &self.peers.routing.layout
+    }
 }

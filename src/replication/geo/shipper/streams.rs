@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use crate::geo::lane::{BULK_LANE, EXPRESS_LANE};
+use crate::geo::shipper::session::BACKLOG_LANES;
 use crate::geo::shipper::{Connected, ShipperHandle, ShipperMessage};
 
 /// Maximum number of queued frames per stream. The outbox limits their total size.
@@ -49,7 +50,7 @@ pub(in crate::geo) async fn open_lanes(
     connection: &dyn Connection,
     count: u8,
 ) -> Result<Vec<Stream>, ConnectionError> {
-    let mut lanes = Vec::with_capacity(usize::from(count) + 2);
+    let mut lanes = Vec::with_capacity(usize::from(count) + BACKLOG_LANES);
     for lane in 0..count {
         lanes.push(open(connection, &Message::OpenLane { lane }).await?);
     }

@@ -50,16 +50,16 @@ impl ReplicaTeardowns {
         }
     }
 
-    /// Copies each departure to the group's children, which then complete an interrupted drop.
+    /// Copies each teardown to the group's children, which then complete an interrupted drop.
     pub(super) fn split(&self, layout: Layout) {
         let mut all = self.groups.lock();
-        for (parent, departure) in std::mem::take(&mut *all) {
-            all.extend(layout.children(parent).map(|child| (child, departure.clone())));
+        for (parent, teardown) in std::mem::take(&mut *all) {
+            all.extend(layout.children(parent).map(|child| (child, teardown.clone())));
         }
         self.changed.notify();
     }
 
-    /// Changes the departure of a group. Returns `None` if the group has been split.
+    /// Changes the teardown of a group. Returns `None` if the group has been split.
     pub(super) fn update<T>(
         &self,
         group: GroupId,
@@ -73,7 +73,7 @@ impl ReplicaTeardowns {
     /// Returns the groups whose replicas are about to be dropped.
     pub(super) fn leaving(&self) -> BTreeSet<GroupId> {
         let all = self.groups.lock();
-        let leaving = all.iter().filter(|(_, departure)| departure.is_leaving);
+        let leaving = all.iter().filter(|(_, teardown)| teardown.is_leaving);
         leaving.map(|(group, _)| *group).collect()
     }
 
@@ -90,8 +90,8 @@ impl ReplicaTeardowns {
     /// Returns the diverged replicas that are not being dropped yet, each with its leader.
     pub(super) fn diverged(&self) -> Vec<(GroupId, StoredVote)> {
         let all = self.groups.lock();
-        let staying = all.iter().filter(|(_, departure)| !departure.is_leaving);
-        let diverged = staying.filter_map(|(group, departure)| Some((*group, departure.divergence?.leader)));
+        let staying = all.iter().filter(|(_, teardown)| !teardown.is_leaving);
+        let diverged = staying.filter_map(|(group, teardown)| Some((*group, teardown.divergence?.leader)));
         diverged.collect()
     }
 
@@ -120,23 +120,24 @@ impl ReplicaTeardowns {
         group: GroupId,
         request: impl Future<Output = Option<StoredVote>>,
     ) -> Option<StoredVote> {
-        let mut leader = self.update(group, |departure| {
+        let mut leader = self.update(group, |teardown| {
             // A diverged replica is dropped although the node stays a member.
-            let resolved = departure.divergence.take().filter(|found| found.is_resolved);
-            departure.approved_by.or(resolved.map(|found| found.leader))
+            let resolved = teardown.divergence.take().filter(|found| found.is_resolved);
+            teardown.approved_by.or(resolved.map(|found| found.leader))
         })?;
         if leader.is_none() {
             leader = request.await;
         }
-        self.update(group, |departure| departure.approved_by = leader);
+        self.update(group, |teardown| teardown.approved_by = leader);
         leader
     }
 
     /// Records that a drop has been completed or canceled.
     pub(super) fn finish(&self, group: GroupId) {
-        self.update(group, |departure| {
-            (departure.is_leaving, departure.approved_by) = (false, None);
-            departure.is_outdated = false;
+        self.update(group, |teardown| {
+            teardown.is_leaving = false;
+            teardown.approved_by = None;
+            teardown.is_outdated = false;
         });
     }
 }
@@ -162,21 +163,21 @@ mod tests {
             is_committed: true,
         };
         for has_diverged in [false, true] {
-            let departures = ReplicaTeardowns::new(layouts[0]);
+            let teardowns = ReplicaTeardowns::new(layouts[0]);
             if has_diverged {
-                departures.on_diverged(group, leader);
-                departures.update(group, |found| {
+                teardowns.on_diverged(group, leader);
+                teardowns.update(group, |found| {
                     found.divergence.as_mut().unwrap().is_resolved = true;
                 });
             }
             let response = (!has_diverged).then_some(leader);
-            assert_eq!(departures.approval(group, ready(response)).await, Some(leader));
-            assert_eq!(departures.approval(group, ready(None)).await, Some(leader));
-            departures.split(layouts[1]);
-            departures.finish(group);
-            assert_eq!(departures.approval(child, ready(None)).await, Some(leader));
-            departures.finish(child);
-            assert_eq!(departures.approval(child, ready(None)).await, None);
+            assert_eq!(teardowns.approval(group, ready(response)).await, Some(leader));
+            assert_eq!(teardowns.approval(group, ready(None)).await, Some(leader));
+            teardowns.split(layouts[1]);
+            teardowns.finish(group);
+            assert_eq!(teardowns.approval(child, ready(None)).await, Some(leader));
+            teardowns.finish(child);
+            assert_eq!(teardowns.approval(child, ready(None)).await, None);
         }
     }
 }

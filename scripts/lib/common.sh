@@ -68,10 +68,10 @@ strip_binary() {
   fi
 }
 
-# cargo_test ARGUMENT...: runs `cargo test` with the features that all test scripts share. Any other
-# combination would compile Atoll again.
+# cargo_test ARGUMENT...: runs `cargo test` with the packages and features that all test scripts
+# share. Any other combination would compile Atoll again.
 cargo_test() {
-  cargo test --features simulation "$@"
+  cargo test --workspace --features simulation "$@"
 }
 
 # Builds atoll, atoll-testing and simulate in $CARGO_TARGET_DIR/debug. Cargo builds all binaries for
@@ -81,12 +81,12 @@ build_test_binaries() {
 }
 
 # check_without_warnings ARGUMENT...: runs `cargo check` and fails on warnings. Denying warnings
-# through RUSTFLAGS would check all dependencies again, and Clippy is slower.
+# through RUSTFLAGS would check all dependencies again.
 check_without_warnings() {
   local output status=0
   output=$(cargo check --locked --color never --message-format short "$@" 2>&1) || status=$?
   printf '%s\n' "$output"
-  [ "$status" -eq 0 ] && [[ $output != *': warning'* ]]
+  [ "$status" -eq 0 ] && [[ $output != *': warning'* && $output != *') generated '*' warning'* ]]
 }
 
 # llvm_tool NAME PACKAGE: prints the resolved path of an LLVM tool, because some tools locate their
@@ -127,6 +127,22 @@ step() {
     failed_steps+=("$name")
   fi
   printf '   %s: %s (%d s)\n' "$outcome" "$name" $((SECONDS - started))
+}
+
+# start_background COMMAND...: runs one command concurrently with the steps that follow.
+start_background() {
+  background_log=$(mktemp)
+  (trap - INT && "$@") >"$background_log" 2>&1 & # background jobs ignore Ctrl-C by default
+  background_pid=$!
+}
+
+# Waits for the background command, prints its output and returns its status.
+finish_background() {
+  local status=0
+  wait "$background_pid" || status=$?
+  cat "$background_log"
+  rm "$background_log"
+  return "$status"
 }
 
 # Prints a summary of failed and skipped steps. Fails if any step failed.

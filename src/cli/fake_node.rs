@@ -23,7 +23,10 @@ pub async fn start(router: Router) -> BaseUrl {
 }
 
 /// Serves `router` over HTTPS, using the same server as a real node.
-#[cfg_attr(not(feature = "devtools"), allow(dead_code, reason = "only `lab` calls this"))]
+#[cfg_attr(
+    not(feature = "devtools"),
+    allow(dead_code, reason = "only `devtools` calls this")
+)]
 pub async fn start_https(router: Router, certificate: &TestCertificate) -> BaseUrl {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap())

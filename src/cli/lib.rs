@@ -285,7 +285,7 @@ impl ClientCommand {
     }
 }
 
-/// Entry point of a binary without the `lab` feature. Runs a command and returns its exit code.
+/// Entry point of a binary without the `devtools` feature. Runs a command and returns its exit code.
 pub fn main() -> ExitCode {
     parse_and_run(Command::run::<Command>)
 }

@@ -1,7 +1,7 @@
 //! Tools for evaluating Atoll on one machine: `atoll dev`, `atoll bench` and `atoll wan`.
 //!
 //! This module adds its commands to the commands of [`cli`]. No other module depends on it, so a
-//! server can be built without the `lab` feature (decision 0061).
+//! server can be built without the `devtools` feature (decision 0061).
 
 mod bench;
 mod dev;

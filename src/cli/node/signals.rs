@@ -58,7 +58,10 @@ impl ProcessSignals {
     }
 
     /// Waits for SIGINT or SIGTERM, or for the terminal to close.
-    #[cfg_attr(not(feature = "devtools"), allow(dead_code, reason = "only `lab` calls this"))]
+    #[cfg_attr(
+        not(feature = "devtools"),
+        allow(dead_code, reason = "only `devtools` calls this")
+    )]
     pub async fn wait_for_foreground_shutdown(&mut self) {
         while self.next().await == ServerSignal::HangUp && !self.has_terminal {}
     }

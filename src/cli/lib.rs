@@ -8,72 +8,27 @@
 #![recursion_limit = "256"]
 
 mod args;
-mod certs;
 pub mod client;
 pub mod client_command;
+pub mod commands;
 pub mod connection;
 #[cfg(feature = "devtools")]
 pub mod devtools;
+mod dns;
 pub mod dns_server;
 mod encoding;
-mod encryption;
 pub mod endpoints;
 pub mod error;
 mod generate;
 pub mod limits;
 pub mod lines;
+pub mod node;
 pub mod output;
 mod pages;
 mod progress;
 mod retry;
-mod storage;
 mod survey;
 pub mod text;
-
-// One file for each client command.
-mod audit;
-mod backup;
-mod batch;
-mod bucket;
-mod bucket_logging;
-mod config;
-mod conflicts;
-mod consumer;
-mod departure;
-mod digest;
-mod dns;
-mod durability;
-mod erase;
-mod export;
-mod exposure;
-mod handler;
-mod health;
-mod key;
-mod keys;
-mod kms;
-mod link;
-pub mod load;
-mod lock;
-mod login;
-mod missing_objects;
-mod namespace;
-pub mod node;
-mod nodes;
-mod object;
-mod placement;
-mod quarantine;
-mod readmit;
-mod records;
-mod recover;
-pub mod recovery_secrets;
-mod region;
-mod restore;
-mod scrub;
-mod sink;
-mod status;
-mod upgrade;
-mod watch;
-mod worker;
 
 #[cfg(test)]
 pub mod fake_node;
@@ -84,9 +39,17 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::client_command::Context;
+use crate::commands::cluster::{config, link, nodes, placement, region, upgrade};
+use crate::commands::data::records::RecordCommand;
+use crate::commands::data::{
+    batch, conflicts, consumer, erase, export, handler, keys, load, namespace, sink, watch,
+};
+use crate::commands::monitoring::{digest, health, status, worker};
+use crate::commands::protection::{backup, scrub, storage};
+use crate::commands::s3::{bucket, object};
+use crate::commands::security::{audit, certs, encryption, key, kms, login};
 use crate::connection::ConnectionArgs;
 use crate::error::{CliError, CommandOutcome};
-use crate::records::RecordCommand;
 
 /// Atoll: an active-active, multi-region store
 ///

@@ -33,7 +33,7 @@ pub(super) fn sample() -> Sampler {
     sampler.add::<atoll_cluster::metadata::dns_drains::DnsDrain>();
     sampler.add::<atoll_cluster::metadata::retention_caps::RetentionCap>();
     sampler.add::<atoll_cluster::metadata::tenant_names::TenantName>();
-    sampler.add::<atoll_cli::recovery_secrets::RecoverySecrets>();
+    sampler.add::<atoll_cli::commands::protection::recovery_secrets::RecoverySecrets>();
     sampler.add::<atoll_services::admin::departure_survey::UnshippedRange>();
     sampler.add::<atoll_coordinator::namespaces::elections::ArbiterCandidate>();
     sampler.add::<atoll_coordinator::namespaces::elections::BucketNameReservation>();

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use atoll_api::query::QueryParams;
 use atoll_api::{endpoints, path, routes};
+use atoll_cli::commands::data::load::record::InputRecordReader;
 use atoll_cli::lines::LineReader;
-use atoll_cli::load::record::InputRecordReader;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll_core::model::records::record::Version;

@@ -18,12 +18,13 @@ use atoll_node::{LogEncoding, init_telemetry, load_cipher};
 use atoll_storage::{is_encrypted, permissions};
 use clap::Args;
 
+use crate::client_command;
+use crate::commands::protection::missing_objects;
 use crate::connection::ConnectionArgs;
 use crate::error::CliError;
 use crate::node::fail;
 use crate::output::print_line;
 use crate::progress::{REDRAW_INTERVAL, spinner};
-use crate::{client_command, missing_objects};
 
 /// Arguments of `atoll verify`.
 #[derive(Debug, Args)]

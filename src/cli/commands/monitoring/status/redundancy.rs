@@ -1,0 +1,134 @@
+//! The part of `atoll status` that shows each region's redundancy and names unreadable objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use atoll_client::admin::durability::{
+    DataKind, DataRedundancy, RedundancyState, RegionDurability, UnreadableObject,
+};
+use atoll_client::admin::health::HealthState;
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+
+use super::NodeReport;
+use crate::client::{Client, ClientError};
+use crate::commands::protection::{durability, missing_objects};
+use crate::survey::SurveyTarget;
+use crate::text;
+
+/// The redundancy of each region that responded.
+#[derive(Default)]
+pub(super) struct RedundancyByRegion(BTreeMap<String, Result<RegionDurability, ClientError>>);
+
+impl RedundancyByRegion {
+    /// Queries one node of each region in `reports`.
+    pub(super) async fn fetch(nodes: &[SurveyTarget], reports: &[NodeReport]) -> Self {
+        let mut candidates = BTreeMap::<String, Vec<Client>>::new();
+        for report in reports {
+            let node = nodes.iter().find(|node| node.endpoint.url == report.endpoint.url);
+            if let (Some(node), Ok((_, status))) = (node, &report.result) {
+                let clients = candidates.entry(status.region.clone()).or_default();
+                // An unhealthy node may be isolated from the rest of its region.
+                let index = if status.state == HealthState::Unhealthy {
+                    clients.len()
+                } else {
+                    0
+                };
+                clients.insert(index, node.client.via(&status.region));
+            }
+        }
+        let queries = candidates.into_iter().map(|(region, clients)| async move {
+            let mut last = None;
+            for client in clients {
+                match fetch_region(&client).await {
+                    Ok(found) if found.durability.state != RedundancyState::Unknown => {
+                        return Some((region, Ok(found)));
+                    }
+                    Err(error) if durability::is_unsupported(&error) => {}
+                    result => last = Some(result),
+                }
+            }
+            Some((region, last?))
+        });
+        Self(join_all(queries).await.into_iter().flatten().collect())
+    }
+
+    pub(super) fn covers(&self, region: &str) -> bool {
+        self.0.get(region).is_some_and(Result::is_ok)
+    }
+
+    /// Returns whether data is lost, or object data is on no reachable node.
+    pub(super) fn has_unreadable_data(&self) -> bool {
+        self.0
+            .values()
+            .flatten()
+            .flat_map(|region| &region.durability.data)
+            .any(is_unreadable)
+    }
+
+    /// Adds the results for its region to the JSON report of a node.
+    pub(super) fn extend_json(&self, report: &mut Value) {
+        let region = report["region"].as_str().and_then(|region| self.0.get(region));
+        if let (Some(Ok(region)), Some(status)) = (region, report.get_mut("status")) {
+            status["durability"] = json!(region.durability);
+            status["unreadable_objects"] = json!(region.objects);
+        }
+    }
+
+    /// Renders a section that starts with a blank line, or nothing if no region has responded.
+    pub(super) fn render(&self) -> String {
+        let mut lines = Vec::new();
+        for (name, result) in &self.0 {
+            match result {
+                Ok(region) => {
+                    lines.push(durability::describe(name, &region.durability));
+                    lines.extend(region.objects.iter().map(describe_object));
+                    if !region.objects.is_empty() {
+                        lines.push(
+                            "  This list can be incomplete. `atoll verify` lists all objects.".to_owned(),
+                        );
+                    }
+                }
+                Err(error) => {
+                    let line = format!("region {name}: the redundancy is unknown: {}", error.reason());
+                    lines.push(text::escape(&line).into_owned());
+                }
+            }
+        }
+        if lines.is_empty() {
+            String::new()
+        } else {
+            format!("\n\n{}", lines.join("\n"))
+        }
+    }
+}
+
+fn is_unreadable(data: &DataRedundancy) -> bool {
+    data.state == RedundancyState::Lost
+        || (data.state == RedundancyState::Unavailable && data.kind != DataKind::Rows)
+}
+
+async fn fetch_region(client: &Client) -> Result<RegionDurability, ClientError> {
+    let mut region = client.durability().await?;
+    let affected = region.durability.data.iter().filter(|data| is_unreadable(data));
+    for placement in affected
+        .filter_map(|data| data.placement.as_deref())
+        .collect::<BTreeSet<_>>()
+    {
+        // A placement that forbids transit reveals its keys only within its regions.
+        if let Ok(placed) = client.in_placement(Some(placement)).durability().await {
+            region.objects.extend(placed.objects);
+        }
+    }
+    Ok(region)
+}
+
+fn describe_object(object: &UnreadableObject) -> String {
+    let state = if object.state == RedundancyState::Lost {
+        "LOST"
+    } else {
+        "unavailable"
+    };
+    let version = object.version.as_deref().unwrap_or("(incomplete upload)");
+    let name = missing_objects::name(&text::escape(&object.bucket), &object.key, &text::escape(version));
+    format!("  {state}  {name}")
+}

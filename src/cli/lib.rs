@@ -15,7 +15,7 @@ pub mod connection;
 #[cfg(feature = "devtools")]
 pub mod devtools;
 mod dns;
-pub mod dns_server;
+mod dns_server;
 mod encoding;
 pub mod endpoints;
 pub mod error;

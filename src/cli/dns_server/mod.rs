@@ -3,6 +3,8 @@
 //! The server runs in its own process. It has no credentials and stores nothing: its inputs are
 //! `regions.toml` and the responses of `/health/region`.
 
+#[cfg(test)]
+mod dns_test;
 mod monitoring;
 mod probes;
 mod proximity;

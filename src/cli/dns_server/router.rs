@@ -53,7 +53,7 @@ pub(super) struct DnsRoute {
 }
 
 /// Regions are identified by their index in `config.regions`.
-pub struct DnsRouter {
+pub(super) struct DnsRouter {
     pub(super) config: DnsConfig,
     pub(super) endpoints: Vec<ProbedEndpoint>,
     tls: Option<ClientTls>,

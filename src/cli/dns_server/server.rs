@@ -31,7 +31,7 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Prevents a busy loop while the process has no free file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-pub struct Shared {
+pub(super) struct Shared {
     zone: RwLock<Arc<Zone>>,
     /// Number of received messages by transport and result.
     pub(super) queries: Mutex<BTreeMap<(&'static str, &'static str), u64>>,
@@ -39,8 +39,8 @@ pub struct Shared {
 
 /// A running name server. Dropping the value stops the server.
 pub struct DnsServer {
-    pub shared: Arc<Shared>,
-    pub supervisor: Supervisor,
+    pub(super) shared: Arc<Shared>,
+    pub(super) supervisor: Supervisor,
     /// The probes of the current zone.
     monitors: Supervisor,
 }

@@ -26,7 +26,7 @@ const STATIC_TTL_SECONDS: u32 = 3600;
 
 /// The records of the delegated zone.
 pub struct Zone {
-    pub router: DnsRouter,
+    pub(super) router: DnsRouter,
     origin: Name,
     soa: Record,
     name_servers: Vec<Record>,
@@ -89,7 +89,7 @@ impl Zone {
     }
 
     /// Returns the encoded response to `message`, or `None` if the message must be ignored.
-    pub fn respond(
+    pub(super) fn respond(
         &self,
         message: &[u8],
         source: SocketAddr,

@@ -34,7 +34,7 @@ Each node has one row per peer region, with the link state, round-trip time, lag
 
 For regions with several nodes, a second table shows each node's view of the other nodes: whether they are reachable and how many partitions they lead. If an unreachable or lagging region blocks purging, further lines name it and the tombstones that are waiting.
 
-The last section shows how many more node failures each region's data can survive, and names the objects that cannot be read. The exit code is 1 if data is lost, if no reachable node has the data of an object, or if no node responds.")]
+The last section shows how many more node failures each region's data can survive, and names the objects that cannot be read. The exit code is 1 if data is lost, if no reachable node has the data of an object, if a redundancy state is not recognized, or if no node responds.")]
 pub struct StatusArgs {
     #[command(flatten)]
     survey: SurveyArgs,
@@ -76,7 +76,7 @@ pub async fn run(args: StatusArgs, context: &mut Context) -> Result<CommandOutco
     }
     let has_response = reports.iter().any(|report| report.result.is_ok());
     Ok(CommandOutcome::from(
-        has_response && !redundancy.has_unreadable_data(),
+        has_response && !redundancy.has_unreadable_data() && !redundancy.has_unrecognized_state(),
     ))
 }
 

@@ -65,6 +65,16 @@ impl RedundancyByRegion {
             .any(is_unreadable)
     }
 
+    /// Returns whether a newer node reports a state that this version cannot interpret. Such a
+    /// state may mean that data is lost.
+    pub(super) fn has_unrecognized_state(&self) -> bool {
+        let is_unrecognized = |state: &RedundancyState| matches!(state, RedundancyState::Unrecognized(_));
+        self.0.values().flatten().any(|region| {
+            let report = &region.durability;
+            is_unrecognized(&report.state) || report.data.iter().any(|data| is_unrecognized(&data.state))
+        })
+    }
+
     /// Adds the results for its region to the JSON report of a node.
     pub(super) fn extend_json(&self, report: &mut Value) {
         let region = report["region"].as_str().and_then(|region| self.0.get(region));
@@ -131,4 +141,31 @@ fn describe_object(object: &UnreadableObject) -> String {
     let version = object.version.as_deref().unwrap_or("(incomplete upload)");
     let name = missing_objects::name(&text::escape(&object.bucket), &object.key, &text::escape(version));
     format!("  {state}  {name}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn redundancy(overall: &str, chunks: &str) -> RedundancyByRegion {
+        let region = serde_json::from_value(json!({
+            "region": "us",
+            "objects": [],
+            "durability": {
+                "state": overall, "failure_tolerance": 1, "age_ms": 0, "problems": [],
+                "data": [{"kind": "chunks", "state": chunks, "total": 1, "rebuilding": 0, "remote": 0}],
+            },
+        }));
+        RedundancyByRegion(BTreeMap::from([("us".to_owned(), Ok(region.unwrap()))]))
+    }
+
+    #[test]
+    fn state_of_a_newer_node_is_not_reported_as_healthy() {
+        assert!(!redundancy("complete", "complete").has_unrecognized_state());
+        assert!(redundancy("eroded", "complete").has_unrecognized_state());
+        assert!(redundancy("complete", "eroded").has_unrecognized_state());
+        let output = redundancy("eroded", "eroded").render();
+        assert!(output.contains("UNRECOGNIZED STATE eroded"), "{output}");
+        assert!(!output.contains("survives"), "{output}");
+    }
 }

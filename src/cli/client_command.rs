@@ -62,7 +62,7 @@ pub fn run(
     runtime.shutdown_background();
     match result {
         Ok(CommandOutcome::Success) => ExitCode::SUCCESS,
-        Ok(CommandOutcome::Negative) => ExitCode::from(1),
+        Ok(CommandOutcome::Negative) => ExitCode::FAILURE,
         Err(error) => error.report(),
     }
 }

@@ -13,6 +13,9 @@ use atoll_core::config::ConfigError;
 use crate::client::{self, ClientError, DotSegment};
 use crate::text;
 
+/// Exit code for invalid arguments.
+pub const USAGE_EXIT_CODE: u8 = 2;
+
 /// The result of a command that completed without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandOutcome {
@@ -87,8 +90,8 @@ impl CliError {
         // Ignore a closed stderr. Panicking would mask the exit code.
         let _ = writeln!(io::stderr(), "{}", self.describe());
         match self {
-            Self::Usage(_) => ExitCode::from(2),
-            _ => ExitCode::from(1),
+            Self::Usage(_) => ExitCode::from(USAGE_EXIT_CODE),
+            _ => ExitCode::FAILURE,
         }
     }
 

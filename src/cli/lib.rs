@@ -1,9 +1,53 @@
 //! The command-line interface. Turns arguments into requests, and responses into text and exit
 //! codes.
 //!
-//! `Command` has two kinds of commands: clients of running nodes (`ClientCommand`), which depend
-//! only on the HTTP API, and commands that run or set up nodes. This module contains no storage or
-//! replication logic.
+//! This is the highest crate, and the `atoll` binary only calls its `main`. It contains no storage
+//! or replication logic: it reaches running nodes through `atoll-client`, and starts nodes through
+//! `atoll-node`.
+//!
+//! # Design
+//!
+//! `Command` has two kinds of commands. A `ClientCommand` connects to running nodes.
+//! `client_command::run` gives it a `Context` with the connection options and the output, and
+//! converts its result to an exit code. The other commands run a server or work on local files.
+//! `node::run` sets up the runtime, signals and logging for each server.
+//!
+//! | Modules | Purpose |
+//! |---|---|
+//! | `commands` | One module for each command, grouped by purpose |
+//! | `node` | `atoll serve` and `atoll verify` |
+//! | `dns`, `dns_server` | `atoll dns` and its name server (decision 0084) |
+//! | `devtools` | `atoll dev`, `bench` and `wan`, behind a feature (decision 0061) |
+//! | `generate` | Shell completions and man pages |
+//! | `connection`, `endpoints`, `client` | Addresses, credentials, and the HTTP and S3 clients |
+//! | `survey`, `pages`, `retry`, `progress` | Querying all regions, paging, retrying and waiting |
+//! | `args`, `lines`, `encoding`, `limits` | Shared arguments, input parsing and limits |
+//! | `output`, `text`, `error` | Output, formatting and exit codes |
+//!
+//! # Invariants
+//!
+//! - The exit code is 0 for success, 1 for a failure or a negative result, and 2 for a usage error.
+//! - Results go to stdout. Notes, progress and errors go to stderr.
+//! - Text from a node is untrusted, and is escaped unless the user requests raw output.
+//! - A saved login is sent only to the nodes for which it was saved.
+//! - A node may run another version, so commands must handle the `Unrecognized` variants of the
+//!   admin enums (decision 0130).
+//!
+//! # Making changes
+//!
+//! - **Command:** add a module with the arguments and a `run` function to a group in `commands`,
+//!   and a variant to `ClientCommand` and its `run`. The request belongs in `atoll_client::admin`.
+//!   Print with `Context::show`, which handles `--json`. `commands/cluster/upgrade.rs` is a short
+//!   example.
+//! - **Admin job:** start the job, then follow it with `progress::Poller` unless `--no-wait` is
+//!   given, as `commands/data/erase.rs` does.
+//! - **Namespace or bucket setting:** extend `NamespacePutArgs` in `commands/data/namespace.rs`, or
+//!   `BucketCommand` in `commands/s3/bucket.rs`.
+//! - **Record operation:** extend the type's file in `commands/data/records`. A new record type
+//!   also needs support in `commands/data/export.rs` and `commands/data/load/line.rs`.
+//!
+//! The doc comments of commands and arguments are their help text. After changing them, run
+//! `scripts/ci/docs --generate` to update `docs/reference/cli.md`.
 // Proving that a future is `Send` descends through every component that it references.
 #![recursion_limit = "256"]
 
@@ -49,7 +93,7 @@ use crate::commands::protection::{backup, scrub, storage};
 use crate::commands::s3::{bucket, object};
 use crate::commands::security::{audit, certs, encryption, key, kms, login};
 use crate::connection::ConnectionArgs;
-use crate::error::{CliError, CommandOutcome};
+use crate::error::{CliError, CommandOutcome, USAGE_EXIT_CODE};
 
 /// Atoll: an active-active, multi-region store
 ///
@@ -262,7 +306,7 @@ pub fn parse_and_run<C: Subcommand>(run: impl FnOnce(C, ConnectionArgs) -> ExitC
             // failure.
             let printed = error.print();
             if error.use_stderr() {
-                return ExitCode::from(2);
+                return ExitCode::from(USAGE_EXIT_CODE);
             }
             match printed {
                 Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => ExitCode::FAILURE,

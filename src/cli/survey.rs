@@ -58,7 +58,8 @@ where
         let endpoint = self.endpoint.url.to_string();
         match &self.result {
             Ok(response) => {
-                json!({ "endpoint": endpoint, "region": response.region(), "reachable": true, field: response.0 })
+                let (raw, _) = response;
+                json!({ "endpoint": endpoint, "region": response.region(), "reachable": true, field: raw })
             }
             Err(error) => json!({
                 "endpoint": endpoint,
@@ -72,33 +73,39 @@ where
 
 impl RegionInfo for WithRawJson<NodeStatus> {
     fn region(&self) -> Option<&str> {
-        Some(&self.1.region)
+        let (_, response) = self;
+        Some(&response.region)
     }
 
     fn regions(&self) -> impl Iterator<Item = &str> {
-        self.1.peers.iter().map(|peer| peer.region.as_str())
+        let (_, status) = self;
+        status.peers.iter().map(|peer| peer.region.as_str())
     }
 }
 
 impl RegionInfo for WithRawJson<Scrub> {
     fn region(&self) -> Option<&str> {
-        Some(&self.1.region)
+        let (_, response) = self;
+        Some(&response.region)
     }
 }
 
 impl RegionInfo for WithRawJson<Workers> {
     fn region(&self) -> Option<&str> {
-        Some(&self.1.region)
+        let (_, response) = self;
+        Some(&response.region)
     }
 }
 
 impl RegionInfo for (Option<String>, Digest) {
     fn region(&self) -> Option<&str> {
-        self.0.as_deref()
+        let (region, _) = self;
+        region.as_deref()
     }
 
     fn regions(&self) -> impl Iterator<Item = &str> {
-        self.1.regions.iter().map(String::as_str)
+        let (_, digest) = self;
+        digest.regions.iter().map(String::as_str)
     }
 }
 

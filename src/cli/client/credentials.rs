@@ -22,6 +22,9 @@ use crate::endpoints::BaseUrl;
 use crate::error::note;
 use crate::text;
 
+/// Number of hash digits in the file name of a saved CA.
+const CA_HASH_DIGITS: usize = 32;
+
 /// Environment variable that holds an access key.
 pub const KEY_VARIABLE: &str = "ATOLL_KEY";
 /// Environment variable that holds the path of `auth.key`. The file is used to log in only if no
@@ -36,8 +39,15 @@ const REFRESH_RETRY_SECONDS: u64 = 15;
 #[derive(Clone)]
 pub struct Login {
     pub key: BearerKey,
-    /// Time of the next refresh in seconds since the Unix epoch, and the refresh token.
-    refresh: Option<(u64, String)>,
+    refresh: Option<LoginRefresh>,
+}
+
+/// The next renewal of a single sign-on session.
+#[derive(Clone)]
+struct LoginRefresh {
+    /// Time of the renewal, in seconds since the Unix epoch.
+    due: u64,
+    token: String,
 }
 
 impl From<BearerKey> for Login {
@@ -56,13 +66,13 @@ impl Login {
             .filter(|token| !token.contains(char::is_whitespace));
         Ok(Self {
             key: BearerKey::parse(&tokens.access_token).ok_or_else(malformed)?,
-            refresh: token.map(|token| (due, token)),
+            refresh: token.map(|token| LoginRefresh { due, token }),
         })
     }
 
     /// Returns the refresh token if it is time to use it.
     fn due_token(&self) -> Option<String> {
-        let (due, token) = self.refresh.as_ref()?;
+        let LoginRefresh { due, token } = self.refresh.as_ref()?;
         (*due <= epoch_seconds()).then(|| token.clone())
     }
 }
@@ -196,8 +206,8 @@ fn refresh(file: &Path, url: &BaseUrl, options: &RequestOptions) -> io::Result<(
             // Another endpoint may be reachable.
             Err(error) if saved.url != endpoint && !matches!(error, ClientError::Rejected { .. }) => {}
             Err(_) => {
-                if let Some((due, _)) = &mut saved.login.refresh {
-                    *due = epoch_seconds() + REFRESH_RETRY_SECONDS;
+                if let Some(refresh) = &mut saved.login.refresh {
+                    refresh.due = epoch_seconds() + REFRESH_RETRY_SECONDS;
                 }
             }
         }
@@ -244,8 +254,11 @@ pub fn save_login_to(file: &Path, nodes: &[(BaseUrl, Option<PathBuf>)], login: &
     for (node, ca) in nodes {
         let url = node.to_string();
         let login = login.clone();
-        let ca = ca.as_deref().filter(|_| node.is_https());
-        let ca = ca.map(|ca| save_ca(file, ca)).transpose()?;
+        let ca = ca
+            .as_deref()
+            .filter(|_| node.is_https())
+            .map(|ca| save_ca(file, ca))
+            .transpose()?;
         logins.retain(|login| login.url != url);
         logins.push(SavedLogin { url, login, ca });
     }
@@ -272,7 +285,12 @@ fn write(file: &Path, logins: &[SavedLogin]) -> io::Result<()> {
     let lines = logins.iter().map(|SavedLogin { url, login, ca }| {
         let mut fields = vec![url.clone(), login.key.0.clone()];
         fields.extend(ca.clone());
-        fields.extend(login.refresh.iter().map(|(due, token)| format!("{due}:{token}")));
+        fields.extend(
+            login
+                .refresh
+                .iter()
+                .map(|LoginRefresh { due, token }| format!("{due}:{token}")),
+        );
         fields.join(" ") + "\n"
     });
     write_atomic(file, &lines.collect::<String>(), 0o600, Overwrite::Replace)
@@ -282,7 +300,7 @@ fn write(file: &Path, logins: &[SavedLogin]) -> io::Result<()> {
 /// copy keeps working when the original is moved, and cannot be replaced by another user.
 fn save_ca(file: &Path, ca: &Path) -> io::Result<String> {
     let bytes = fs::read(ca)?;
-    let name = format!("ca-{}.pem", &blake3::hash(&bytes).to_hex()[..32]);
+    let name = format!("ca-{}.pem", &blake3::hash(&bytes).to_hex()[..CA_HASH_DIGITS]);
     let text = String::from_utf8_lossy(&bytes);
     write_atomic(&file.with_file_name(&name), &text, 0o600, Overwrite::Replace)?;
     Ok(name)
@@ -315,7 +333,12 @@ fn read(file: &Path) -> io::Result<Vec<SavedLogin>> {
         let refresh = fields
             .next()
             .and_then(|field| field.split_once(':'))
-            .and_then(|(due, token)| Some((due.parse().ok()?, token.to_owned())));
+            .and_then(|(due, token)| {
+                Some(LoginRefresh {
+                    due: due.parse().ok()?,
+                    token: token.to_owned(),
+                })
+            });
         Some(SavedLogin {
             url,
             login: Login { key, refresh },
@@ -338,7 +361,10 @@ mod tests {
         let [one, other] = ["a:1", "b:1"].map(|url| (url.parse::<BaseUrl>().unwrap(), None));
         let key = |text| Login {
             key: BearerKey::parse(text).unwrap(),
-            refresh: Some((7, "token".to_owned())),
+            refresh: Some(LoginRefresh {
+                due: 7,
+                token: "token".to_owned(),
+            }),
         };
         save_login_to(&file, &[one.clone(), other], &key("id.first")).unwrap();
         save_login_to(&file, &[one], &key("id.second")).unwrap();

@@ -68,8 +68,8 @@ impl Client {
         let key = credentials::key_to_send(std::slice::from_ref(&base), options)?;
         let mut client = Self::without_key(base, options, timeout)?;
         if let Some(key) = key {
-            let value = HeaderValue::from_str(&key.authorization());
-            let mut value = value.expect("a key has only visible ASCII");
+            let mut value =
+                HeaderValue::from_str(&key.authorization()).expect("a key has only visible ASCII");
             // Keeps the key out of debug output.
             value.set_sensitive(true);
             client.headers.insert(AUTHORIZATION, value);

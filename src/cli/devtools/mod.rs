@@ -1,6 +1,6 @@
 //! Tools for evaluating Atoll on one machine: `atoll dev`, `atoll bench` and `atoll wan`.
 //!
-//! This module adds its commands to the commands of [`cli`]. No other module depends on it, so a
+//! This module adds its commands to the production commands. No other module depends on it, so a
 //! server can be built without the `devtools` feature (decision 0061).
 
 mod bench;

@@ -62,10 +62,13 @@ impl ProbedEndpoint {
                 .map(|addresses| addresses.map(|address| address.ip()).collect()),
         };
         let mut state = self.state.lock();
-        state.lookup_error = found
-            .map(|found| state.resolved = found)
-            .err()
-            .map(|error| error.to_string());
+        match found {
+            Ok(addresses) => {
+                state.resolved = addresses;
+                state.lookup_error = None;
+            }
+            Err(error) => state.lookup_error = Some(error.to_string()),
+        }
     }
 
     /// Probes each address once.
@@ -91,8 +94,10 @@ impl ProbedEndpoint {
         request
             .set_header("host", tls.map(|_| config.zone.as_str()))
             .map_err(|error| error.reason())?;
-        let response = client.exchange(request, &String::new).await;
-        let response = response.map_err(|error| error.reason())?;
+        let response = client
+            .exchange(request, &String::new)
+            .await
+            .map_err(|error| error.reason())?;
         let report: Health = serde_json::from_slice(&response.body)
             .map_err(|_| format!("HTTP {} without a health report", response.status.as_u16()))?;
         let region = response.header("atoll-region").unwrap_or_default();
@@ -130,7 +135,8 @@ impl ProbedEndpoint {
         };
         let threshold = if passed { config.rise } else { config.fall };
         if is_new || health.streak >= threshold {
-            (health.is_up, health.streak) = (passed, 0);
+            health.is_up = passed;
+            health.streak = 0;
             match &error {
                 None => tracing::info!(region = %self.region, %ip, "address is up"),
                 Some(error) => tracing::warn!(region = %self.region, %ip, error, "address is down"),

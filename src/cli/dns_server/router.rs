@@ -16,6 +16,10 @@ use crate::dns_server::DnsError;
 use crate::dns_server::probes::ProbedEndpoint;
 use crate::dns_server::proximity::Locator;
 
+/// Lengths of the client prefixes that resolvers send (RFC 7871, section 11.1).
+const IPV4_CLIENT_BITS: u32 = 24;
+const IPV6_CLIENT_BITS: u32 = 56;
+
 /// Maximum number of addresses in a response. Avoids truncation and limits amplification.
 const ADDRESSES_MAX: usize = 8;
 
@@ -212,8 +216,11 @@ impl DnsRouter {
             return (only, proximity.scope_bits);
         }
         // Weighted rendezvous hashing keeps a client network in one region, on every name server.
-        // Resolvers send prefixes of these lengths (RFC 7871, section 11.1).
-        let prefix_bits = if network.address.is_ipv4() { 24 } else { 56 };
+        let prefix_bits = if network.address.is_ipv4() {
+            IPV4_CLIENT_BITS
+        } else {
+            IPV6_CLIENT_BITS
+        };
         let prefix = IpNetwork {
             prefix_bits,
             ..network

@@ -19,6 +19,12 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 use crate::dns_server::DnsError;
 use crate::dns_server::router::{DnsClient, DnsRouter};
 
+// The zone is never transferred, so the serial number and the three timers have no effect.
+const SOA_SERIAL: u32 = 1;
+const SOA_REFRESH_SECONDS: i32 = 7200;
+const SOA_RETRY_SECONDS: i32 = 1800;
+const SOA_EXPIRE_SECONDS: i32 = 1_209_600;
+
 /// Largest UDP response that is not fragmented on any IPv6 path.
 const UDP_BYTES_MAX: u16 = 1232;
 /// Lifetime of records that change only with the configuration.
@@ -76,8 +82,15 @@ impl Zone {
         }
         let primary = absolute(&config.servers[0].name)?;
         let contact = origin.prepend_label("hostmaster")?;
-        // The zone is never transferred, so the serial number and the three timers have no effect.
-        let soa = SOA::new(primary, contact, 1, 7200, 1800, 1_209_600, config.ttl_seconds);
+        let soa = SOA::new(
+            primary,
+            contact,
+            SOA_SERIAL,
+            SOA_REFRESH_SECONDS,
+            SOA_RETRY_SECONDS,
+            SOA_EXPIRE_SECONDS,
+            config.ttl_seconds,
+        );
         Ok(Self {
             soa: Record::from_rdata(origin.clone(), config.ttl_seconds, RData::SOA(soa)),
             origin,

@@ -9,6 +9,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::error::note;
 
+/// The exit code that shells report for a process that SIGINT has ended.
+const INTERRUPTED_EXIT_CODE: i32 = 130;
+
 /// A signal received by a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerSignal {
@@ -74,7 +77,7 @@ impl ProcessSignals {
                 note("exiting immediately; acknowledged writes are safe");
                 // `std::process::exit` would run RocksDB's static destructors while other threads
                 // still use the database, which aborts the process.
-                signal_hook::low_level::exit(130);
+                signal_hook::low_level::exit(INTERRUPTED_EXIT_CODE);
             }
         }
     }

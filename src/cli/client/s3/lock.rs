@@ -63,7 +63,7 @@ let count = default.count;
             "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>{rule}</ObjectLockConfiguration>"
         )
         .into();
-        self.send(request, 0, &|| format!("configure Object Lock on {bucket}"))
+        self.send(request, &|| format!("configure Object Lock on {bucket}"))
             .await?;
         Ok(())
     }
@@ -107,7 +107,7 @@ let count = default.count;
         let mut request = Request::new(Method::PUT, path);
         request.set_header("x-amz-bypass-governance-retention", bypasses.then_some("true"))?;
         request.body = body.into();
-        self.send(request, 0, &|| format!("change the lock of {object}"))
+        self.send(request, &|| format!("change the lock of {object}"))
             .await?;
         Ok(())
     }

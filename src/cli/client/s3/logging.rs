@@ -85,14 +85,14 @@ impl S3Client {
         let mut request = Request::new(Method::PUT, path);
         request.body = element("BucketLoggingStatus", &enabled.unwrap_or_default()).into();
         let operation = || format!("set the logging configuration of {bucket}");
-        self.send(request, 0, &operation).await.map(drop)
+        self.send(request, &operation).await.map(drop)
     }
 
     /// Returns the policy of a bucket, or `None` if the bucket has no policy.
     pub async fn policy(&self, bucket: &str) -> Result<Option<Value>, ClientError> {
         let request = Request::get(RequestPath::for_object(bucket, "").query("policy", ""));
         let operation = || format!("get the policy of {bucket}");
-        let response = match self.send(request, 0, &operation).await {
+        let response = match self.send(request, &operation).await {
             Err(ClientError::Rejected { problem, .. }) if problem.status == 404 => return Ok(None),
             result => result?,
         };
@@ -106,6 +106,6 @@ impl S3Client {
         let mut request = Request::new(policy.map_or(Method::DELETE, |_| Method::PUT), path);
         request.body = policy.map(Value::to_string).unwrap_or_default().into();
         let operation = || format!("set the policy of {bucket}");
-        self.send(request, 0, &operation).await.map(drop)
+        self.send(request, &operation).await.map(drop)
     }
 }

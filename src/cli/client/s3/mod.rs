@@ -31,7 +31,10 @@ use crate::limits;
 use xml::{Buckets, ErrorDocument, Versioning};
 
 pub use logging::Logging;
-pub use xml::{BucketXml, ObjectsPage, Part};
+pub use xml::{BucketXml, ObjectsPage, Part, VersioningChange};
+
+/// Start of an S3 error document.
+const ERROR_TAG: &[u8] = b"<Error>";
 
 /// Checksum header sent with all uploads. CRC-64/NVME is also the S3 default.
 pub const CHECKSUM: HeaderName = HeaderName::from_static("x-amz-checksum-crc64nvme");
@@ -148,13 +151,13 @@ impl S3Client {
     pub async fn create_bucket(&self, name: &str, location: Option<&str>) -> Result<(), ClientError> {
         let mut request = Request::new(Method::PUT, RequestPath::for_object(name, ""));
         request.body = location.map_or_else(String::new, xml::location).into();
-        self.send(request, 0, &|| format!("create bucket {name}")).await?;
+        self.send(request, &|| format!("create bucket {name}")).await?;
         Ok(())
     }
 
     pub async fn delete_bucket(&self, name: &str) -> Result<(), ClientError> {
         let request = Request::new(Method::DELETE, RequestPath::for_object(name, ""));
-        self.send(request, 0, &|| format!("delete bucket {name}")).await?;
+        self.send(request, &|| format!("delete bucket {name}")).await?;
         Ok(())
     }
 
@@ -166,12 +169,12 @@ impl S3Client {
         Ok(self.request_xml::<Versioning>(request, &operation).await?.status)
     }
 
-    pub async fn set_versioning(&self, bucket: &str, is_enabled: bool) -> Result<(), ClientError> {
+    pub async fn set_versioning(&self, bucket: &str, change: VersioningChange) -> Result<(), ClientError> {
         let path = RequestPath::for_object(bucket, "").query("versioning", "");
         let mut request = Request::new(Method::PUT, path);
-        request.body = xml::versioning(is_enabled).into();
+        request.body = xml::versioning(change).into();
         let operation = || format!("set the versioning state of {bucket}");
-        self.send(request, 0, &operation).await?;
+        self.send(request, &operation).await?;
         Ok(())
     }
 
@@ -203,7 +206,7 @@ impl S3Client {
         let mut request = Request::new(Method::HEAD, object.path());
         request.set_header("x-amz-checksum-mode", Some("ENABLED"))?;
         let operation = || format!("get the metadata of {object}");
-        let response = match self.send(request, 0, &operation).await {
+        let response = match self.send(request, &operation).await {
             Err(ClientError::Rejected { problem, .. }) if problem.status == 404 => return Ok(None),
             Err(error) => return Err(self.explain_rejected_head(object, error).await),
             Ok(response) => response,
@@ -246,7 +249,7 @@ impl S3Client {
         request.transferred = transferred;
         let operation = || format!("get {object}");
         let size = range.end - range.start;
-        let response = self.send(request, size, &operation).await?;
+        let response = self.send_expecting(request, size, &operation).await?;
         if response.body.len() as u64 != size {
             let detail = format!("{} bytes instead of {size}", response.body.len());
             return Err(self.client.invalid_response(detail, &operation));
@@ -268,8 +271,9 @@ impl S3Client {
         request.set_header(CONTENT_TYPE, options.content_type.as_deref())?;
         request.set_header(CLASS_HEADER, options.storage_class.as_deref())?;
         request.set_header(CHECKSUM, Some(checksum))?;
-        (request.body, request.transferred) = (body, transferred);
-        let response = self.send(request, 0, &|| format!("put {object}")).await?;
+        request.body = body;
+        request.transferred = transferred;
+        let response = self.send(request, &|| format!("put {object}")).await?;
         Ok(response.header(ETAG.as_str()).unwrap_or_default())
     }
 
@@ -278,7 +282,7 @@ impl S3Client {
         let mut request = Request::new(Method::PUT, to.path());
         let source = from.path().to_string();
         request.set_header("x-amz-copy-source", Some(&source))?;
-        self.send(request, 0, &|| format!("copy {from} to {to}")).await?;
+        self.send(request, &|| format!("copy {from} to {to}")).await?;
         Ok(())
     }
 
@@ -286,13 +290,13 @@ impl S3Client {
     pub async fn restore(&self, object: &ObjectName, days: u32) -> Result<(), ClientError> {
         let mut request = Request::new(Method::POST, object.path().query("restore", ""));
         request.body = format!("<RestoreRequest><Days>{days}</Days></RestoreRequest>").into();
-        self.send(request, 0, &|| format!("restore {object}")).await?;
+        self.send(request, &|| format!("restore {object}")).await?;
         Ok(())
     }
 
     pub async fn delete(&self, object: &ObjectName) -> Result<(), ClientError> {
         let request = Request::new(Method::DELETE, object.path());
-        self.send(request, 0, &|| format!("delete {object}")).await?;
+        self.send(request, &|| format!("delete {object}")).await?;
         Ok(())
     }
 
@@ -314,7 +318,7 @@ impl S3Client {
             let path = RequestPath::for_object(bucket, "").query("delete", "");
             let mut request = Request::new(Method::POST, path);
             request.body = xml::deletion(&keys).into();
-            self.send(request, 0, &|| format!("delete all listed objects from {bucket}"))
+            self.send(request, &|| format!("delete all listed objects from {bucket}"))
                 .await?;
         }
         Ok(())
@@ -326,13 +330,22 @@ impl S3Client {
         request: Request,
         operation: DescribeOperation<'_>,
     ) -> Result<T, ClientError> {
-        let response = self.send(request, 0, operation).await?;
+        let response = self.send(request, operation).await?;
         parse(&response.body).map_err(|error| self.client.invalid_response(error, operation))
     }
 
-    /// Signs and sends an S3 request. `size` is the expected response size in bytes, or 0 for a
-    /// small response. The timeout grows with the sizes of the request and the response.
+    /// Signs and sends an S3 request that has a small response.
     async fn send(
+        &self,
+        request: Request,
+        operation: DescribeOperation<'_>,
+    ) -> Result<BufferedResponse, ClientError> {
+        self.send_expecting(request, 0, operation).await
+    }
+
+    /// Signs and sends an S3 request whose response has `size` bytes. The timeout grows with the
+    /// sizes of the request and the response.
+    async fn send_expecting(
         &self,
         mut request: Request,
         size: u64,
@@ -360,7 +373,13 @@ impl S3Client {
         let response = self.client.exchange(request, operation).await?;
         // Long-running operations send 200 early to avoid timeouts, and report failures in the
         // body.
-        let has_failed_late = || !is_read && response.body.windows(7).any(|window| window == b"<Error>");
+        let has_failed_late = || {
+            !is_read
+                && response
+                    .body
+                    .windows(ERROR_TAG.len())
+                    .any(|window| window == ERROR_TAG)
+        };
         if response.status.is_success() && !has_failed_late() {
             return Ok(response);
         }

@@ -71,7 +71,8 @@ impl S3Client {
     pub async fn put_part(
         &self,
         object: &ObjectName,
-        (upload, number): (&str, u32),
+        upload: &str,
+        number: u32,
         body: Bytes,
         checksum: &str,
         transferred: TransferCounter,
@@ -82,9 +83,10 @@ impl S3Client {
             .query("uploadId", upload);
         let mut request = Request::new(Method::PUT, path);
         request.set_header(CHECKSUM, Some(checksum))?;
-        (request.body, request.transferred) = (body, transferred);
+        request.body = body;
+        request.transferred = transferred;
         let operation = || format!("put part {number} of {object}");
-        let response = self.send(request, 0, &operation).await?;
+        let response = self.send(request, &operation).await?;
         response.header(ETAG.as_str()).ok_or_else(|| {
             self.client
                 .invalid_response("a part without an entity tag".to_owned(), &operation)
@@ -107,7 +109,7 @@ impl S3Client {
         request.set_header(CHECKSUM_TYPE, Some("FULL_OBJECT"))?;
         request.body = xml::completion(parts).into();
         let operation = || format!("complete the upload of {object}");
-        self.send(request, 0, &operation).await?;
+        self.send(request, &operation).await?;
         Ok(())
     }
 }

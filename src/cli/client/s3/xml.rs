@@ -5,6 +5,15 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Deserializer, Serialize};
 
+/// A change to a bucket's versioning state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum VersioningChange {
+    /// Keep previous versions when objects are overwritten or deleted
+    Enable,
+    /// Stop creating versions; existing versions are kept
+    Suspend,
+}
+
 /// A page of a listing.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -172,8 +181,7 @@ pub(super) fn deletion(keys: &[&str]) -> String {
 /// Builds the body of a `CompleteMultipartUpload` request.
 pub(super) fn completion(parts: &[Part]) -> String {
     let parts = parts.iter().map(|part| {
-        let checksum = part.checksum.as_ref();
-        let checksum = checksum.map_or(Cow::Borrowed(""), |checksum| {
+        let checksum = part.checksum.as_ref().map_or(Cow::Borrowed(""), |checksum| {
             format!("<ChecksumCRC64NVME>{checksum}</ChecksumCRC64NVME>").into()
         });
         let number = part.number;
@@ -192,8 +200,11 @@ pub(super) fn location(name: &str) -> String {
 }
 
 /// Builds the body of a `PutBucketVersioning` request.
-pub(super) fn versioning(is_enabled: bool) -> String {
-    let status = if is_enabled { "Enabled" } else { "Suspended" };
+pub(super) fn versioning(change: VersioningChange) -> String {
+    let status = match change {
+        VersioningChange::Enable => "Enabled",
+        VersioningChange::Suspend => "Suspended",
+    };
     format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>")
 }
 

@@ -70,8 +70,9 @@ pub async fn decommission(args: DecommissionArgs, context: &mut Context) -> Resu
         context.show(&raw, &format!("region {region} is active again"))?;
         return Ok(CommandOutcome::Success);
     }
-    let regions = client.regions().await?.1.regions;
-    let mut active = regions
+    let (_, list) = client.regions().await?;
+    let mut active = list
+        .regions
         .iter()
         .filter(|found| found.state == RegionMembership::Active);
     if active

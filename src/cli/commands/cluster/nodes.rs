@@ -96,7 +96,8 @@ pub async fn run(command: NodeCommand, context: &mut Context) -> Result<CommandO
             };
             // If several nodes are being added, only the last addition can complete the data.
             let is_waiting = |node: &RegionNode| node.state == RegionNodeState::NotAdded && node.reached;
-            let is_last = !client.nodes().await?.1.nodes.iter().any(is_waiting);
+            let (_, list) = client.nodes().await?;
+            let is_last = !list.nodes.iter().any(is_waiting);
             outcome = CommandOutcome::from(!(is_last && data.iter().any(is_at_risk)));
         }
         NodeCommand::Drain { change, force } => {
@@ -111,7 +112,7 @@ pub async fn run(command: NodeCommand, context: &mut Context) -> Result<CommandO
             fewer_replicas,
             force,
         } => {
-            client = avoiding(client, change.node).await?;
+            client = via_other_member(client, change.node).await?;
             let is_removed = |node: &RegionNode| node.state == RegionNodeState::NotAdded && node.copies == 0;
             let action = NodeAction::Remove {
                 fewer_replicas,
@@ -127,8 +128,9 @@ pub async fn run(command: NodeCommand, context: &mut Context) -> Result<CommandO
 
 /// Relays requests to another member if the endpoint is `node`. A removed node no longer receives
 /// membership changes, so it cannot report the progress of its removal.
-async fn avoiding(client: Client, node: NodeId) -> Result<Client, CliError> {
-    if client.status(None).await?.1.node != node.as_str() {
+async fn via_other_member(client: Client, node: NodeId) -> Result<Client, CliError> {
+    let (_, status) = client.status(None).await?;
+    if status.node != node.as_str() {
         return Ok(client);
     }
     let (_, nodes) = client.nodes().await?;

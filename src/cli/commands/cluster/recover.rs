@@ -182,15 +182,17 @@ fn losses(plan: &Recovery) -> Vec<String> {
     };
     let empty: Vec<u16> = plan.groups.iter().filter(is_empty).flat_map(partitions).collect();
     let regions = [plan.reachable_regions.as_slice(), &plan.unreachable_regions].concat();
-    let mut lines = vec![match regions.is_empty() {
-        true => "There is no other region. Writes and object data that reached only the lost nodes are lost."
-            .to_owned(),
-        false => format!(
+    let overview = if regions.is_empty() {
+        "There is no other region. Writes and object data that reached only the lost nodes are lost."
+            .to_owned()
+    } else {
+        format!(
             "Missing writes and object data are fetched from {}.\nWrites that reached no other \
              region are lost, unless the chosen replica has applied them.",
             regions.join(", ")
-        ),
-    }];
+        )
+    };
+    let mut lines = vec![overview];
     if !empty.is_empty() {
         let outcome = if regions.is_empty() {
             "their data is PERMANENTLY LOST"

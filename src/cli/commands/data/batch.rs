@@ -38,8 +38,10 @@ pub async fn run(args: BatchArgs, context: &mut Context) -> Result<CommandOutcom
     let operations = source.read_text(limits::BATCH_BODY_BYTES_MAX)?;
     let client = context.connection.client()?;
     let key = args.idempotency.key();
-    let response = client.batch(args.namespace.as_str(), operations, &key).await;
-    let response = response.map_err(|error| args::with_retry_hint(error, &key))?;
+    let response = client
+        .batch(args.namespace.as_str(), operations, &key)
+        .await
+        .map_err(|error| args::with_retry_hint(error, &key))?;
     context.output.json(&response)?;
     Ok(CommandOutcome::Success)
 }

@@ -253,7 +253,9 @@ fn part_lines(key: &str, body: Body) -> Vec<RecordLine> {
         bytes += name.len() + value.as_ref().map_or(0, |value| value.get().len());
         let line = lines.last_mut().expect("the first part starts a line");
         match value {
-            Some(value) => drop(line.fields.get_or_insert_default().insert(name, value)),
+            Some(value) => {
+                line.fields.get_or_insert_default().insert(name, value);
+            }
             None => line.members.get_or_insert_default().push(name),
         }
     }

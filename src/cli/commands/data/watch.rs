@@ -15,6 +15,9 @@ use crate::client_command::Context;
 use crate::error::{CliError, CommandOutcome, note};
 use crate::{args, text};
 
+/// Requested interval between heartbeats, well below the timeout for a stalled feed.
+const HEARTBEAT_MS: &str = "3000";
+
 const VALUE_CHARS_MAX: usize = 120;
 /// Minimum interval between updates of a named consumer.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
@@ -98,7 +101,7 @@ async fn follow(
         .transpose()?;
     let path = namespace
         .segment("changes")?
-        .query("heartbeat_ms", "3000")
+        .query("heartbeat_ms", HEARTBEAT_MS)
         .query_optional("prefix", args.prefix.as_deref())
         .query_optional("type", args.r#type.as_deref())
         .query_optional("follow", args.no_follow.then_some("false"));
@@ -121,11 +124,13 @@ async fn follow(
             let parsed = serde_json::from_str(line)
                 .map_err(|error| CliError::Input(format!("the feed has an invalid line: {error}")));
             let Line { cursor, status } = parsed?;
-            match (status, context.connection.json) {
-                (Some(status), _) => return Err(rejection(status, line.as_bytes()).into()),
-                (None, true) => context.output.raw_line(&text::json_line(line))?,
-                (None, false) if cursor.is_none() => context.output.line(&text::escape(&describe(line)))?,
-                (None, false) => {}
+            if let Some(status) = status {
+                return Err(rejection(status, line.as_bytes()).into());
+            }
+            if context.connection.json {
+                context.output.raw_line(&text::json_line(line))?;
+            } else if cursor.is_none() {
+                context.output.line(&text::escape(&describe(line)))?;
             }
             let Some(cursor) = cursor else {
                 interval = STORE_INTERVAL;
@@ -133,12 +138,11 @@ async fn follow(
             };
             context.output.flush()?;
             args.cursor = Some(cursor.clone());
-            if let Some(consumer) = consumer
-                .clone()
-                .filter(|_| args.no_follow || stored_at.is_none_or(|at: Instant| at.elapsed() >= interval))
-            {
-                client.store_cursor(consumer, cursor).await?;
-                (stored_at, interval) = (Some(Instant::now()), IDLE_STORE_INTERVAL);
+            let is_due = args.no_follow || stored_at.is_none_or(|at: Instant| at.elapsed() >= interval);
+            if is_due && let Some(consumer) = &consumer {
+                client.store_cursor(consumer.clone(), cursor).await?;
+                stored_at = Some(Instant::now());
+                interval = IDLE_STORE_INTERVAL;
             }
         }
         context.output.flush()?;

@@ -58,13 +58,13 @@ pub async fn run(args: HealthArgs, context: &mut Context) -> Result<CommandOutco
 }
 
 fn line(probe: HealthProbe, passes: bool, state: &dyn Display, reasons: &[String]) -> String {
-    let verdict = match (probe, passes) {
-        (HealthProbe::Live, _) => return "live".to_owned(),
-        (HealthProbe::Ready, true) => "ready",
-        (HealthProbe::Ready, false) => "not ready",
-        (HealthProbe::Durability, _) => "redundancy",
-        (HealthProbe::Region, true) => "the region is serving",
-        (HealthProbe::Region, false) => "the region should not receive traffic",
+    let verdict = match probe {
+        HealthProbe::Live => return "live".to_owned(),
+        HealthProbe::Ready if passes => "ready",
+        HealthProbe::Ready => "not ready",
+        HealthProbe::Durability => "redundancy",
+        HealthProbe::Region if passes => "the region is serving",
+        HealthProbe::Region => "the region should not receive traffic",
     };
     let mut line = format!("{verdict}: {state}");
     if !reasons.is_empty() {

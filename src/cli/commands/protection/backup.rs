@@ -166,7 +166,7 @@ pub(crate) async fn claim_cold_store(force: bool, context: &mut Context) -> Resu
 }
 
 /// Returns the index of the backup that the arguments select.
-fn select(args: &JobArgs, names: &[&str]) -> Result<usize, CliError> {
+fn backup_index(args: &JobArgs, names: &[&str]) -> Result<usize, CliError> {
     let only = (names.len() == 1).then_some(0);
     let found = args.backup.map_or(only, |wanted| {
         names.iter().position(|name| *name == wanted.as_str())
@@ -185,7 +185,7 @@ pub(crate) async fn start(
     let client = context.connection.client()?;
     let list = client.configured_backups().await?.backups;
     let names: Vec<&str> = list.iter().map(|backup| backup.name.as_str()).collect();
-    let name = names[select(args, &names)?];
+    let name = names[backup_index(args, &names)?];
     let job = client.start_backup_job(name, action).await?;
     if args.no_wait {
         context.show(&job, &format!("started job {}", job.id))?;
@@ -293,7 +293,7 @@ async fn verify_offline(
 ) -> Result<CommandOutcome, CliError> {
     let backups = ClusterConfig::load(config)?.backups;
     let names: Vec<&str> = backups.iter().map(|backup| backup.name.as_str()).collect();
-    let config = &backups[select(args, &names)?];
+    let config = &backups[backup_index(args, &names)?];
     let progress = JobProgressTracker::default();
     let mut status = StatusLine::default();
     let mut verifying = Box::pin(async {

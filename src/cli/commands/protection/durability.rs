@@ -182,8 +182,10 @@ pub(crate) fn describe(region: &str, report: &RedundancyReport) -> String {
     let headline = match (&report.state, report.failure_tolerance) {
         (RedundancyState::Lost, _) => "DATA IS LOST".to_owned(),
         (RedundancyState::Unavailable, _) => "DATA IS UNAVAILABLE".to_owned(),
-        (RedundancyState::Unrecognized(state), _) => format!("UNRECOGNIZED STATE {state}; use a newer atoll binary"),
-(_, None) => "the redundancy is not known yet".to_owned(),
+        (RedundancyState::Unrecognized(state), _) => {
+            format!("UNRECOGNIZED STATE {state}; use a newer atoll binary")
+        }
+        (_, None) => "the redundancy is not known yet".to_owned(),
         (RedundancyState::Complete, Some(0)) => "no redundancy within the region".to_owned(),
         (_, Some(count)) => format!(
             "the data survives {}",

@@ -28,10 +28,11 @@ pub(crate) async fn run(depth: CheckDepth, context: &mut Context) -> Result<Comm
     let client = Client::with_timeout(endpoint, &context.connection.options, timeout)?;
     let mut is_complete = check(&client, depth, context).await?;
     if context.connection.options.placement.is_none() {
-        for placement in client.placements().await?.1.placements {
+        let (_, list) = client.placements().await?;
+        for placement in list.placements {
             let name = &placement.name;
-            let region = client.nodes().await?.1.region;
-            if placement.state(&region) == RegionMembership::Active {
+            let (_, nodes) = client.nodes().await?;
+            if placement.state(&nodes.region) == RegionMembership::Active {
                 note(&format!("placement {name}:"));
                 is_complete &= check(&client.in_placement(Some(name)), depth, context).await?;
             } else {

@@ -20,11 +20,11 @@ pub(crate) async fn rebuild(context: &mut Context) -> Result<CommandOutcome, Cli
     let mut failures = 0;
     // An adopted chunk list can show that further packs are needed.
     let quarantine = loop {
-        let before = client.rebuild_catalog().await?.1.adopted;
+        let (_, before) = client.rebuild_catalog().await?;
         let quarantine = wait_for_scan(&client).await?;
         failures += u32::from(quarantine.error.is_some());
         let should_retry = quarantine.error.is_some() && failures < FAILED_SCANS_MAX;
-        if quarantine.adopted == before && !should_retry {
+        if quarantine.adopted == before.adopted && !should_retry {
             break quarantine;
         }
     };
@@ -34,7 +34,7 @@ pub(crate) async fn rebuild(context: &mut Context) -> Result<CommandOutcome, Cli
     Ok(if is_complete {
         verified
     } else {
-        CommandOutcome::from(false)
+        CommandOutcome::Negative
     })
 }
 
@@ -55,7 +55,8 @@ async fn wait_for_scan(client: &Client) -> Result<Quarantine, CliError> {
     let bar = ProgressBar::new_spinner();
     loop {
         poller.pause().await;
-        let quarantine = client.storage().await?.1.quarantine;
+        let (_, storage) = client.storage().await?;
+        let quarantine = storage.quarantine;
         if !quarantine.is_scanning {
             bar.finish_and_clear();
             return Ok(quarantine);

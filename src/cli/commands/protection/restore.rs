@@ -205,7 +205,8 @@ async fn until_started<T>(mut request: impl AsyncFnMut() -> Result<T, CliError>)
     loop {
         match request().await {
             Err(CliError::Client(error)) if error.is_temporary() && Instant::now() < deadline => {
-                if !std::mem::replace(&mut is_reported, true) {
+                if !is_reported {
+                    is_reported = true;
                     note(&format!("{error}; retrying"));
                 }
                 poller.pause().await;

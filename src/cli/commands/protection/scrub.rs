@@ -62,18 +62,21 @@ pub async fn run(args: ScrubArgs, context: &mut Context) -> Result<CommandOutcom
             ));
         }
     }
-    let reports = if args.now {
-        scrub_now(&nodes, None).await
+    if args.now {
+        show(&scrub_now(&nodes, None).await, ScrubCompletion::Required, context)
     } else {
-        fetch_reports(&nodes).await
-    };
-    show(&reports, args.now, context)
+        show(&fetch_reports(&nodes).await, ScrubCompletion::Optional, context)
+    }
 }
 
 /// Runs `repair`.
 pub async fn repair(args: RepairArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
-    show(&scrub_now(&nodes, Some(&args.from)).await, true, context)
+    show(
+        &scrub_now(&nodes, Some(&args.from)).await,
+        ScrubCompletion::Required,
+        context,
+    )
 }
 
 /// Starts a scrub on all nodes and waits for it to finish.
@@ -96,11 +99,17 @@ async fn scrub_now(nodes: &[SurveyTarget], trusted: Option<&str>) -> Vec<Report>
     reports
 }
 
-/// Prints the scrub reports. If `require_completed` is set, a node without a completed scrub counts
-/// as a failure. This happens if the node restarted during the scrub.
+/// Whether a node must have completed a scrub. A restart during a scrub prevents its completion.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScrubCompletion {
+    Required,
+    Optional,
+}
+
+/// Prints the scrub reports.
 fn show(
     reports: &[Report],
-    require_completed: bool,
+    completion: ScrubCompletion,
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
     let json: Vec<Value> = reports.iter().map(|report| report.to_json("scrub")).collect();
@@ -111,7 +120,7 @@ fn show(
         scrub.corrupt.is_empty()
             && scrub.unread.is_empty()
             && !differs
-            && (scrub.ended.is_some() || !require_completed)
+            && (scrub.ended.is_some() || completion == ScrubCompletion::Optional)
     };
     let is_healthy = |report: &Report| report.result.as_ref().is_ok_and(|(_, scrub)| is_healthy(scrub));
     Ok(CommandOutcome::from(reports.iter().all(is_healthy)))
@@ -139,10 +148,10 @@ fn format_report(report: &Report) -> String {
     };
     let corrupt: Vec<u16> = scrub.corrupt.iter().map(|entry| entry.partition).collect();
     let undecided: Vec<u16> = scrub.undecided.iter().map(|entry| entry.partition).collect();
-    let found = match (scrub.repaired, corrupt.is_empty()) {
-        (0, true) => "no corruption found".to_owned(),
-        (repaired, true) => format!("{repaired} corrupt ranges repaired"),
-        (repaired, false) => format!(
+    let found = match scrub.repaired {
+        0 if corrupt.is_empty() => "no corruption found".to_owned(),
+        repaired if corrupt.is_empty() => format!("{repaired} corrupt ranges repaired"),
+        repaired => format!(
             "{repaired} corrupt ranges repaired; rows of partition {} are corrupt, and no \
              reachable node can repair them",
             text::ranges(&corrupt)

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
 use crate::client::options::Consistency;
-use crate::client::s3::{BucketXml, parse_bucket};
+use crate::client::s3::{BucketXml, VersioningChange, parse_bucket};
 use crate::client_command::Context;
 use crate::commands::cluster::placement::{is_selected, reject_option};
 use crate::commands::data::namespace::note_unreachable;
@@ -88,14 +88,6 @@ enum S3Command {
     },
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum VersioningChange {
-    /// Keep previous versions when objects are overwritten or deleted
-    Enable,
-    /// Stop creating versions; existing versions are kept
-    Suspend,
-}
-
 /// Runs `bucket`.
 pub async fn run(args: BucketArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let placement = context.connection.options.placement.take();
@@ -135,8 +127,7 @@ pub async fn run(args: BucketArgs, context: &mut Context) -> Result<CommandOutco
             name,
             change: Some(change),
         } => {
-            s3.set_versioning(&name, change == VersioningChange::Enable)
-                .await?;
+            s3.set_versioning(&name, change).await?;
         }
     }
     Ok(CommandOutcome::Success)

@@ -7,7 +7,7 @@ use atoll_core::model::time::hlc::WallTime;
 use clap::{ArgGroup, Args, ValueEnum};
 use serde_json::json;
 
-use crate::client::s3::{ObjectName, S3Client, parse_bucket};
+use crate::client::s3::{ObjectName, S3Client, VersioningChange, parse_bucket};
 use crate::client_command::Context;
 use crate::error::CliError;
 
@@ -56,14 +56,16 @@ impl BucketLockArgs {
                 && !self.no_default
                 && let (_, Some(current)) = s3.object_lock(&self.name).await?
             {
-                (mode, days, years) = (Mode::parse(&current.mode), current.days, current.years);
+                mode = Mode::parse(&current.mode);
+                days = current.days;
+                years = current.years;
             }
             let default = mode.zip(days.or(years)).map(|(mode, count)| DefaultRetention {
                 mode,
                 count,
                 is_in_years: years.is_some(),
             });
-            s3.set_versioning(&self.name, true).await?;
+            s3.set_versioning(&self.name, VersioningChange::Enable).await?;
             return Ok(s3.set_object_lock(&self.name, default).await?);
         }
         let (is_enabled, default) = s3.object_lock(&self.name).await?;

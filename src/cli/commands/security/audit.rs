@@ -194,8 +194,9 @@ fn input_error(error: &AuditError) -> CliError {
 
 /// Parses an absolute time, or a duration before now.
 fn parse_since(text: &str) -> Result<SystemTime, String> {
-    let ago = humantime::parse_duration(text).ok();
-    let ago = ago.and_then(|ago| SystemTime::now().checked_sub(ago));
+    let ago = humantime::parse_duration(text)
+        .ok()
+        .and_then(|ago| SystemTime::now().checked_sub(ago));
     let time = || humantime::parse_rfc3339_weak(text).ok();
     let day = || humantime::parse_rfc3339_weak(&format!("{text}T00:00:00Z")).ok();
     let since = ago.or_else(time).or_else(day);

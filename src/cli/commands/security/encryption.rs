@@ -45,7 +45,8 @@ pub enum EncryptionCommand {
 
 impl RegionInfo for WithRawJson<NodeEncryption> {
     fn region(&self) -> Option<&str> {
-        Some(&self.1.region)
+        let (_, response) = self;
+        Some(&response.region)
     }
 }
 
@@ -65,7 +66,7 @@ pub async fn run(command: EncryptionCommand, context: &mut Context) -> Result<Co
                 file.display()
             );
             context.show(&json!({ "root_key": name }), &message)?;
-            return Ok(CommandOutcome::from(true));
+            return Ok(CommandOutcome::Success);
         }
     };
     let nodes = survey::prepare(&args, context).await?;
@@ -99,14 +100,8 @@ pub async fn run(command: EncryptionCommand, context: &mut Context) -> Result<Co
 
 /// Returns the nodes of the cluster that have no report.
 async fn skipped_nodes(client: &Client, reports: &[Report]) -> Result<Vec<String>, CliError> {
-    let mut skipped: Vec<String> = client
-        .upgrade()
-        .await?
-        .1
-        .nodes
-        .into_iter()
-        .map(|node| node.node)
-        .collect();
+    let (_, upgrade) = client.upgrade().await?;
+    let mut skipped: Vec<String> = upgrade.nodes.into_iter().map(|node| node.node).collect();
     for (_, done) in reports.iter().flat_map(|report| &report.result) {
         skipped.retain(|node| *node != done.node);
     }

@@ -314,10 +314,10 @@ fn table(keys: &[AccessKey]) -> String {
     // The table is short, so omit the header separator.
     table.load_preset(presets::NOTHING);
     for key in keys {
-        let state = match (&key.revoked, &key.rotated_until) {
-            (true, _) => "revoked".to_owned(),
-            (false, Some(until)) => format!("two secrets until {until}"),
-            (false, None) => "in use".to_owned(),
+        let state = match &key.rotated_until {
+            _ if key.revoked => "revoked".to_owned(),
+            Some(until) => format!("two secrets until {until}"),
+            None => "in use".to_owned(),
         };
         let limit = match (key.rate, key.burst) {
             (Some(rate), Some(burst)) => format!("{rate}/s, {burst} at once"),

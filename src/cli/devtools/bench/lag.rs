@@ -55,8 +55,8 @@ pub(super) fn measure(
     let mut source = Node::connect(from)?;
     let mut target = Node::connect(to)?;
     let namespace = encode_namespace(namespace);
-    let lags = Histogram::<u64>::new_with_bounds(1, LAG_US_MAX, 3);
-    let mut lags = lags.expect("the histogram bounds are valid");
+    let mut lags =
+        Histogram::<u64>::new_with_bounds(1, LAG_US_MAX, 3).expect("the histogram bounds are valid");
     for number in 0..samples {
         let path = format!("/v1/data/{namespace}/registers/lag-{number}");
         let write = format!("PUT {path} HTTP/1.1\r\n{}Content-Length: 1\r\n\r\nx", headers[0]);

@@ -67,7 +67,8 @@ impl BenchRequest {
     /// Resets the request for reuse.
     pub(super) fn clear(&mut self) {
         self.text.clear();
-        (self.value, self.sent) = (BenchValue::default(), 0);
+        self.value = BenchValue::default();
+        self.sent = 0;
     }
 
     /// Returns the next two slices to write: the unsent part of `text` and the next piece of

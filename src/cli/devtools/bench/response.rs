@@ -5,6 +5,8 @@ const HEADERS_MAX: usize = 48;
 /// Read buffer size, which is also the maximum size of a response's headers. Large enough to read
 /// long responses in few system calls, and small enough to stay in the CPU cache.
 const BUFFER_BYTES: usize = 64 * 1024;
+/// Number of characters of a failed response that the summary shows.
+const BODY_CHARS_SHOWN: usize = 400;
 
 /// A response error that makes the connection unusable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -76,7 +78,7 @@ impl Receiver {
     pub(super) fn text(&self) -> String {
         let text = String::from_utf8_lossy(&self.buffer[..self.head_bytes]);
         let body = text.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-        body.chars().take(400).collect()
+        body.chars().take(BODY_CHARS_SHOWN).collect()
     }
 }
 

@@ -47,7 +47,8 @@ impl BenchStats {
     }
 
     pub(super) fn start(&mut self, measure_from: Instant) {
-        (self.measure_from, self.last_response_at) = (measure_from, measure_from);
+        self.measure_from = measure_from;
+        self.last_response_at = measure_from;
     }
 
     /// Returns the total number of responses, including the warm-up.

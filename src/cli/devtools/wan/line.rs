@@ -99,7 +99,8 @@ impl DelayLine {
     pub(super) fn offer(&self, packet: Bytes, outlet: Outlet) {
         let chance = RandomSamples::draw(self.entropy.as_ref());
         let held = DelayedPacket { packet, outlet };
-        if self.state.lock().offer(held, Instant::now(), chance) {
+        let is_earliest = self.state.lock().offer(held, Instant::now(), chance);
+        if is_earliest {
             self.new_earliest.notify_one();
         }
     }

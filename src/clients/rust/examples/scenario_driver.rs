@@ -6,10 +6,13 @@
 
 use std::time::Duration;
 
-use atoll_client::{Client, ClientError, Config, Credentials, Event, Namespace, RecordKind, Sibling, Start, Stream, WatchOptions, Write};
 use atoll_client::RecordKind::{BoundedCounters, Counters, Flags, Maps, Registers, Sets};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use atoll_client::{
+    Client, ClientError, Config, Credentials, Event, Namespace, RecordKind, Sibling, Start, Stream,
+    WatchOptions, Write,
+};
 use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
@@ -28,7 +31,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::new(typed::<Vec<String>>(&settings["endpoints"]), config)?;
     let mut events = stream::empty().boxed();
     for line in std::io::stdin().lines() {
-        let (call, mut client): (Value, _) = (serde_json::from_str(&line?)?, client.clone());
+        let call: Value = serde_json::from_str(&line?)?;
+        let mut client = client.clone();
         if let Some(region) = call["region"].as_str() {
             client = client.in_region(region);
         }
@@ -68,7 +72,7 @@ async fn run(
 ) -> Result<Value, ClientError> {
     let arguments = &call["arguments"];
     let first = text(&arguments[0]);
-let second = text(&arguments[1]);
+    let second = text(&arguments[1]);
     let writes = || Vec::from_iter(typed::<Vec<Value>>(arguments).iter().map(write));
     Ok(match text(&call["method"]) {
         "session_token" => json!(client.session_token()),
@@ -153,7 +157,7 @@ fn event(event: Event) -> Value {
 /// Converts `[constructor, key, value, options]`.
 fn write(parts: &Value) -> Write {
     let key = text(&parts[1]);
-let value = &parts[2];
+    let value = &parts[2];
     let write = match text(&parts[0]) {
         "put" => Write::put(key, Vec::from_iter(text(value).chars().map(|c| c as u8))),
         "put_json" => Write::put_json(key, value).expect("JSON values serialize"),

@@ -11,6 +11,11 @@ use hyper::header::HeaderValue;
 
 use crate::ClientError;
 
+/// Number of attempts that can time out within the timeout of a call.
+const ATTEMPTS_PER_TIMEOUT: u32 = 3;
+const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(10);
+const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
 /// Settings of a [`Client`](crate::Client).
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -42,7 +47,7 @@ impl Default for Config {
 impl Config {
     /// Returns the timeout of one attempt, within the range that nodes accept.
     pub(crate) fn attempt_timeout(&self) -> Duration {
-        (self.timeout / 3).clamp(Duration::from_millis(10), Duration::from_secs(60))
+        (self.timeout / ATTEMPTS_PER_TIMEOUT).clamp(ATTEMPT_TIMEOUT_MIN, ATTEMPT_TIMEOUT_MAX)
     }
 }
 

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::{ClientError, Config};
 use crate::node::{ClientTls, NodeClient, Request, RequestPath, insert_header};
+use crate::{ClientError, Config};
 
 /// Minimum interval between health probes. An idle client sends none.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,7 +46,8 @@ impl Endpoint {
 
     fn set_region(&mut self, region: String) {
         if region != self.region {
-            (self.region, self.latency) = (region, PROBE_TIMEOUT);
+            self.region = region;
+            self.latency = PROBE_TIMEOUT;
             self.reconnect();
         }
     }
@@ -73,7 +74,10 @@ impl Router {
         urls: impl IntoIterator<Item: AsRef<str>>,
         config: &Config,
     ) -> Result<Self, ClientError> {
-        let nodes: Vec<_> = urls.into_iter().map(|url| node_client(url.as_ref(), config)).collect::<Result<_, _>>()?;
+        let nodes: Vec<_> = urls
+            .into_iter()
+            .map(|url| node_client(url.as_ref(), config))
+            .collect::<Result<_, _>>()?;
         if nodes.is_empty() {
             return Err(ClientError::Setup("at least one endpoint is required".to_owned()));
         }

@@ -1,6 +1,7 @@
 //! Change feeds that resume from their last checkpoint.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,12 +9,16 @@ use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::{ClientError, Namespace, Stream};
 use crate::attempts::Attempts;
-use crate::node::{Request, backoff};
 use crate::node::feed::{FeedResponse, operation, rejection};
+use crate::node::{Request, backoff};
+use crate::router::Router;
 use crate::session::Scope;
 use crate::values::from_base64;
+use crate::{ClientError, Namespace, Stream};
+
+/// Number of missed heartbeats after which a feed counts as broken.
+const MISSED_HEARTBEATS_MAX: u128 = 3;
 
 /// The starting point of a watch.
 #[derive(Debug, Clone, Default)]
@@ -80,6 +85,7 @@ pub struct Change {
 }
 
 struct Watch {
+    router: Arc<Router>,
     namespace: Namespace,
     options: WatchOptions,
     /// The open response and the index of its endpoint.
@@ -91,6 +97,7 @@ struct Watch {
 
 pub(crate) fn events(namespace: Namespace, options: WatchOptions) -> Stream<Event> {
     let watch = Watch {
+        router: Arc::clone(&namespace.client.router),
         namespace,
         options,
         feed: None,
@@ -125,10 +132,10 @@ impl Watch {
                 Ok(None) => {}
                 // A feed ends when its token expires. Reconnecting obtains a new token.
                 Err(error) if error.is_temporary() || error.code() == Some("unauthenticated") => {
-                    self.namespace.client.router.report(index, &error);
+                    self.router.report(index, &error);
                     // A stalled node may still accept a new feed.
                     if error.code() == Some("unavailable") {
-                        self.namespace.client.router.avoid(index);
+                        self.router.avoid(index);
                     }
                 }
                 Err(error) => return Err(error),
@@ -150,7 +157,7 @@ impl Watch {
         let Some(line) = self.lines.pop_front() else {
             return Ok(None);
         };
-        let node = self.namespace.client.router.node(index);
+        let node = self.router.node(index);
         node.parse(line.as_bytes(), &operation)
             .map_err(|error| match serde_json::from_str(&line) {
                 Ok(Failure { status }) => rejection(status, line.as_bytes()),
@@ -160,8 +167,7 @@ impl Watch {
 
     async fn open(&self) -> Result<(FeedResponse, usize), ClientError> {
         let client = &self.namespace.client;
-let options = &self.options;
-        // A feed is broken after three missed heartbeats.
+        let options = &self.options;
         let stall_timeout = client.config.attempt_timeout().max(Duration::from_secs(1));
         let (name, start) = match &options.start {
             Start::Now => ("from", "now"),
@@ -174,7 +180,10 @@ let options = &self.options;
             .namespace
             .path(["changes"])?
             .query(name, start)
-            .query("heartbeat_ms", &(stall_timeout.as_millis() / 3).to_string())
+            .query(
+                "heartbeat_ms",
+                &(stall_timeout.as_millis() / MISSED_HEARTBEATS_MAX).to_string(),
+            )
             .query_optional("prefix", options.prefix.as_deref())
             .query_optional("type", options.record_type.as_deref())
             .query_optional("follow", options.until_caught_up.then_some("false"));
@@ -182,7 +191,7 @@ let options = &self.options;
         let mut attempts = Attempts::start(client, &request, None).await?;
         loop {
             let request = attempts.prepare(&request, &Scope::None).await?;
-            match client
+            match self
                 .router
                 .node(attempts.index)
                 .stream(request, stall_timeout)

@@ -140,7 +140,7 @@ impl LoadWorker {
         };
         let mut client = self
             .nodes
-            .client(self.node_index, (&args.namespace, &record.key))
+            .client(self.node_index, &args.namespace, &record.key)
             .clone();
         insert_header(
             &mut client.headers,
@@ -161,7 +161,7 @@ impl LoadWorker {
             .ok()
             .and_then(|receipt| receipt.leader.as_deref());
         // A failed write clears the partition's cached leader. A later response sets it again.
-        self.nodes.update_leader((&args.namespace, &record.key), leader);
+        self.nodes.update_leader(&args.namespace, &record.key, leader);
         written
     }
 }

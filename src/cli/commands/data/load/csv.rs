@@ -69,7 +69,8 @@ impl CsvReader {
             self.fields.push(std::mem::take(&mut self.field));
             if record_end {
                 self.buffered_bytes = 0;
-                let is_first = !std::mem::replace(&mut self.has_read_record, true);
+                let is_first = !self.has_read_record;
+                self.has_read_record = true;
                 let fields = std::mem::take(&mut self.fields);
                 return match <[Vec<u8>; 2]>::try_from(fields) {
                     Ok([key, value])

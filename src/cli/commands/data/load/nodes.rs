@@ -63,18 +63,21 @@ impl LoadNodes {
 
     /// Returns the client for the record's leader, or the client at index `default_index` if the
     /// leader is unknown.
-    pub fn client(&self, default_index: usize, record: (&Namespace, &Key)) -> &Client {
-        let leader = self.leaders.as_ref().and_then(|leaders| leaders.get(record));
+    pub fn client(&self, default_index: usize, namespace: &Namespace, key: &Key) -> &Client {
+        let leader = self
+            .leaders
+            .as_ref()
+            .and_then(|leaders| leaders.get(namespace, key));
         &self.clients[leader.unwrap_or(default_index)]
     }
 
     /// Caches the leader that a response reported for the record's partition. `None` clears the
     /// entry.
-    pub fn update_leader(&self, record: (&Namespace, &Key), leader: Option<&str>) {
+    pub fn update_leader(&self, namespace: &Namespace, key: &Key, leader: Option<&str>) {
         if let Some(leaders) = &self.leaders {
             let index = leader.and_then(|leader| leaders.names.iter().position(|name| name == leader));
             leaders
-                .slot(record)
+                .slot(namespace, key)
                 .store(index.unwrap_or(UNKNOWN), Ordering::Relaxed);
         }
     }
@@ -104,13 +107,13 @@ impl Leaders {
         })
     }
 
-    fn slot(&self, (namespace, key): (&Namespace, &Key)) -> &AtomicUsize {
+    fn slot(&self, namespace: &Namespace, key: &Key) -> &AtomicUsize {
         let partition = partition_of(namespace, key, self.partitions);
         &self.leader_indexes[usize::from(partition.0)]
     }
 
-    fn get(&self, record: (&Namespace, &Key)) -> Option<usize> {
-        let index = self.slot(record).load(Ordering::Relaxed);
+    fn get(&self, namespace: &Namespace, key: &Key) -> Option<usize> {
+        let index = self.slot(namespace, key).load(Ordering::Relaxed);
         (index != UNKNOWN).then_some(index)
     }
 }

@@ -84,8 +84,9 @@ pub async fn run(command: CounterCommand, context: &mut Context) -> Result<Comma
             value
         }
         CounterCommand::Reset { record } => {
-            let receipt = client.write_record("reset", Counters, record.name(), None);
-            let receipt = receipt.await?;
+            let receipt = client
+                .write_record("reset", Counters, record.name(), None)
+                .await?;
             context.show_if_json(&receipt)?;
             return Ok(CommandOutcome::Success);
         }

@@ -16,6 +16,9 @@ use crate::error::{CliError, CommandOutcome, note};
 use crate::pages::Paginator;
 use crate::text;
 
+/// Number of characters of an invalid value that its error message shows.
+const VALUE_CHARS_SHOWN: usize = 60;
+
 /// Subcommands of `map`.
 #[derive(Debug, Subcommand)]
 pub enum MapCommand {
@@ -112,8 +115,9 @@ pub async fn run(command: MapCommand, context: &mut Context) -> Result<CommandOu
         MapCommand::Set(args) => set(args, context).await,
         MapCommand::Get { record, field } => {
             let client = context.connection.client()?;
-            let value = client.read_record("get a field of", Maps, record.name(), Some(field.as_str()));
-            let value: Option<Box<RawValue>> = value.await?;
+            let value: Option<Box<RawValue>> = client
+                .read_record("get a field of", Maps, record.name(), Some(field.as_str()))
+                .await?;
             let Some(value) = value else {
                 let key = text::escape(record.key.as_str());
                 let field = text::escape(field.as_str());
@@ -177,8 +181,9 @@ async fn fields(args: FieldsArgs, context: &mut Context) -> Result<CommandOutcom
     let client = context.connection.client()?;
     let mut pages = Paginator::new(args.after.clone(), args.limit);
     while let Some(query) = pages.query() {
-        let page = client.parts_page("list the fields of", Maps, args.record.name(), &query);
-        let page: FieldsPage = page.await?;
+        let page: FieldsPage = client
+            .parts_page("list the fields of", Maps, args.record.name(), &query)
+            .await?;
         for (field, value) in &page.fields {
             if context.connection.json {
                 context.output.json(&Field { field, value })?;
@@ -199,7 +204,7 @@ async fn fields(args: FieldsArgs, context: &mut Context) -> Result<CommandOutcom
 /// Validates JSON and keeps it verbatim to preserve the precision of numbers.
 fn parse_json(bytes: &[u8]) -> Result<Box<RawValue>, CliError> {
     serde_json::from_slice(bytes).map_err(|error| {
-        let preview = text::preview(bytes, 60);
+        let preview = text::preview(bytes, VALUE_CHARS_SHOWN);
         let hint = match std::str::from_utf8(bytes).map(str::trim) {
             Ok(word) if is_plain_word(word) => format!("; to store a string, quote it: '\"{word}\"'"),
             _ => format!(": {error}"),

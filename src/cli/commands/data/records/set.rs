@@ -119,8 +119,10 @@ pub async fn run(command: SetCommand, context: &mut Context) -> Result<CommandOu
         SetCommand::Contains { record, member } => {
             let client = context.connection.client()?;
             let action = "check for a member of";
-            let found = client.read_record::<IgnoredAny>(action, Sets, record.name(), Some(member.as_str()));
-            let found = found.await?.is_some();
+            let found = client
+                .read_record::<IgnoredAny>(action, Sets, record.name(), Some(member.as_str()))
+                .await?
+                .is_some();
             context.output.line(if found { "true" } else { "false" })?;
             Ok(CommandOutcome::from(found))
         }
@@ -131,8 +133,9 @@ async fn members(args: MembersArgs, context: &mut Context) -> Result<CommandOutc
     let client = context.connection.client()?;
     let mut pages = Paginator::new(args.after.clone(), args.limit);
     while let Some(query) = pages.query() {
-        let page = client.parts_page("list the members of", Sets, args.record.name(), &query);
-        let page: MembersPage = page.await?;
+        let page: MembersPage = client
+            .parts_page("list the members of", Sets, args.record.name(), &query)
+            .await?;
         for member in &page.members {
             if context.connection.json {
                 context.output.json(member)?;

@@ -15,6 +15,17 @@ pub(super) enum Verdict {
     Unknown,
 }
 
+impl Verdict {
+    /// Returns whether the regions are equal, or `None` if that is unknown.
+    pub(super) fn is_equal(self) -> Option<bool> {
+        match self {
+            Self::Equal => Some(true),
+            Self::Different => Some(false),
+            Self::Unknown => None,
+        }
+    }
+}
+
 /// The result of comparing region digests: the overall verdict and the partitions that differ.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct DigestComparison {

@@ -61,17 +61,21 @@ pub async fn run(args: DigestArgs, context: &mut Context) -> Result<CommandOutco
     let nodes = survey::prepare(&args.survey, context).await?;
     let deadline = tokio::time::Instant::now() + args.wait.map_or(MEASUREMENT_WAIT, Duration::from_secs);
     let selected = context.connection.options.placement;
+    let scope = match selected {
+        Some(name) if !name.is_global() => DigestScope::Placement,
+        _ => DigestScope::Global,
+    };
     let mut poller = Poller::new(PollPace::Fast);
     loop {
-        let mut report = Report::fetch(&nodes, selected.is_some_and(|name| !name.is_global())).await;
+        let mut report = Report::fetch(&nodes, scope).await;
         if selected.is_none() {
             report.add_placements(&nodes).await;
         }
-        let may_wait = args.wait.is_some() || report.json["equal"] == true;
-        if report.json["equal"] == true {
+        let may_wait = args.wait.is_some() || report.verdict == Verdict::Equal;
+        if report.verdict == Verdict::Equal {
             report.add_object_data(&nodes).await;
         }
-        let is_equal = report.json["equal"] == true;
+        let is_equal = report.verdict == Verdict::Equal;
         if is_equal || !may_wait || tokio::time::Instant::now() >= deadline {
             context.show(&report.json, &report.lines.join("\n"))?;
             return Ok(CommandOutcome::from(is_equal));
@@ -82,20 +86,34 @@ pub async fn run(args: DigestArgs, context: &mut Context) -> Result<CommandOutco
 
 /// The output of one round of comparisons.
 struct Report {
+    verdict: Verdict,
     lines: Vec<String>,
     json: Value,
 }
 
+/// The data that a report compares.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DigestScope {
+    Global,
+    Placement,
+}
+
 impl Report {
-    async fn fetch(nodes: &[SurveyTarget], is_placement: bool) -> Self {
+    fn set_verdict(&mut self, verdict: Verdict) {
+        self.verdict = verdict;
+        self.json["equal"] = json!(verdict.is_equal());
+    }
+
+    async fn fetch(nodes: &[SurveyTarget], scope: DigestScope) -> Self {
         let fetch = async |client: &Client, region: Option<&str>| client.digest(region).await;
         let survey = Survey::from_responses(survey::query_all(nodes, fetch).await);
         let mut comparison = compare(&survey.digests, survey.missing.len());
         // A placement with one region must not prevent the cluster from being reported as equal.
-        if is_placement && survey.digests.len() == 1 && survey.missing.is_empty() {
+        if scope == DigestScope::Placement && survey.digests.len() == 1 && survey.missing.is_empty() {
             comparison.verdict = Verdict::Equal;
         }
         Self {
+            verdict: comparison.verdict,
             lines: describe(&survey, &comparison),
             json: as_json(&survey, &comparison),
         }
@@ -128,33 +146,33 @@ impl Report {
             text::escape(&regions.join(", "))
         ));
         self.lines.extend(waiting.into_values().flatten());
-        self.json["equal"] = Value::Bool(false);
+        self.set_verdict(Verdict::Different);
         self.json["awaiting_object_data"] = json!(regions);
     }
 
     /// Compares each placement among its regions, and includes the results in the verdict.
     async fn add_placements(&mut self, nodes: &[SurveyTarget]) {
         let placements = survey::placements(nodes).await.unwrap_or_else(|error| {
-            if self.json["equal"] == true {
-                self.json["equal"] = Value::Null;
+            if self.verdict == Verdict::Equal {
+                self.set_verdict(Verdict::Unknown);
                 self.lines.push(format!("unknown: {error}"));
             }
             Vec::new()
         });
         for placement in &placements {
-            let report = Self::fetch(&survey::within(nodes, placement), true).await;
-            if self.json["equal"] == true || report.json["equal"] == false {
-                self.json["equal"] = report.json["equal"].clone();
+            let report = Self::fetch(&survey::within(nodes, placement), DigestScope::Placement).await;
+            if self.verdict == Verdict::Equal || report.verdict == Verdict::Different {
+                self.set_verdict(report.verdict);
             }
             self.lines.push(format!("\nplacement {}", placement.name));
             self.lines.extend(report.lines);
             self.json["placements"][placement.name.as_str()] = report.json;
         }
         if !placements.is_empty() {
-            let verdict = match self.json["equal"].as_bool() {
-                Some(true) => "equal",
-                Some(false) => "NOT equal",
-                None => "unknown",
+            let verdict = match self.verdict {
+                Verdict::Equal => "equal",
+                Verdict::Different => "NOT equal",
+                Verdict::Unknown => "unknown",
             };
             self.lines.push(format!("\noverall: {verdict}"));
         }
@@ -237,13 +255,8 @@ fn describe(survey: &Survey, comparison: &DigestComparison) -> Vec<String> {
 }
 
 fn as_json(survey: &Survey, comparison: &DigestComparison) -> Value {
-    let equal = match comparison.verdict {
-        Verdict::Equal => Value::Bool(true),
-        Verdict::Different => Value::Bool(false),
-        Verdict::Unknown => Value::Null,
-    };
     json!({
-        "equal": equal,
+        "equal": comparison.verdict.is_equal(),
         "roots": survey.digests.iter().map(|(region, digest)| (region.clone(), json!(digest.root))).collect::<serde_json::Map<_, _>>(),
         "unreachable": survey.missing,
         "partitions_catching_up": comparison.catching_up,

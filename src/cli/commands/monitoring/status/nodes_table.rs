@@ -15,7 +15,8 @@ const HEADER: [&str; 7] = ["region", "node", "sees", "state", "leads", "rtt", "l
 pub(super) fn render(reports: &[NodeReport]) -> Option<String> {
     let statuses = reports
         .iter()
-        .filter_map(|report| Some(&report.result.as_ref().ok()?.1));
+        .flat_map(|report| &report.result)
+        .map(|(_, status)| status);
     let multi_node: Vec<&NodeStatus> = statuses.filter(|status| status.nodes.len() > 1).collect();
     if multi_node.is_empty() {
         return None;

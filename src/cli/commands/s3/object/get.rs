@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
+use super::progress::TransferSize;
 use crate::client::s3::{ObjectHead, ObjectName, S3Client};
 use crate::client_command::Context;
 use crate::commands::s3::object::checksum::{self, CRC64NVME, Checksum, Kind};
@@ -50,7 +51,7 @@ pub(super) async fn run(
     s3: &S3Client,
     context: &mut Context,
 ) -> Result<CommandOutcome, CliError> {
-    let transfer = &Transfer::new(s3, args.requests.requests, true);
+    let transfer = &Transfer::new(s3, args.requests.requests, TransferSize::Known);
     if args.recursive {
         return get_all(transfer, &into_prefix(args.from), &args.to, context).await;
     }

@@ -18,6 +18,7 @@ use clap::{Args, Subcommand};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Map, Value};
 
+use self::progress::TransferSize;
 use crate::client::ClientError;
 use crate::client::credentials::{ca_for, key_for};
 use crate::client::options::BearerKey;
@@ -276,7 +277,7 @@ async fn delete_all(
         }
         Ok::<_, CliError>(stream::iter(objects))
     });
-    let transfer = Transfer::new(s3, 1, true);
+    let transfer = Transfer::new(s3, 1, TransferSize::Known);
     Box::pin(transfer.run(deleted.try_flatten(), context)).await
 }
 
@@ -287,9 +288,9 @@ async fn for_each_object(
     context: &mut Context,
     action: impl AsyncFn(&ObjectName) -> Result<(), ClientError>,
 ) -> Result<CommandOutcome, CliError> {
-    let transfer = &Transfer::new(s3, limits::OBJECT_REQUESTS_DEFAULT, true);
-    let listed = pages(s3, prefix, None);
-    let listed = listed.map_ok(|page| stream::iter(page.contents.into_iter().map(Ok::<_, CliError>)));
+    let transfer = &Transfer::new(s3, limits::OBJECT_REQUESTS_DEFAULT, TransferSize::Known);
+    let listed =
+        pages(s3, prefix, None).map_ok(|page| stream::iter(page.contents.into_iter().map(Ok::<_, CliError>)));
     let action = &action;
     let operations = listed.try_flatten().map(move |object| async move {
         let object = object?;

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 
 use super::checksum::{CRC64NVME, Checksum};
 use super::directory::LocalFile;
+use super::progress::TransferSize;
 use super::transfer::Transfer;
 use crate::client::options::{BearerKey, RequestOptions};
 use crate::client::s3::{ObjectName, ObjectOptions, S3Client};
@@ -74,7 +75,8 @@ impl FakeS3 {
             (&Method::GET, _) => {
                 let range = headers["range"].to_str().unwrap().to_owned();
                 let (begin, end) = range.strip_prefix("bytes=").unwrap().split_once('-').unwrap();
-                let (begin, end): (usize, usize) = (begin.parse().unwrap(), end.parse().unwrap());
+                let begin: usize = begin.parse().unwrap();
+                let end: usize = end.parse().unwrap();
                 self.sent.push(range);
                 let object = self.object.as_ref().unwrap().slice(begin..=end);
                 response
@@ -144,7 +146,7 @@ async fn upload_resumes_with_the_missing_parts() {
     // The second part belongs to a different file.
     let existing_parts = [(1, bytes.slice(..8 * MIB)), (2, Bytes::from_static(b"x"))];
     fake.lock().parts = existing_parts.into();
-    let transfer = Transfer::new(&s3, 4, true);
+    let transfer = Transfer::new(&s3, 4, TransferSize::Known);
     let options = ObjectOptions::default();
     assert!(!transfer.put_file(&file, &options).await.unwrap().is_unchanged);
     let mut sent = std::mem::take(&mut fake.lock().sent);
@@ -166,7 +168,7 @@ async fn download_resumes_and_is_verified_before_rename() {
     let partial = dir.path().join("large.e.part");
     std::fs::write(&partial, &bytes[..5 * MIB]).unwrap();
     let head = s3.head(&name()).await.unwrap().unwrap();
-    let transfer = Transfer::new(&s3, 4, true);
+    let transfer = Transfer::new(&s3, 4, TransferSize::Known);
     transfer.get_file(&name(), &head, &path).await.unwrap();
     let range = format!("bytes={}-{}", 5 * MIB, 9 * MIB - 1);
     assert_eq!(std::mem::take(&mut fake.lock().sent), [range]);
@@ -206,7 +208,7 @@ async fn attempts_of_a_request_share_an_invocation_id() {
         .with_state(Arc::clone(&received));
     let url = fake_node::start(router).await;
     let s3 = S3Client::new(url, &RequestOptions::for_test(), BearerKey::anonymous()).unwrap();
-    let transfer = Transfer::new(&s3, 1, false);
+    let transfer = Transfer::new(&s3, 1, TransferSize::Unknown);
     for _ in 0..2 {
         transfer
             .with_retries(0, async |s3, _| s3.delete(&name()).await)

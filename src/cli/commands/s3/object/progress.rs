@@ -11,6 +11,13 @@ use crate::progress::{self, REDRAW_INTERVAL};
 const BAR_TEMPLATE: &str = "{wide_bar} {percent:>3} %  {bytes} of {total_bytes}, {bytes_per_sec}  {eta} left";
 const SPINNER_TEMPLATE: &str = "{spinner} {elapsed}  {bytes}, {bytes_per_sec}";
 
+/// Whether the size of the data is known before it is transferred.
+#[derive(Clone, Copy)]
+pub(super) enum TransferSize {
+    Known,
+    Unknown,
+}
+
 /// Progress of an object transfer.
 pub(super) struct Progress {
     bar: ProgressBar,
@@ -23,13 +30,12 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Creates a progress bar if `has_sizes` is set, and a spinner otherwise. Use
+    /// Creates a progress bar if the size is known, and a spinner otherwise. Use
     /// [`Self::add_expected`] to increase the bar's total.
-    pub(super) fn new(has_sizes: bool) -> Self {
-        let bar = if has_sizes {
-            progress::bar(0, BAR_TEMPLATE)
-        } else {
-            progress::spinner(SPINNER_TEMPLATE)
+    pub(super) fn new(size: TransferSize) -> Self {
+        let bar = match size {
+            TransferSize::Known => progress::bar(0, BAR_TEMPLATE),
+            TransferSize::Unknown => progress::spinner(SPINNER_TEMPLATE),
         };
         Self {
             bar,
@@ -84,7 +90,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failed_requests_are_not_counted() {
-        let progress = Progress::new(true);
+        let progress = Progress::new(TransferSize::Known);
         progress.add_expected(100);
         progress.add(10);
         let active = progress.track_request();
@@ -96,6 +102,6 @@ mod tests {
             assert_eq!(progress.bar.position(), expected);
             drop(held);
         }
-        Progress::new(false).finish();
+        Progress::new(TransferSize::Unknown).finish();
     }
 }

@@ -14,6 +14,7 @@ use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
+use super::progress::TransferSize;
 use crate::args::hint_if_terminal;
 use crate::client::ClientError;
 use crate::client::s3::{ObjectHead, ObjectName, ObjectOptions, Part, S3Client};
@@ -78,7 +79,7 @@ pub(super) async fn run(
             return Err(CliError::Usage(message.to_owned()));
         }
         hint_if_terminal();
-        let transfer = &Transfer::new(s3, args.requests.requests, false);
+        let transfer = &Transfer::new(s3, args.requests.requests, TransferSize::Unknown);
         let uploading = Box::pin(transfer.put(tokio::io::stdin(), None, &args.to, options));
         return transfer.run(stream::once(uploading), context).await;
     }
@@ -87,7 +88,7 @@ pub(super) async fn run(
     } else {
         vec![file(&args.from, args.to)?]
     };
-    let transfer = &Transfer::new(s3, args.requests.requests, true);
+    let transfer = &Transfer::new(s3, args.requests.requests, TransferSize::Known);
     transfer
         .progress
         .add_expected(files.iter().map(|file| file.size).sum());
@@ -176,9 +177,8 @@ impl Transfer<'_> {
         if first.len() < part_bytes || size == Some(bytes) {
             let checksum = Checksum::new(CRC64NVME, &first).to_base64();
             self.write(options, bytes, async |s3, transferred| {
-                let body = first.clone();
-                let transferred = Some(transferred);
-                s3.put(object, body, &checksum, options, transferred).await
+                s3.put(object, first.clone(), &checksum, options, Some(transferred))
+                    .await
             })
             .await?;
             return Ok(TransferredObject::new(object, bytes));
@@ -279,10 +279,15 @@ impl<'a> Upload<'a> {
             return Ok((existing.clone(), checksum));
         }
         let sending = self.transfer.with_retries(size, async |s3, transferred| {
-            let part = (self.id.as_str(), number);
-            let body = bytes.clone();
-            s3.put_part(self.object, part, body, &text, Some(transferred))
-                .await
+            s3.put_part(
+                self.object,
+                &self.id,
+                number,
+                bytes.clone(),
+                &text,
+                Some(transferred),
+            )
+            .await
         });
         let etag = sending.await?;
         let part = Part {

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::client::ClientError;
 use crate::client::s3::{ObjectName, S3Client};
 use crate::client_command::Context;
-use crate::commands::s3::object::progress::Progress;
+use crate::commands::s3::object::progress::{Progress, TransferSize};
 use crate::error::{CliError, CommandOutcome, note};
 use crate::output::ignore_closed_output;
 use crate::retry::RequestRetries;
@@ -82,10 +82,10 @@ pub(super) struct Transfer<'a> {
 }
 
 impl<'a> Transfer<'a> {
-    pub(super) fn new(s3: &'a S3Client, requests: u16, has_sizes: bool) -> Self {
+    pub(super) fn new(s3: &'a S3Client, requests: u16, size: TransferSize) -> Self {
         Self {
             s3,
-            progress: Progress::new(has_sizes),
+            progress: Progress::new(size),
             requests,
             permits: Semaphore::new(requests.into()),
             has_succeeded: AtomicBool::new(false),

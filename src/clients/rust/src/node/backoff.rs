@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use ring::rand::{SecureRandom as _, SystemRandom};
 
+/// Limit on the exponent, which keeps the multiplier from overflowing.
+const DOUBLINGS_MAX: u32 = 20;
+
 /// Delay before the first retry. Doubles with each retry.
 pub const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 /// Maximum delay between attempts, unless `Retry-After` specifies a longer one.
@@ -22,7 +25,7 @@ pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 pub fn delay(retry: u32, retry_after: Option<Duration>, jitter: f64) -> Duration {
     debug_assert!((0.0..1.0).contains(&jitter));
     let backoff = RETRY_DELAY_MIN
-        .saturating_mul(1 << retry.min(20))
+        .saturating_mul(1 << retry.min(DOUBLINGS_MAX))
         .min(RETRY_DELAY_MAX);
     let backoff = backoff.mul_f64(1.0 - jitter / 2.0);
     let retry_after = retry_after
@@ -34,9 +37,9 @@ pub fn delay(retry: u32, retry_after: Option<Duration>, jitter: f64) -> Duration
 
 /// Returns a random number in `0..1`.
 pub fn jitter() -> f64 {
-    let bits = random() >> 75;
+    let bits = random() >> (u128::BITS - f64::MANTISSA_DIGITS);
     // 53 bits fit the mantissa, so both conversions are exact.
-    bits as f64 / (1u64 << 53) as f64
+    bits as f64 / (1u64 << f64::MANTISSA_DIGITS) as f64
 }
 
 pub(crate) fn random() -> u128 {

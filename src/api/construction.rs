@@ -122,7 +122,7 @@ impl EngineApiParts<'_> {
             departures: Arc::clone(&self.services.departures),
             departure_survey: Arc::clone(&self.services.departure_survey),
             inspector: Arc::clone(&self.services.inspector),
-            missing_objects: MissingObjects(self.objects.clone()),
+            missing_objects: MissingObjects::new(self.objects.clone()),
             objects: self.objects.clone(),
             security: Arc::clone(security),
             placements: Arc::clone(&self.coordinator.placements),

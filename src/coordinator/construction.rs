@@ -126,13 +126,13 @@ impl Coordinator {
         let home_claims = component!(HomeClaims:
             node.{identity, peers, groups, namespaces, homes}, replicas);
         let guarantees = component!(Guarantees:
-            node.{identity, local_replica, groups, namespaces},
+            node.{identity, local_replica, groups, namespaces, peers},
             regions, replicas, sessions, global_quorum, staleness, home_claims);
         let reader = component!(Reader: node.{identity, clock, database, partitions, namespaces, quotas});
         let writer = component!(Writer:
             node.{clock, counters, peers, partitions, namespaces}, handles, leader_writes, replicas);
         let node_forwarder = component!(NodeForwarder:
-            node.{identity, namespaces, tracer}, raft, replicas, global_quorum);
+            node.{identity, namespaces, tracer, peers}, raft, replicas, global_quorum);
         let gatherer = component!(Gatherer: node.{identity}, replicas, node_forwarder);
         let recent_fetches = Arc::default();
         let frontiers = component!(Frontiers:
@@ -146,7 +146,7 @@ impl Coordinator {
         let barriers = component!(Barriers:
             node.{identity, local_replica, peers, partitions}, replicas, frontiers, gate, barrier_state);
         let forwarder = component!(Forwarder:
-            node.{identity, counters}, regions, replicas, sessions, node_forwarder, gatherer, barriers);
+            node.{identity, counters, peers}, regions, replicas, sessions, node_forwarder, gatherer, barriers);
         let failover = component!(Failover:
             node.{identity, peers, groups, counters},
             regions, replicas, sessions, guarantees, node_forwarder, gatherer);
@@ -162,11 +162,11 @@ impl Coordinator {
         let elections = component!(ArbiterElections:
             node.{identity, clock, peers, partitions, namespaces}, regions, settings_store, agreement);
         let bindings = component!(Bindings:
-            node.{identity, clock, partitions, namespaces}, placements,
+            node.{identity, clock, partitions, namespaces, peers}, placements,
             regions, settings_store, confirmations, elections);
         let handler_store = Arc::clone(&node.cluster.database.store);
         let settings = component!(Settings:
-            node.{identity, quotas, namespaces},
+            node.{identity, quotas, namespaces, peers},
             regions, replicas, settings_store, confirmations, buckets, handovers, elections, handler_store, bindings);
         let rollback_survey = component!(RollbackSurvey:
             node.{identity, peers, partitions, local_replica}, raft, writer);
@@ -180,7 +180,8 @@ impl Coordinator {
         let missed_bindings = component!(MissedBindings:
             node.{clock, peers, partitions, quotas}, replicas, started_at);
         let executor = component!(Executor:
-            node.{identity, groups, namespaces, scope}, placements,
+            node.{identity, clock, database, local_replica, peers, partitions, groups, namespaces, scope},
+            placements, regions, sessions, global_quorum, frontiers, barriers, gate, settings_store, confirmations,
             admitter, replicas, guarantees, reader, writer, escrow, forwarder, failover, settings, missed_bindings);
         let forwarded = component!(ForwardedExecutor:
             node.{identity, access, authorizer, violations}, placements, admitter, executor);

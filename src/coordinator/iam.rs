@@ -35,7 +35,7 @@ pub struct IamRecords {
 impl IamRecords {
     pub fn of(executor: &Arc<Executor>) -> Self {
         Self {
-            clock: Arc::clone(&executor.replicas.clock),
+            clock: Arc::clone(&executor.clock),
             executor: Arc::clone(executor),
         }
     }

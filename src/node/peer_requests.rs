@@ -83,7 +83,7 @@ impl PeerHandler {
         if let ChunkRequest::Read(ids) = &request
             && let [id] = ids[..]
         {
-            Box::pin(ChunkReads(&self.chunk_replicator).fetch_for(from.region, id)).await;
+            Box::pin(ChunkReads::new(&self.chunk_replicator).fetch_for(from.region, id)).await;
         }
         self.local_chunks.handle_chunk_request(from, request).await
     }

@@ -148,6 +148,7 @@ impl ObjectLayer {
         self.garbage_collector(cluster.objects.garbage_grace)
             .start(supervisor);
         let sweeper = Arc::new(Sweeper {
+            local_chunks: Arc::clone(&self.local_chunks),
             clock: Arc::clone(&node.clock),
             chunks: Arc::clone(&node.chunks),
             replicator: Arc::clone(&self.chunk_replicator),

@@ -184,7 +184,8 @@ impl Expirer {
         candidate: ExpirationCandidate<'_>,
         expiry: ExpiryContext<'_>,
     ) -> Result<bool, RequestError> {
-        let (version, Ok(key)) = (candidate.version, Key::new(candidate.key)) else {
+        let version = candidate.version;
+        let Ok(key) = Key::new(candidate.key) else {
             return Ok(false);
         };
         let with_tags = |tags: &[(String, String)]| {

@@ -1,20 +1,48 @@
-//! The object data layer between the protocols and the core: uploads, downloads, chunk replication
-//! and garbage collection.
+//! Object data: uploads, downloads, chunk replication, erasure coding and garbage collection.
 //!
-//! Protocols call `Objects`:
+//! This crate stores chunks through `atoll-storage`, and writes the records that reference them
+//! through `atoll-coordinator`. `atoll-api` and `atoll-services` call [`Objects`]. The crate must
+//! not depend on a client protocol or interpret object data.
 //!
-//! - `store` and `join` write chunks to a majority of the partition's replicas.
-//! - `execute` then writes the record.
-//! - `open` reads chunks from this node or from other nodes.
+//! # Design
 //!
-//! Background jobs fetch missing chunks (`pull`), verify chunks (`scrubber`), collect garbage
-//! (`garbage`, `sweep`), and expire objects and uploads (`lifecycle`, `orphaned_uploads`).
-//! `missing` finds the objects whose data no node has, and `exposure` measures the data that exists
-//! in only one region.
+//! 1. [`Objects::store`] and [`Objects::join`] write chunks to a majority of a partition's replicas.
+//! 2. [`Objects::execute`] writes the record, which replicates like any other record.
+//! 3. Other nodes and regions pull the chunks that their records reference (decision 0034).
+//! 4. Settled chunks move into erasure-coded or cold packs (decisions 0092 and 0093).
 //!
-//! Chunks are durable before any record references them, and are retained for the grace period
-//! after the last reference is removed (decision 0039). This module must not depend on a protocol
-//! or interpret object data.
+//! [`Objects::open`] reads each chunk from this node, a pack, another node or another region.
+//!
+//! # Modules
+//!
+//! - Requests: `service`, `upload`, `reservation` (quotas), `frames` (encryption), `records`,
+//!   `read`, `prefetch` and `replicas`.
+//! - Transfers between nodes: `chunks`, `pull`, `pull_queue` and `pull_worker` (decision 0109).
+//! - Packs: `erasure_coding` and `tiering`.
+//! - Garbage collection: `garbage`, `sweep` and `failed_uploads`.
+//! - Expiration: `lifecycle`, `expirer` and `orphaned_uploads`.
+//! - Verification: `scrubber` detects corruption, `missing` finds objects without data, and
+//!   `exposure` measures the data that exists in only one region (decision 0111).
+//! - `construction` creates the components and starts their workers.
+//!
+//! # Invariants
+//!
+//! - An upload's chunks are durable before its record is written.
+//! - Unreferenced chunks are retained for a grace period (decision 0039). A sweep removes them
+//!   sooner only after checking that they are not in use in the region (decision 0049).
+//! - Nodes accept chunk writes only from their own region, and verify the hash of fetched chunks.
+//! - Unreferenced data without a record of its deletion is quarantined (decision 0096).
+//!
+//! # Making changes
+//!
+//! - **A request between nodes:** append a variant to `ChunkRequest` or `PackRequest` in
+//!   `atoll-core`, declare its response in `rpc/calls.rs` of `atoll-cluster`, and serve it in
+//!   `chunks/local.rs` or `erasure_coding/region.rs`. Check the feature level before sending the
+//!   request, and record the format in `tests/formats`.
+//! - **A lifecycle action:** extend `ExpirationRule` in `atoll-core` and its parser in `atoll-api`.
+//!   Select the versions in `lifecycle.rs`, and write the change in `expirer.rs`.
+//! - **A background worker:** implement `Worker`, and start it in `construction.rs`, or in
+//!   `erasure_coding/mod.rs` if it maintains packs.
 // Proving that a future is `Send` descends through every component that it references.
 #![recursion_limit = "256"]
 

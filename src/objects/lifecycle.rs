@@ -81,11 +81,11 @@ impl Walk {
 
     /// Builds the query for the next page. Only objects whose keys start with `prefix` can expire.
     fn listing(&self, versioning: Versioning, prefix: Option<&str>) -> ObjectListing {
-        let kind = match (self.is_at_objects, versioning) {
-            (false, _) => ObjectListingKind::Uploads,
+        let kind = match versioning {
+            _ if !self.is_at_objects => ObjectListingKind::Uploads,
             // An unversioned bucket has only current versions, which the listing index provides.
-            (true, Versioning::Off) => ObjectListingKind::Objects,
-            (true, Versioning::Enabled | Versioning::Suspended) => ObjectListingKind::Versions,
+            Versioning::Off => ObjectListingKind::Objects,
+            Versioning::Enabled | Versioning::Suspended => ObjectListingKind::Versions,
         };
         let prefix = prefix.filter(|_| self.is_at_objects);
         ObjectListing {
@@ -305,7 +305,10 @@ impl Lifecycle {
         let has_more = page.next.is_some() || (!walk.is_at_objects && is_home && prefix.is_some());
         walk.is_at_objects |= page.next.is_none();
         walk.after = page.next;
-        walk.error.take_if(|_| !has_more).map_or(Ok(has_more), Err)
+        if has_more {
+            return Ok(true);
+        }
+        walk.error.take().map_or(Ok(false), Err)
     }
 
     /// Expires a version, or else transitions it. A locked version, for example, is not expired.

@@ -5,6 +5,7 @@
 //! a corrupt chunk counts as present until a scrub has found it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
@@ -22,7 +23,7 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::chunks::replicator::ChunkSource;
+use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
 use crate::service::Objects;
 
 /// Number of versions that are checked concurrently, which hides the latency of other nodes.
@@ -71,9 +72,19 @@ pub struct ScannedPage {
 }
 
 /// Scans the region's objects for missing data.
-pub struct MissingObjects(pub Objects);
+pub struct MissingObjects {
+    objects: Objects,
+    replicator: Arc<ChunkReplicator>,
+}
 
 impl MissingObjects {
+    pub fn new(objects: Objects) -> Self {
+        Self {
+            replicator: Arc::clone(&objects.records.replicator),
+            objects,
+        }
+    }
+
     /// Checks up to `limit` versions of one bucket.
     pub async fn scan(
         &self,
@@ -118,14 +129,20 @@ impl MissingObjects {
             Some(ScanPosition { bucket, entry }) => return Ok(Some((bucket, entry))),
             None => {
                 // A node with outdated settings would skip buckets and report success.
-                let namespace = Namespace::system();
-                let key = None;
-                self.read(&Namespace::system(), Query::Barrier { namespace, key }, admission)
-                    .await?;
+                let barrier = Query::Barrier {
+                    namespace: Namespace::system(),
+                    key: None,
+                };
+                self.read(&Namespace::system(), barrier, admission).await?;
                 None
             }
         };
-        let buckets = self.0.namespaces.buckets().into_iter().map(|(bucket, _)| bucket);
+        let buckets = self
+            .objects
+            .namespaces
+            .buckets()
+            .into_iter()
+            .map(|(bucket, _)| bucket);
         let next = buckets.filter(|bucket| Some(bucket) > finished.as_ref()).min();
         Ok(next.map(|bucket| (bucket, None)))
     }
@@ -140,7 +157,7 @@ impl MissingObjects {
             consistency: Some(Consistency::LocalQuorum),
             ..Request::new(bucket.clone(), Action::Read(query))
         };
-        Box::pin(self.0.records.execute(request, admission)).await
+        Box::pin(self.objects.records.execute(request, admission)).await
     }
 
     async fn list(
@@ -190,7 +207,7 @@ impl MissingObjects {
         };
         // A failed read marks the corrupt copies, which the search below then excludes.
         if depth == ScanDepth::Read
-            && Box::pin(self.0.read_back(bucket, &key, &view.version))
+            && Box::pin(self.objects.read_back(bucket, &key, &view.version))
                 .await
                 .is_ok()
         {
@@ -198,12 +215,16 @@ impl MissingObjects {
         }
         let mut unreachable = self.find_missing(&view.version.chunks()).await?;
         if let ObjectBytes::Manifests(manifests) = &view.version.bytes {
-            let partition = partition_of(bucket, &key, self.0.identity.partitions);
+            let partition = partition_of(bucket, &key, self.objects.identity.partitions);
             for manifest in manifests {
                 if unreachable.is_some() {
                     break;
                 }
-                let listed = self.0.replicas.read_manifest(partition, manifest.id).await?;
+                let listed = self
+                    .objects
+                    .replicas
+                    .read_manifest(partition, manifest.id)
+                    .await?;
                 let listed: Vec<ChunkId> = listed.iter().map(|chunk| chunk.id).collect();
                 unreachable = self.find_missing(&listed).await?;
             }
@@ -225,7 +246,7 @@ impl MissingObjects {
     /// Returns `None` if each chunk is on some node or in a readable pack, and otherwise the nodes
     /// that did not respond. Fails if the result depends on an unavailable cold store.
     async fn find_missing(&self, chunks: &[ChunkId]) -> Result<Option<BTreeSet<NodeId>>, RequestError> {
-        let local = self.0.identity.node;
+        let local = self.objects.identity.node;
         for page in chunks.chunks(limits::CHUNK_PAGE_MAX) {
             let mut missing = BTreeSet::from_iter(page.iter().copied());
             let mut unreachable = BTreeSet::new();
@@ -237,15 +258,10 @@ impl MissingObjects {
                 continue;
             }
             let ids: Vec<ChunkId> = missing.iter().copied().collect();
-            let packed = self
-                .0
-                .records
-                .replicator
-                .probe_chunks(&ChunkSource::Packs, &ids)
-                .await;
+            let packed = self.replicator.probe_chunks(&ChunkSource::Packs, &ids).await;
             let mut is_packed = packed.iter().flatten();
             missing.retain(|_| is_packed.next() != Some(&true));
-            for region in self.0.records.replicator.all_sources() {
+            for region in self.replicator.all_sources() {
                 unreachable.extend(self.probe(&region, &mut missing).await);
             }
             if !missing.is_empty() {
@@ -271,7 +287,7 @@ impl MissingObjects {
                 None => unreachable.push(*node),
             }
         }
-        let replicator = &self.0.records.replicator;
+        let replicator = &self.replicator;
         let mut responses = broadcast(connected, |(_, source)| replicator.probe_chunks(source, &ids));
         while !missing.is_empty()
             && let Some(((node, _), response)) = responses.next().await

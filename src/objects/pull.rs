@@ -31,6 +31,13 @@ use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
 use crate::exposure::find_losses;
 use crate::pull_queue::{Pull, PullPlan};
 
+/// Rank of a node in this region. Sources with a lower cost are queried first.
+const NODE_COST: u8 = 0;
+const PACK_COST: u8 = 1;
+/// Rank of a leader in another region. A follower costs one more.
+const LINK_COST: u8 = 2;
+/// Added for a route through a hub, which therefore ranks after all direct links.
+const HUB_COST: u8 = 2;
 /// Throttles scans and fetches within the region while client requests are in flight.
 const THROTTLE: Throttle = Throttle::new(3).at_most(Duration::from_millis(50));
 /// Interval at which a download checks whether a client's request is fetching its chunks.
@@ -57,11 +64,11 @@ pub(super) struct Download {
 fn costs(sources: &[ChunkSource], is_behind_hub: impl Fn(&ChunkSource) -> bool) -> Vec<u8> {
     let mut regions = BTreeSet::new();
     let cost = |source: &ChunkSource| match source {
-        ChunkSource::Node(_) => 0,
-        ChunkSource::Packs => 1,
+        ChunkSource::Node(_) => NODE_COST,
+        ChunkSource::Packs => PACK_COST,
         ChunkSource::Link(link) => {
             let is_follower = !regions.insert(link.peer().region);
-            2 + 2 * u8::from(is_behind_hub(source)) + u8::from(is_follower)
+            LINK_COST + HUB_COST * u8::from(is_behind_hub(source)) + u8::from(is_follower)
         }
     };
     sources.iter().map(cost).collect()

@@ -239,8 +239,12 @@ impl PullWorker {
     fn search_in(&mut self, partition: PartitionId, chunks: &[DueChunk]) {
         let replicator = &self.puller.replicator;
         let is_leader = self.puller.groups.leads_group(partition);
-        let all = replicator.chunk_sources(partition, true);
-        let mut preferred = replicator.chunk_sources(partition, is_leader);
+        let all = replicator.chunk_sources(partition);
+        let mut preferred = if is_leader {
+            all.clone()
+        } else {
+            replicator.sources_in_region(partition)
+        };
         // Wait for the hub's copy, so that a spoke does not upload a chunk to every region. In a
         // placement, the hub may not be a member.
         if preferred

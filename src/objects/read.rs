@@ -203,7 +203,7 @@ impl ObjectReader {
         let mut previous = None;
         let is_tiered_by_access = version.storage().class.tier().is_none();
         let read = pieces.map(move |(piece, prefetch)| {
-            if let (true, Ok((chunk, _))) = (is_tiered_by_access, &piece) {
+            if is_tiered_by_access && let Ok((chunk, _)) = &piece {
                 replicas.record_access(&chunk.id);
             }
             let (finished, next) = oneshot::channel();

@@ -63,7 +63,7 @@ impl RecordExecutor {
         }
         let deadline = Instant::now() + request.timeout;
         let mut transfer = self.start_transfer(&request);
-        let barriers = &self.executor.forwarder.barriers;
+        let barriers = &self.executor.barriers;
         let response = barriers.execute(&self.executor, &mut request, admission).await?;
         let output = response.result?;
         let (Action::Write(transaction), QueryResult::Written(written)) = (&request.action, &output.value)

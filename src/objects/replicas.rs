@@ -23,7 +23,7 @@ use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::wait::{Retrier, RetryPolicy};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
-use futures_util::stream::{self, FuturesUnordered};
+use futures_util::stream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -130,7 +130,7 @@ impl ChunkReplicas {
 
     /// Estimates the number of links that a remote chunk crosses.
     pub(super) fn hops(&self, partition: PartitionId) -> u32 {
-        let sources = self.replicator.chunk_sources(partition, true);
+        let sources = self.replicator.chunk_sources(partition);
         1 + u32::from(sources.iter().any(|source| self.replicator.is_behind_hub(source)))
     }
 
@@ -214,17 +214,20 @@ impl ChunkReplicas {
                 )
                 .await;
             }
-            for (includes_other_regions, limit) in [(false, REGION_TIMEOUT), (true, CLUSTER_TIMEOUT)] {
-                if !missing.is_empty() {
-                    is_remote |= includes_other_regions;
-                    let _permit = admission.acquire(Queue::ForwardedRequests).await;
-                    let sources = self.replicator.chunk_sources(partition, includes_other_regions);
-                    let _ = timeout(limit, self.remove_available(sources, &mut missing)).await;
-                }
+            if !missing.is_empty() {
+                let _permit = admission.acquire(Queue::ForwardedRequests).await;
+                let sources = self.replicator.sources_in_region(partition);
+                let _ = timeout(REGION_TIMEOUT, self.remove_available(sources, &mut missing)).await;
+            }
+            if !missing.is_empty() {
+                is_remote = true;
+                let _permit = admission.acquire(Queue::ForwardedRequests).await;
+                let sources = self.replicator.chunk_sources(partition);
+                let _ = timeout(CLUSTER_TIMEOUT, self.remove_available(sources, &mut missing)).await;
             }
             while !missing.is_empty() && retry.wait().await {
                 let _permit = admission.acquire(Queue::ForwardedRequests).await;
-                let sources = self.replicator.chunk_sources(partition, true);
+                let sources = self.replicator.chunk_sources(partition);
                 // An unreachable node must not delay further searches, but the last search needs time.
                 let limit = if retry.previous_limit.is_zero() {
                     CLUSTER_TIMEOUT
@@ -299,14 +302,11 @@ impl ChunkReplicas {
         let sources: Vec<ChunkSource> = holders.iter().copied().map(ChunkSource::Node).collect();
         let majority = holders.len() / 2 + 1;
         for ids in needed.chunks(limits::CHUNK_PAGE_MAX) {
-            let mut queries = sources
-                .iter()
-                .map(|source| self.replicator.probe_chunks(source, ids))
-                .collect::<FuturesUnordered<_>>();
+            let mut queries = broadcast(&sources, |source| self.replicator.probe_chunks(source, ids));
             let mut replicas = vec![0; ids.len()];
             // Stops at a majority, so that one slow node does not delay the upload.
             while replicas.iter().any(|count| *count < majority)
-                && let Some(response) = queries.next().await
+                && let Some((_, response)) = queries.next().await
             {
                 for (count, has) in replicas.iter_mut().zip(response.unwrap_or_default()) {
                     *count += usize::from(has);
@@ -384,12 +384,13 @@ async fn find_chunk(
     id: ChunkId,
 ) -> Option<(ChunkSource, Chunk)> {
     let mut retry = SearchRetry::new(&replicator.peers);
-    let reads = ChunkReads(replicator);
+    let reads = ChunkReads::new(replicator);
     let mut has_tried_leader = false;
     let suspected = loop {
         let mut suspected = Vec::new();
-        for source in replicator.chunk_sources(partition, true) {
-            if source.is_remote() && !std::mem::replace(&mut has_tried_leader, true) {
+        for source in replicator.chunk_sources(partition) {
+            if source.is_remote() && !has_tried_leader {
+                has_tried_leader = true;
                 let found = reads.through_leader(partition, id).await;
                 if found.is_some() {
                     return found;

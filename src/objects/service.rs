@@ -33,7 +33,7 @@ use crate::read::ObjectReader;
 use crate::records::RecordExecutor;
 use crate::replicas::ChunkReplicas;
 use crate::reservation::UploadDestination;
-use crate::upload::{StoreFailure, Stored, Uploader};
+use crate::upload::{StoreFailure, Stored, UploadEncoding, Uploader};
 
 /// Maximum time for which a write that has already timed out may still arrive at a partition
 /// leader.
@@ -55,7 +55,7 @@ impl Drop for PendingChunks<'_> {
         }
         // Called for its side effect: purges the in-doubt entries of earlier writes that have since
         // settled.
-        self.objects.local_chunks.chunks_in_doubt();
+        self.objects.local_chunks.refresh_unsettled_chunks();
         let Objects { clock, chunks, .. } = self.objects;
         let deadline = clock.tick().plus(self.timeout + DELIVERY_TIME_MAX);
         chunks.sweeps.add_in_doubt(self.chunks.drain(..), deadline);
@@ -101,7 +101,7 @@ impl Objects {
         E: Send,
     {
         self.uploader
-            .store(to, declared_size, false, body, on_data, admission)
+            .store(to, declared_size, UploadEncoding::Plain, body, on_data, admission)
             .await
     }
 
@@ -131,11 +131,17 @@ impl Objects {
         });
         let frames = frames.boxed();
         let declared_size = declared_size.map(sse::sealed_size);
-        let storing = self
-            .uploader
-            .store(to, declared_size, true, frames, |_: &[u8]| {}, admission);
+        let storing = self.uploader.store(
+            to,
+            declared_size,
+            UploadEncoding::Sealed,
+            frames,
+            |_: &[u8]| {},
+            admission,
+        );
         let mut stored = storing.await?;
-        (stored.size, stored.segment) = (size, Some(segment));
+        stored.size = size;
+        stored.segment = Some(segment);
         Ok(stored)
     }
 
@@ -202,10 +208,7 @@ impl Objects {
 
     /// Reads a chunk that a row of `partition` refers to, from any node that has it.
     pub async fn read_chunk(&self, partition: PartitionId, id: ChunkId) -> Result<Bytes, RequestError> {
-        match self.replicas.read_local(id).await {
-            Some(bytes) => Ok(bytes),
-            None => self.replicas.fetch(partition, id).await,
-        }
+        self.replicas.chunk(partition, id).await
     }
 
     /// Like [`Self::read_chunk`], but bypasses this node's cache, which can hide a lost pack.

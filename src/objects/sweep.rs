@@ -24,6 +24,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Mutex, RwLock};
 use tokio::time::{Instant, sleep};
 
+use crate::chunks::local::LocalChunks;
 use crate::chunks::replicator::ChunkReplicator;
 use crate::erasure_coding::PackRegion;
 use crate::failed_uploads::FailedUploads;
@@ -57,6 +58,7 @@ enum Cause {
 pub struct Sweeper {
     pub clock: Arc<ClusterClock>,
     pub chunks: Arc<NodeChunks>,
+    pub local_chunks: Arc<LocalChunks>,
     pub replicator: Arc<ChunkReplicator>,
     pub quotas: Arc<Quotas>,
     pub writer: Arc<Writer>,
@@ -69,7 +71,9 @@ pub struct Sweeper {
 impl Sweeper {
     pub fn start(self: Arc<Self>, supervisor: &Supervisor) {
         supervisor.spawn_task(Spec::new("sweeps"), Arc::clone(&self), Self::run);
-        let create = move || SpaceWorker(Arc::clone(&self));
+        let create = move || SpaceWorker {
+            sweeper: Arc::clone(&self),
+        };
         supervisor.spawn_worker(Spec::new("space"), Schedule::every(SPACE_INTERVAL), create);
     }
 
@@ -315,7 +319,7 @@ impl Sweeper {
         }
         if cause == Cause::Erasure {
             // An earlier upload may have written its row in another region.
-            self.replicator.local_chunks.wait_for_remote_writes().await?;
+            self.local_chunks.wait_for_remote_writes().await?;
         }
         // After this barrier, the rows of those submitted writes are on this node, and `remove`
         // skips the chunks that they reference.
@@ -352,17 +356,22 @@ impl Sweeper {
 }
 
 /// Releases failed uploads, and frees the space of released chunks while this node is low on space.
-struct SpaceWorker(Arc<Sweeper>);
+struct SpaceWorker {
+    sweeper: Arc<Sweeper>,
+}
 
 impl Worker for SpaceWorker {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
+        let sweeper = &self.sweeper;
         // This also stops protecting the chunks of writes that have settled.
-        let in_doubt = || self.0.replicator.local_chunks.chunks_in_doubt();
-        self.0.failed_uploads.release(&self.0.region, in_doubt).await;
+        let in_doubt = || sweeper.local_chunks.refresh_unsettled_chunks();
+        sweeper.failed_uploads.release(&sweeper.region, in_doubt).await;
         let started = Instant::now();
-        if !self.0.region.is_low_on_space()
-            || Box::pin(self.0.free_space(activity)).await.map_err(external)?
-        {
+        if !sweeper.region.is_low_on_space() {
+            return Ok(Next::Scheduled);
+        }
+        let has_freed = Box::pin(sweeper.free_space(activity)).await.map_err(external)?;
+        if has_freed {
             return Ok(Next::Scheduled);
         }
         Ok(Next::After(SPACE_INTERVAL.max(SPACE_THROTTLE.delay(started))))

@@ -77,6 +77,14 @@ impl<E> From<RequestError> for StoreFailure<E> {
     }
 }
 
+/// The form in which a body reaches the [`Uploader`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum UploadEncoding {
+    Plain,
+    /// Encrypted frames, which are larger than their plaintext.
+    Sealed,
+}
+
 /// Stores the data of new objects and upload parts.
 #[derive(Clone)]
 pub struct Uploader {
@@ -100,7 +108,7 @@ impl Uploader {
         &self,
         to: &UploadDestination<'_>,
         declared_size: Option<u64>,
-        is_sealed: bool,
+        encoding: UploadEncoding,
         mut body: S,
         mut on_data: impl FnMut(&[u8]) + Send,
         admission: &Admission,
@@ -113,7 +121,7 @@ impl Uploader {
         let mut upload = Upload::new(self, to, admission);
         let size_max = match to.kind {
             UploadKind::Restore { .. } => u64::MAX,
-            _ if is_sealed => sse::sealed_size(limits::OBJECT_UPLOAD_BYTES_MAX),
+            _ if encoding == UploadEncoding::Sealed => sse::sealed_size(limits::OBJECT_UPLOAD_BYTES_MAX),
             _ => limits::OBJECT_UPLOAD_BYTES_MAX,
         };
         match declared_size.filter(|size| *size > limits::OBJECT_INLINE_BYTES_MAX as u64) {

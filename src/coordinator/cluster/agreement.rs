@@ -26,6 +26,8 @@ use crate::namespaces::settings_store::{SettingsStore, StoredRecord, store_setti
 use crate::request::admitter::Admitter;
 use crate::request::execution::{Execute, Subrequests};
 
+/// Maximum random multiple of its last attempt for which an outranked proposer pauses.
+const CONTENTION_FACTOR_MAX: u64 = 4;
 /// Maximum wait for a node's vote before the next node of its region is tried. Allows for an
 /// intercontinental round trip and a leader election.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -117,7 +119,7 @@ impl Agreement {
                 Vote::Granted(_) => {}
             }
             // Give a competing proposer time to finish both phases.
-            let factor = 1 + u32::try_from(self.entropy.next_u64() % 4).unwrap_or(0);
+            let factor = 1 + u32::try_from(self.entropy.next_u64() % CONTENTION_FACTOR_MAX).unwrap_or(0);
             sleep((started_at.elapsed() + CONTENTION_MARGIN) * factor).await;
         }
     }

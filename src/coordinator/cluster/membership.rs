@@ -137,9 +137,11 @@ impl RegionListManager {
         loop {
             let list = self.changeable_list(deadline).await?;
             let next = transition(&list)?;
-            let (mut voters, mut subject): (Vec<RegionId>, _) = (list.voters().collect(), REGIONS);
+            let mut voters: Vec<RegionId> = list.voters().collect();
+            let mut subject = REGIONS;
             if let Some(minority) = self.minority(&list, fallback, deadline).await {
-                (voters, subject) = (minority, REGIONS_FORCED);
+                voters = minority;
+                subject = REGIONS_FORCED;
                 self.publish(deadline).await;
             } else {
                 tokio::select! {
@@ -292,11 +294,11 @@ impl RegionListManager {
     async fn publish_to_majority(&self, list: &RegionList, deadline: Instant) -> Result<(), RequestError> {
         let mut retrier = RetryPolicy::ADMIN.start();
         loop {
-            let receipts = self.collect_receipts(deadline).await;
+            let receipts = self.exchange_lists(deadline).await;
             let has = |region, receipt| {
                 receipts
                     .iter()
-                    .any(|(node, found)| (node.region, *found) == (region, receipt))
+                    .any(|(node, found)| node.region == region && *found == receipt)
             };
             let is_missing =
                 |region: &RegionId| !has(*region, Receipt::Persisted) || has(*region, Receipt::Failed);
@@ -375,12 +377,16 @@ impl RegionListManager {
     /// Sends the current list to the nodes of all linked regions, including the local region.
     /// Returns the nodes that did not confirm that they have persisted it.
     pub async fn publish(&self, deadline: Instant) -> Vec<PeerNode> {
-        let receipts = self.collect_receipts(deadline).await.into_iter();
-        let unconfirmed = receipts.filter(|(_, receipt)| *receipt != Receipt::Persisted);
-        unconfirmed.map(|(node, _)| node).collect()
+        self.exchange_lists(deadline)
+            .await
+            .into_iter()
+            .filter(|(_, receipt)| *receipt != Receipt::Persisted)
+            .map(|(node, _)| node)
+            .collect()
     }
 
-    async fn collect_receipts(&self, deadline: Instant) -> Vec<(PeerNode, Receipt)> {
+    /// Exchanges region lists with all nodes, and reports whether each has persisted the current list.
+    async fn exchange_lists(&self, deadline: Instant) -> Vec<(PeerNode, Receipt)> {
         let epoch = self.peers.list().epoch();
         let deadline = deadline.min(Instant::now() + NODE_TIMEOUT);
         let requests = broadcast(self.other_nodes(), |(node, connection)| async move {

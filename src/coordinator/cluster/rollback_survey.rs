@@ -27,6 +27,8 @@ use tokio::time::timeout;
 use crate::consistency::global_quorum::query_region_vectors;
 use crate::request::writer::Writer;
 
+/// Timeout for a distant node, in round trips.
+const NODE_ROUND_TRIPS: u32 = 3;
 /// Minimum timeout for a node of the same region, which responds from memory.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time limit for reaching all regions and applying their changes. Far above the usual lag.
@@ -153,7 +155,7 @@ impl RollbackSurvey {
         if release.is_some_and(|release| release.supported < FeatureLevel::V3) {
             return Ok(None);
         }
-        let limit = NODE_TIMEOUT.max(3 * connection.round_trip());
+        let limit = NODE_TIMEOUT.max(NODE_ROUND_TRIPS * connection.round_trip());
         match query::call(connection.as_ref(), GetRollbackReport.encode(), limit).await {
             Ok(report) => Ok(Some(report)),
             Err(RpcError::Call(_)) => Err(unreachable()),

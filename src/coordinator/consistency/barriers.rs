@@ -41,12 +41,19 @@ use crate::request::response::Response;
 /// Maximum wait for a region's version vectors. Allows for retransmissions on a route through hubs.
 const VECTORS_TIMEOUT: Duration = Duration::from_secs(2);
 
+#[derive(Default)]
+struct CapturedFrontier {
+    /// The number of captures that had started, including this capture.
+    number: u64,
+    frontier: Arc<Frontier>,
+}
+
 /// State that the barriers of one node share.
 #[derive(Default)]
 pub struct BarrierState {
     started_captures: AtomicU64,
-    /// The number of the last successful capture, and its result. Locked during a capture.
-    last_capture: Mutex<(u64, Arc<Frontier>)>,
+    /// The last successful capture. Locked during a capture.
+    last_capture: Mutex<CapturedFrontier>,
     /// Whether this node has caught up with another region since it started.
     has_recovered: AtomicBool,
 }
@@ -158,12 +165,15 @@ impl Barriers {
         let state = &self.barrier_state;
         let outdated = state.started_captures.load(Ordering::SeqCst);
         let mut last = state.last_capture.lock().await;
-        if last.0 <= outdated {
+        if last.number <= outdated {
             let number = state.started_captures.fetch_add(1, Ordering::SeqCst) + 1;
             let frontier = Box::pin(self.frontiers.capture()).await?;
-            *last = (number, Arc::new(frontier));
+            *last = CapturedFrontier {
+                number,
+                frontier: Arc::new(frontier),
+            };
         }
-        Ok(Arc::clone(&last.1))
+        Ok(Arc::clone(&last.frontier))
     }
 
     /// Catches up with the reachable regions once after startup. A restored or replaced disk can be

@@ -25,11 +25,10 @@ use atoll_core::model::replication::leadership::RegionResponses;
 use atoll_core::model::request::{Action, Request};
 use atoll_replication::geo::shipper::Shippers;
 use atoll_replication::partition::{PartitionHandle, PartitionMessage};
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 
-use crate::request::replicas::SHIPMENT_TIMEOUT;
+use crate::request::replicas::{SHIPMENT_RETRY, SHIPMENT_TIMEOUT};
 
 /// Interval at which a waiting write renews the precedence of its partition.
 const EXPEDITE_INTERVAL: Duration = Duration::from_millis(limits::EXPEDITE_MS / 4);
@@ -251,35 +250,30 @@ pub async fn query_region_vectors(
     requested: Vec<PartitionId>,
     required: Vec<PartitionId>,
 ) -> BTreeMap<PartitionId, VersionVector> {
-    let query = |link: Arc<Link>, delay: Duration| {
-        let requested = requested.clone();
-        async move {
-            if !delay.is_zero() {
-                tokio::time::sleep(delay).await;
-            }
-            let response = match link.outbound() {
-                Some(connection) => fetch_vectors(connection.as_ref(), requested).await.ok(),
-                None => None,
-            };
-            (link, response)
-        }
-    };
-    let mut responses = RegionResponses::new(required);
-    let links = region.links().iter();
-    let mut queries: FuturesUnordered<_> = links
-        .map(|link| query(Arc::clone(link), Duration::ZERO))
-        .collect();
-    while let Some((link, response)) = queries.next().await {
-        if let Some(report) = response {
+    let responses = Mutex::new(RegionResponses::new(required));
+    let polls = broadcast(region.links().iter(), |link| {
+        poll_vectors(link, &requested, &responses)
+    });
+    polls.quorum(1).await;
+    responses.into_inner().into_vectors()
+}
+
+/// Queries one node until its report completes `responses`.
+async fn poll_vectors(link: &Link, requested: &[PartitionId], responses: &Mutex<RegionResponses>) {
+    let mut retrier = SHIPMENT_RETRY.start();
+    loop {
+        if let Some(connection) = link.outbound()
+            && let Ok(report) = fetch_vectors(connection.as_ref(), requested.to_vec()).await
+        {
+            let mut responses = responses.lock();
             responses.record(&report.leads, report.vectors);
             if responses.is_complete() {
-                break;
+                return;
             }
         }
         // Retry, because the link may recover or the node may become leader while the client waits.
-        queries.push(query(link, SHIPMENT_TIMEOUT));
+        retrier.pause().await;
     }
-    responses.into_vectors()
 }
 
 #[cfg(test)]

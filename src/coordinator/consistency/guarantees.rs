@@ -8,6 +8,7 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::local_replica::LocalReplica;
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::inject_bug;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::errors::{Committed, RequestError};
@@ -68,6 +69,7 @@ pub enum ForwardTarget {
 /// Decides where a request runs, and delays it until its consistency requirements are met.
 pub struct Guarantees {
     pub identity: NodeIdentity,
+    pub peers: Arc<PeerRegions>,
     pub local_replica: Arc<LocalReplica>,
     pub groups: Arc<GroupTable>,
     pub namespaces: Arc<NamespaceCatalog>,
@@ -109,7 +111,7 @@ impl Guarantees {
         let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             self.regions.check_has_not_left(request)?;
-            let owner = request.region.map(|id| self.regions.peers.list().heir(id));
+            let owner = request.region.map(|id| self.peers.list().heir(id));
             let other = owner.filter(|other| *other != self.identity.region);
             // Check for a resync first, because the namespace configuration itself may still be
             // missing.
@@ -164,8 +166,7 @@ impl Guarantees {
 
     /// Subscribes to the region list, the namespace settings, the leaders and the local replicas.
     fn subscribe_to_routing(&self) -> Subscription {
-        let peers = &self.regions.peers;
-        peers
+        self.peers
             .subscribe()
             .or(self.namespaces.subscribe())
             .or(self.groups.subscribe())
@@ -181,7 +182,7 @@ impl Guarantees {
     /// forwarding loop.
     fn needs_primary(&self, request: &Request) -> bool {
         request.is_write()
-            && self.regions.peers.forwards_writes()
+            && self.peers.forwards_writes()
             && request.region.is_none()
             && request.origin.is_client()
             && is_client_request(request)
@@ -194,7 +195,7 @@ impl Guarantees {
         waiter: &mut ChangeWaiter,
     ) -> Result<Option<RegionId>, RequestError> {
         let local = self.identity.region;
-        let peers = &self.regions.peers;
+        let peers = &self.peers;
         let primary = peers.available_primary(local, execution.scope.single_partition());
         if primary.is_some() {
             return Ok(primary);
@@ -218,14 +219,10 @@ impl Guarantees {
     /// Extends the initial resync until a new node has the cluster's feature level. A write at the
     /// initial level would replicate without its outcome, so another region could apply it again.
     fn pending_activation(&self) -> Option<ResyncPending> {
-        self.regions
-            .peers
-            .levels
-            .expects_activation()
-            .then(|| ResyncPending {
-                fallback: None,
-                reason: "this node is new and is activating the cluster's feature level".to_owned(),
-            })
+        self.peers.levels.expects_activation().then(|| ResyncPending {
+            fallback: None,
+            reason: "this node is new and is activating the cluster's feature level".to_owned(),
+        })
     }
 
     /// Waits for the resync of the request's partitions, or returns a region that can serve the
@@ -270,7 +267,7 @@ impl Guarantees {
                      another region"
                 )));
             }
-            let peers = &self.regions.peers;
+            let peers = &self.peers;
             let changes = || {
                 self.groups
                     .subscribe()
@@ -362,7 +359,7 @@ impl<'a> Guard<'a> {
 
     /// Returns the condition for committing the request's writes. Either partition leadership is
     /// sufficient, or this region must also be the namespace's home region.
-    pub fn reliance(&self) -> WriteRequirement {
+    pub fn requirement(&self) -> WriteRequirement {
         match self.home {
             Some(_) => WriteRequirement::Home,
             None => WriteRequirement::Partition,
@@ -373,7 +370,7 @@ impl<'a> Guard<'a> {
     /// `Some(region)` if the request should be forwarded to another region instead.
     async fn wait(&mut self) -> Result<Option<RegionId>, RequestError> {
         let execution = self.execution;
-        let request = self.execution.request;
+        let request = execution.request;
         let guarantees = self.guarantees;
         let scope = execution.scope;
         let deadline = execution.deadline;
@@ -473,7 +470,7 @@ impl<'a> Guard<'a> {
     /// the request instead.
     async fn wait_or_fall_back(&self) -> Result<Option<RegionId>, RequestError> {
         let execution = self.execution;
-        let request = self.execution.request;
+        let request = execution.request;
         let scope = execution.scope;
         let deadline = execution.deadline;
         let sessions = &self.guarantees.sessions;
@@ -580,7 +577,11 @@ impl<'a> Guard<'a> {
             }
             result => result?,
         };
-        let mut session = sessions.current_session(scope, request.is_write())?;
+        let mut session = if request.is_write() {
+            sessions.session_after_write(scope)?
+        } else {
+            sessions.session_after_read(scope)?
+        };
         session.merge(&request.session);
         if let QueryResult::Written(written) = &result {
             if written.outcome.is_ok() && quorum.needs_majority(request, execution.level) {

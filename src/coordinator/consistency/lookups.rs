@@ -177,7 +177,7 @@ impl RemoteLookups {
     ) -> Result<Option<QueryResult>, RequestError> {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let subrequests = self.executor.subrequests(admission);
-        let barriers = &self.executor.forwarder.barriers;
+        let barriers = &self.executor.barriers;
         let setting = record_of(&read.namespace, Setting::Home);
         let (namespace, key) = read.partition_key().unwrap_or((&setting.namespace, &setting.key));
         let target = barrier(namespace, Some(key), remaining);
@@ -207,7 +207,7 @@ impl RemoteLookups {
 /// Waits for the writes that the other regions have acknowledged in the partitions of `request`, which
 /// is a [`barrier`]. Returns the regions whose writes may still be missing after its timeout.
 pub async fn catch_up(executor: &Executor, request: &Request, admission: &Admission) -> Vec<RegionId> {
-    let waits = broadcast(executor.forwarder.regions.peers.voters(), |peer| async move {
+    let waits = broadcast(executor.peers.voters(), |peer| async move {
         let catching_up = Box::pin(catch_up_with(executor, peer, request, admission));
         let has_caught_up = timeout(request.timeout, catching_up).await.unwrap_or(false);
         (!has_caught_up).then_some(peer.region())
@@ -230,7 +230,7 @@ async fn catch_up_with(
     let mut session = SessionToken::default();
     session.observe(region, output.session.timestamp(region));
     let subrequests = executor.subrequests(admission);
-    let barriers = &executor.forwarder.barriers;
+    let barriers = &executor.barriers;
     let acquiring = barriers.acquire(subrequests, request, region, &session, request.timeout);
     acquiring.await.is_ok()
 }
@@ -245,7 +245,7 @@ async fn query_region(
     peer: &PeerRegion,
     query: &Request,
 ) -> Result<Option<QueryOutput>, RequestError> {
-    let peers = &executor.forwarder.regions.peers;
+    let peers = &executor.peers;
     let count = executor.identity.partitions;
     let partition = query
         .scope(count)

@@ -39,7 +39,7 @@ pub struct Retry<'a> {
 
 impl Retry<'_> {
     fn regions(&self) -> &ClusterRegions {
-        &self.executor.forwarder.regions
+        &self.executor.regions
     }
 
     /// Makes the outcome of an earlier attempt available to `request`. `earlier` is the region that
@@ -77,7 +77,7 @@ impl Retry<'_> {
         // A secondary or a proxy does not pin an implicit key, and may have forwarded it anywhere.
         let executes_writes = |region: RegionId| {
             if region == self.executor.identity.region {
-                return !self.regions().peers.forwards_writes();
+                return !self.executor.peers.forwards_writes();
             }
             self.is_primary(region)
         };
@@ -86,7 +86,7 @@ impl Retry<'_> {
             if is_for_home {
                 return deposed == Some(*region);
             }
-            let is_leaving = self.regions().peers.list().state(region) == Some(MemberState::Leaving);
+            let is_leaving = self.executor.peers.list().state(region) == Some(MemberState::Leaving);
             earlier == Some(*region) || (is_leaving && transaction.has_explicit_key())
         };
         let can_run_anywhere = !is_for_home && request.region.is_none();
@@ -123,15 +123,15 @@ impl Retry<'_> {
     /// Returns whether `region` executes writes and may have been reachable within the retry window.
     /// The window limits the time for which a failed region blocks retries elsewhere.
     fn is_recent_primary(&self, region: RegionId) -> bool {
-        let peers = &self.regions().peers;
-        let now = self.executor.writer.clock.tick();
+        let peers = &self.executor.peers;
+        let now = self.executor.clock.tick();
         let mut links = peers.region(&region).into_iter().flat_map(|peer| peer.links());
         let is_recent = links.any(|link| link.unreachable_ms(now) < limits::RETRY_WINDOW_SECONDS * 1000);
         is_recent && self.is_primary(region)
     }
 
     fn is_primary(&self, region: RegionId) -> bool {
-        self.regions().contains(&region) && self.regions().peers.secondary_of(region).is_none()
+        self.regions().contains(&region) && self.executor.peers.secondary_of(region).is_none()
     }
 
     /// Returns whether `region` confirms that it has no outcome for a write to `key`.
@@ -179,7 +179,7 @@ impl Retry<'_> {
         let takeover = namespaces.read(self.namespace, |config| config.takeover.clone())?;
         let moved_at = namespaces.home_version(self.namespace)?.hlc.wall();
         let window = Duration::from_secs(limits::RETRY_WINDOW_SECONDS);
-        let is_recent = self.executor.writer.clock.passed_time() < moved_at.plus(window);
+        let is_recent = self.executor.clock.passed_time() < moved_at.plus(window);
         (is_recent && takeover.needs?.is_empty()).then_some(takeover.from)
     }
 

@@ -40,7 +40,7 @@ impl<'a> SessionRequest<'a> {
     /// Lowers the timestamps of unreachable regions in the request's token, using at most half of
     /// the request's timeout. Returns `None` if the cluster does not track footprints.
     pub async fn start(executor: &'a Executor, request: &mut Request, admission: &Admission) -> Option<Self> {
-        let sessions: &Sessions = &executor.guarantees.sessions;
+        let sessions: &Sessions = &executor.sessions;
         let footprint = request.session.take_footprint();
         if sessions.peers.is_empty() || sessions.peers.levels.active() < FeatureLevel::V3 {
             return None;
@@ -227,7 +227,7 @@ impl<'a> SessionRequest<'a> {
         }
         let _permit = admission.acquire(Queue::RegionQueries).await;
         let route = RegionRoute::new(server, "which has served the session");
-        let regions = &self.executor.guarantees.regions;
+        let regions = &self.executor.regions;
         let response = regions.execute_in(&route, &query, request.timeout).await.ok()?;
         Some(response.result.ok()?.session)
     }

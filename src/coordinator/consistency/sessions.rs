@@ -42,6 +42,13 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::request::replicas::{Replicas, SHIPMENT_RETRY};
 
+/// The earlier accesses that a new session token must cover.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CoveredAccess {
+    Reads,
+    Writes,
+}
+
 /// Issues, encodes and waits for session tokens.
 pub struct Sessions {
     pub identity: NodeIdentity,
@@ -314,12 +321,20 @@ impl Sessions {
             .collect()
     }
 
-    /// Returns a session token that covers any local read made before the call. Set `has_written`
-    /// for write-only requests, which lets this method skip a lookup in the store.
-    pub fn current_session(
+    /// Returns a session token that covers any local read made before the call.
+    pub fn session_after_read(&self, scope: PartitionScope) -> Result<SessionToken, RequestError> {
+        self.current_session(scope, CoveredAccess::Reads)
+    }
+
+    /// Returns a session token that covers the acknowledged writes. Needs no lookup in the store.
+    pub fn session_after_write(&self, scope: PartitionScope) -> Result<SessionToken, RequestError> {
+        self.current_session(scope, CoveredAccess::Writes)
+    }
+
+    fn current_session(
         &self,
         scope: PartitionScope,
-        has_written: bool,
+        covered: CoveredAccess,
     ) -> Result<SessionToken, RequestError> {
         let mut token = SessionToken::default();
         for partition in scope.partitions(self.identity.partitions) {
@@ -331,7 +346,7 @@ impl Sessions {
             // An entry is readable in the store slightly before it appears in the partition table.
             // The partition state is stored atomically with the rows, so it covers any earlier
             // read. Writes are acknowledged only after both are updated.
-            if has_written || !is_writing {
+            if covered == CoveredAccess::Writes || !is_writing {
                 continue;
             }
             if let Some(stored) = self
@@ -357,7 +372,7 @@ impl Sessions {
         let mut footprint = Footprint::default();
         for partition in scope.partitions(self.identity.partitions) {
             let token = self
-                .current_session(PartitionScope::Partition(partition), false)
+                .session_after_read(PartitionScope::Partition(partition))
                 .ok()?;
             let bound = token.timestamp(region);
             // Partitions without local changes share one entry, which identifies the serving region.

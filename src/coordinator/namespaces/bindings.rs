@@ -15,6 +15,7 @@ use std::time::Duration;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_cluster::tables::SystemRecord;
 use atoll_cluster::tables::settings::binding_record;
 use atoll_core::model::causality::session::Consistency;
@@ -38,12 +39,21 @@ use crate::request::execution::{Execution, Subrequests};
 use crate::routing::placements::{PlacementRouter, unknown_placement};
 use crate::routing::regions::ClusterRegions;
 
+/// Share of the remaining time for an emptiness check on another engine's behalf.
+const EMPTY_CHECK_SHARE: f32 = 0.9;
+/// Share of the remaining time for the transitions of an assignment.
+const TRANSITION_SHARE: f32 = 0.8;
+/// Share of the remaining time for announcing the outcome of an assignment.
+const ANNOUNCEMENT_SHARE: f32 = 0.5;
+/// Share of the remaining time for the confirmation that precedes an emptiness check.
+const CONFIRMATION_SHARE: f32 = 0.8;
 /// Timeout for rolling back one abandoned change. Allows for a leader election.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Executes the steps of the binding protocol in one engine.
 pub struct Bindings {
     pub identity: NodeIdentity,
+    pub peers: Arc<PeerRegions>,
     pub clock: Arc<ClusterClock>,
     pub partitions: Arc<PartitionTable>,
     pub namespaces: Arc<NamespaceCatalog>,
@@ -92,7 +102,7 @@ impl Bindings {
     ) -> Result<Configured, RequestError> {
         match change {
             BindingChange::CheckEmpty => {
-                self.check_empty(execution, fraction_of(execution.deadline, 0.9))
+                self.check_empty(execution, fraction_of(execution.deadline, EMPTY_CHECK_SHARE))
                     .await?;
             }
             BindingChange::Assign { from, to } => {
@@ -109,7 +119,7 @@ impl Bindings {
     /// Returns the oldest member of the cluster. Adding a region never changes the result, and a
     /// successor takes over only once it has its predecessor's last changes.
     fn decider(&self) -> Result<RegionId, RequestError> {
-        let list = self.regions.peers.list();
+        let list = self.peers.list();
         let members = list
             .entries()
             .iter()
@@ -141,8 +151,7 @@ impl Bindings {
         let state = self
             .settings_store
             .read(&record)?
-            .map(|stored| record.decode(&stored.payload));
-        let state = state
+            .map(|stored| record.decode(&stored.payload))
             .transpose()
             .map_err(|error| RequestError::Internal(error.to_string()))?;
         Ok(StoredBinding {
@@ -161,7 +170,7 @@ impl Bindings {
     ) -> Result<(), RequestError> {
         let subrequests = execution.subrequests();
         // Leaves time for a rollback and for the response.
-        let until = fraction_of(execution.deadline, 0.8);
+        let until = fraction_of(execution.deadline, TRANSITION_SHARE);
         let result = loop {
             let stored = self.load(&execution.request.namespace).await?;
             let current = &stored.state.current;
@@ -209,7 +218,7 @@ impl Bindings {
             }
         };
         // A region that misses the outcome rejects writes until it receives the outcome.
-        let until = fraction_of(execution.deadline, 0.5);
+        let until = fraction_of(execution.deadline, ANNOUNCEMENT_SHARE);
         self.confirmations
             .confirm_where_reachable(until, execution.admission)
             .await;
@@ -258,7 +267,7 @@ impl Bindings {
         if to.bucket.is_none() && bindings.read(namespace, |state| state.current.locations == to.locations) {
             return Ok(());
         }
-        let list = self.regions.peers.list();
+        let list = self.peers.list();
         let is_usable = |name| {
             list.placement(name)
                 .is_some_and(|placement| placement.deleting.is_none())
@@ -341,7 +350,9 @@ impl Bindings {
 
     async fn check_empty(&self, execution: &Execution<'_>, until: Instant) -> Result<(), RequestError> {
         // Existing data is reported as such, even if other regions are unreachable.
-        let confirmed = self.confirm(execution, fraction_of(until, 0.8)).await;
+        let confirmed = self
+            .confirm(execution, fraction_of(until, CONFIRMATION_SHARE))
+            .await;
         let namespace = &execution.request.namespace;
         let subrequests = execution.subrequests();
         let remaining = || until.saturating_duration_since(Instant::now());

@@ -85,8 +85,7 @@ impl Buckets {
                 .configuration_tags(namespace)
                 .await
                 .map_err(not_restored)?;
-            let namespaces = &self.namespaces;
-            if namespaces.read(namespace, |config| config.bucket.is_some()) {
+            if self.namespaces.read(namespace, |config| config.bucket.is_some()) {
                 // The bucket was re-created. Its contents belong to the new owner, and the old
                 // owner and policy must not be restored.
                 return Ok(());

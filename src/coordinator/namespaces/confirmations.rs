@@ -54,8 +54,9 @@ impl Confirmations {
     /// Returns a token that covers all settings changes made in this region.
     fn settings_token(&self) -> SessionToken {
         let local = self.identity.region;
-        let partitions = &self.partitions;
-        let timestamp = partitions.read(SYSTEM_PARTITION, |view| view.timestamps.get(&local).copied());
+        let timestamp = self
+            .partitions
+            .read(SYSTEM_PARTITION, |view| view.timestamps.get(&local).copied());
         timestamp
             .map(|timestamp| (local, timestamp))
             .into_iter()
@@ -172,11 +173,10 @@ impl Confirmations {
     /// writes that were accepted under the previous settings to finish.
     async fn enforce_on_node(&self, change: &SessionToken) -> Result<(), ()> {
         self.sessions.wait_for_session(SYSTEM, change, None).await;
-        let groups = &self.groups;
         let led = self
             .handles
             .iter()
-            .filter(|handle| groups.leads(handle.partition()));
+            .filter(|handle| self.groups.leads(handle.partition()));
         try_join_all(led.map(|handle| handle.drain()))
             .await
             .map(drop)

@@ -2,13 +2,13 @@
 //! that never allows two homes at once.
 //!
 //! Only the home changes a namespace's configuration, and only one region may assign the first home
-//! (`Elections`). A handover takes two configuration writes. The first names the new home, after
+//! (`ArbiterElections`). A handover takes two configuration writes. The first names the new home, after
 //! which the old home starts no new operations. Once its in-flight operations have drained, the
 //! second records the version vectors that the new home must apply before it starts. After a crash
 //! in between, the old home resumes with the second write.
 //!
 //! A single-node region tracks its in-flight operations in [`Homes`]. A multi-node region drains
-//! them at the partition leaders, which handle every write (`replication/multiraft/writes.rs`).
+//! them at the partition leaders, which handle every write ([`LeaderWrites`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,6 +47,13 @@ const HANDOVER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for the rollback check after a restart, which takes one round trip between regions.
 const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Whether a new home region waits for the writes of the old home region.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum HandoverMode {
+    Orderly,
+    Forced,
+}
+
 /// Moves a namespace's home from this region to another region.
 pub struct Handovers {
     pub identity: NodeIdentity,
@@ -54,7 +61,7 @@ pub struct Handovers {
     pub partitions: Arc<PartitionTable>,
     pub namespaces: Arc<NamespaceCatalog>,
     pub homes: Arc<Homes>,
-    /// `None` in a single-node region.
+    /// Drains writes at the partition leaders. `None` in a single-node region, which uses `homes`.
     pub leader_writes: Option<Arc<LeaderWrites>>,
     pub admitter: Arc<Admitter>,
     pub writer: Arc<Writer>,
@@ -69,13 +76,13 @@ impl Handovers {
         namespace: &Namespace,
         current: &NamespaceConfiguration,
         proposed: &NamespaceConfiguration,
-        is_forced: bool,
+        mode: HandoverMode,
     ) -> Result<Option<Takeover>, RequestError> {
         let local = self.identity.region;
         let last = current.takeover.clone();
         Ok(match current.home_region {
             home if home == proposed.home_region => last,
-            from if is_forced => {
+            from if mode == HandoverMode::Forced => {
                 tracing::warn!(
                     %local, %namespace, ?from, to = ?proposed.home_region,
                     "home region moved by force: not waiting for writes that the old home \
@@ -113,7 +120,7 @@ impl Handovers {
             self.wait_until_verified().await?;
         }
         match &current.takeover {
-            Some(takeover) if is_moving => self.check_takeover_complete(takeover).await,
+            Some(takeover) if is_moving => self.check_has_previous_home_writes(takeover).await,
             _ => Ok(()),
         }
     }
@@ -131,7 +138,7 @@ impl Handovers {
     /// Checks that this region has all writes from the previous home region, even in partitions
     /// that this node does not hold. This is required before the home moves again, because the next
     /// home waits only for the writes present in this region.
-    async fn check_takeover_complete(&self, takeover: &Takeover) -> Result<(), RequestError> {
+    async fn check_has_previous_home_writes(&self, takeover: &Takeover) -> Result<(), RequestError> {
         let mut missing: Vec<_> = takeover.needs.iter().flatten().collect();
         missing.retain(|(partition, needed)| {
             !self

@@ -72,9 +72,9 @@ impl UnprotectedPlacement {
         if !self.engine.namespaces.restore.has_data() {
             write(&self.engine, RestoreState::confirm_data()).await?;
         }
-        let partitions = &self.engine.replicas.partitions;
+        let partitions = &self.engine.partitions;
         let written = partitions.read(SYSTEM_PARTITION, |view| view.vector.clone());
-        let peers = &self.engine.settings.confirmations.peers;
+        let peers = &self.engine.peers;
         let is_replicated = peers
             .voters()
             .iter()
@@ -92,7 +92,7 @@ impl UnprotectedPlacement {
         }
         // The record may exist, but the members confirm only the changes of this region.
         write(&self.engine, RestoreState::confirm_data()).await?;
-        let members = &self.engine.settings.confirmations;
+        let members = &self.engine.confirmations;
         let deadline = execution.deadline - execution.remaining() / 4;
         let confirmed = members.confirm_settings(deadline, execution.admission).await;
         confirmed.map_err(|missing| {
@@ -104,7 +104,7 @@ impl UnprotectedPlacement {
         })?;
         write(&self.global, RestoreState::expect_data(self.id, true)).await?;
         // The expectation must survive the loss of this region.
-        let regions = &self.global.settings.confirmations;
+        let regions = &self.global.confirmations;
         let deadline = execution.deadline - execution.remaining() / 2;
         regions
             .confirm_where_reachable(deadline, execution.admission)

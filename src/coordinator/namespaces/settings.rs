@@ -8,6 +8,7 @@ use atoll_cluster::metadata::merge_handlers;
 use atoll_cluster::metadata::namespaces::{self, NamespaceCatalog};
 use atoll_cluster::metadata::quotas::Quotas;
 use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::merge_handler;
 use atoll_core::format::namespace::{self, StoredSetting};
 use atoll_core::model::cluster::region_list::MemberState;
@@ -27,12 +28,20 @@ use crate::namespaces::bindings::Bindings;
 use crate::namespaces::buckets::Buckets;
 use crate::namespaces::confirmations::Confirmations;
 use crate::namespaces::elections::ArbiterElections;
-use crate::namespaces::handovers::Handovers;
+use crate::namespaces::handovers::{HandoverMode, Handovers};
 use crate::namespaces::settings_store::{SettingsStore, setting_write, store_settings};
 use crate::request::execution::{Execution, Subrequests};
 use crate::request::replicas::Replicas;
 use crate::routing::regions::ClusterRegions;
 
+/// Share of the remaining time for checking that all regions respond before a change.
+const PREFLIGHT_SHARE: f32 = 0.4;
+/// Share of the remaining time for an election.
+const ELECTION_SHARE: f32 = 0.8;
+/// Share of the remaining time for confirming a stored change.
+const CONFIRMATION_SHARE: f32 = 0.7;
+/// Share of the remaining time for collecting earlier writes in the home region.
+const COLLECTION_SHARE: f32 = 0.9;
 /// Maximum wait for regions to confirm a settings change when confirmation is optional. Allows for
 /// several intercontinental round trips.
 pub const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,6 +57,7 @@ pub enum Configured {
 /// Validates and applies changes to a namespace's configuration.
 pub struct Settings {
     pub identity: NodeIdentity,
+    pub peers: Arc<PeerRegions>,
     pub namespaces: Arc<NamespaceCatalog>,
     pub quotas: Arc<Quotas>,
     pub regions: Arc<ClusterRegions>,
@@ -148,7 +158,7 @@ impl Settings {
             let proposed = change.applied_to(current.clone()).map_err(bucket_error)?;
             self.validate_configuration(namespace, &current, &proposed, subrequests)
                 .await?;
-            let until = fraction_of(deadline, 0.4);
+            let until = fraction_of(deadline, PREFLIGHT_SHARE);
             let confirmed = self.confirmations.confirm_settings(until, admission).await;
             confirmed.map_err(|regions| {
                 RequestError::unavailable(format!(
@@ -169,7 +179,7 @@ impl Settings {
             if change.has_created(&latest) {
                 break Configured::Stored(latest);
             }
-            let until = fraction_of(deadline, 0.8);
+            let until = fraction_of(deadline, ELECTION_SHARE);
             let configuring =
                 self.configure_namespace(namespace, change, idempotency.clone(), until, subrequests);
             match configuring.await? {
@@ -179,7 +189,7 @@ impl Settings {
             }
         };
         // Leaves time to send the response, possibly to another region.
-        let until = fraction_of(deadline, 0.7);
+        let until = fraction_of(deadline, CONFIRMATION_SHARE);
         if propagation == Propagation::Reachable {
             let until = until.min(Instant::now() + BEST_EFFORT_TIMEOUT);
             self.confirmations.confirm_where_reachable(until, admission).await;
@@ -213,7 +223,7 @@ impl Settings {
         let Some(home) = self.namespaces.read(namespace, |config| config.home_region) else {
             return Ok(());
         };
-        let timeout = fraction_of(deadline, 0.9).saturating_duration_since(Instant::now());
+        let timeout = fraction_of(deadline, COLLECTION_SHARE).saturating_duration_since(Instant::now());
         let collected = self
             .regions
             .catch_up_in(home, namespace, timeout, subrequests)
@@ -292,9 +302,14 @@ impl Settings {
         // A forced change must not silently replace settings that another region wrote or still
         // relies on. The replaced settings are recorded in the conflict log as losing versions.
         let overrides = change.is_forced && (is_moving || remote_decider.is_some());
-        proposed.takeover =
-            self.handovers
-                .takeover_after(namespace, &current, &proposed, change.is_forced)?;
+        let mode = if change.is_forced {
+            HandoverMode::Forced
+        } else {
+            HandoverMode::Orderly
+        };
+        proposed.takeover = self
+            .handovers
+            .takeover_after(namespace, &current, &proposed, mode)?;
         // Write the home setting only if it changed, to preserve a concurrent change from another
         // region.
         let includes_home = is_moving || proposed.writes_at_home != current.writes_at_home;
@@ -337,13 +352,13 @@ impl Settings {
             return Ok(None);
         }
         let mut proposed = current.clone();
-        proposed.home_region = Some(self.regions.peers.primary_of(self.identity.region));
-        proposed.takeover = self
-            .handovers
-            .takeover_after(namespace, &current, &proposed, false)?;
+        proposed.home_region = Some(self.peers.primary_of(self.identity.region));
+        proposed.takeover =
+            self.handovers
+                .takeover_after(namespace, &current, &proposed, HandoverMode::Orderly)?;
         self.validate_configuration(namespace, &current, &proposed, subrequests)
             .await?;
-        let until = fraction_of(execution.deadline, 0.8);
+        let until = fraction_of(execution.deadline, ELECTION_SHARE);
         let arbiter = self
             .elections
             .elect_arbiter(namespace, execution.executor, until)
@@ -390,7 +405,7 @@ impl Settings {
         if let Some(Some(home)) = change.home_region
             && !change.is_forced
             && current.home_region != Some(home)
-            && self.regions.peers.secondary_of(home).is_some()
+            && self.peers.secondary_of(home).is_some()
         {
             return Err(RequestError::Conflict(format!(
                 "region {home} is a secondary and cannot become a home region; use a primary, or run \
@@ -415,7 +430,7 @@ impl Settings {
         }
         if let Some(home) = proposed.home_region
             && current.home_region != Some(home)
-            && self.regions.peers.list().state(&home) == Some(MemberState::Leaving)
+            && self.peers.list().state(&home) == Some(MemberState::Leaving)
         {
             return Err(RequestError::Conflict(format!(
                 "region {home} is being decommissioned and cannot become a home region; use another region"

@@ -77,11 +77,19 @@ pub struct Escrow {
     pub transfers: Arc<EscrowTransfers>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RebalanceDirection {
+    /// This region fetches its share of the rights.
+    Fetch,
+    /// The other regions fetch their shares.
+    Distribute,
+}
+
 /// The transfers that are queued or in flight on this node.
 #[derive(Default)]
 pub struct EscrowTransfers {
-    /// The counters to rebalance, each with the value of `in_other_regions`.
-    queued: Mutex<BTreeSet<(RecordId, bool)>>,
+    /// The counters to rebalance.
+    queued: Mutex<BTreeSet<(RecordId, RebalanceDirection)>>,
     wake: Notify,
     /// Lets concurrent decrements of one counter share a fetch, and concurrent creations share the
     /// election of a home region.
@@ -89,9 +97,9 @@ pub struct EscrowTransfers {
 }
 
 impl EscrowTransfers {
-    fn enqueue(&self, record: RecordId, in_other_regions: bool) {
+    fn enqueue(&self, record: RecordId, direction: RebalanceDirection) {
         let mut queued = self.queued.lock();
-        if queued.len() < QUEUED_MAX && queued.insert((record, in_other_regions)) {
+        if queued.len() < QUEUED_MAX && queued.insert((record, direction)) {
             self.wake.notify_one();
         }
     }
@@ -112,7 +120,7 @@ impl Escrow {
         execution: &Execution<'_>,
         transaction: &Transaction,
         stored: &Namespace,
-        reliance: WriteRequirement,
+        requirement: WriteRequirement,
     ) -> Result<QueryResult, RequestError> {
         let counter = |key: &Key| Counter {
             escrow: self,
@@ -128,14 +136,13 @@ impl Escrow {
         if let Some((key, operation)) = first.filter(|_| transaction.moves_rights()) {
             return counter(key).move_rights(operation).await;
         }
-        // Leave time for the write itself, whose timeout would have an unknown outcome.
-        let fetch_deadline = Instant::now() + execution.remaining() * 3 / 4;
+        let fetch_deadline = transfer_deadline(execution);
         let counts = &self.counters.escrow;
         let mut rounds = 0;
         loop {
             let result = self
                 .writer
-                .write(execution, transaction, stored, reliance)
+                .write(execution, transaction, stored, requirement)
                 .await?;
             let mut written = result.into_written()?;
             match &mut written.outcome {
@@ -175,6 +182,11 @@ impl Escrow {
         let peer = self.peers.region(region);
         peer.is_some_and(|peer| peer.is_reachable(now, timeout_ms) && !peer.is_paused_at_either_end())
     }
+}
+
+/// Returns a deadline that leaves time for the write, whose timeout would have an unknown outcome.
+fn transfer_deadline(execution: &Execution<'_>) -> Instant {
+    Instant::now() + execution.remaining() * 3 / 4
 }
 
 /// Returns the rights that `writes` spend in total on the counter of the last write.
@@ -265,7 +277,7 @@ impl Counter<'_> {
         let permit = execution.acquire(Queue::ForwardedRequests, 1).await?;
         let request = Request {
             session: only(
-                escrow.sessions.current_session(execution.scope, true)?,
+                escrow.sessions.session_after_write(execution.scope)?,
                 self.replica().region,
             ),
             ..request(&self.record, operation, execution.remaining())
@@ -298,7 +310,10 @@ impl Counter<'_> {
             peers, namespaces, ..
         } = self.escrow;
         let writes_at_home = namespaces.read(&self.record.namespace, |config| config.writes_at_home);
-        let (false, Ok(Some(ledger))) = (writes_at_home, self.ledger()) else {
+        if writes_at_home {
+            return Vec::new();
+        }
+        let Ok(Some(ledger)) = self.ledger() else {
             return Vec::new();
         };
         let list = peers.list();
@@ -329,16 +344,16 @@ impl Counter<'_> {
                 counters.escrow.local.increment()
             }
             if rights.values().any(|held| is_imbalanced(usable, *held)) {
-                transfers.enqueue(self.record, false);
+                transfers.enqueue(self.record, RebalanceDirection::Fetch);
             }
         } else if matches!(operation, Create { .. } | Add(1..)) && !self.short_regions().is_empty() {
-            transfers.enqueue(self.record, true);
+            transfers.enqueue(self.record, RebalanceDirection::Distribute);
         }
     }
 
     /// Executes a request from an operator, another region or the rebalancing worker.
     async fn move_rights(&self, operation: BoundedOperation) -> Result<QueryResult, RequestError> {
-        let deadline = Instant::now() + self.execution.remaining() * 3 / 4;
+        let deadline = transfer_deadline(self.execution);
         match operation {
             Grant { to, .. } if !self.escrow.peers.list().is_voter(&to.region) => {
                 let reason = format!("region {} is not active, so it cannot receive rights", to.region);
@@ -547,6 +562,7 @@ impl Counter<'_> {
 /// Rebalances the counters that recent writes have queued.
 pub struct Rebalancer {
     executor: Arc<Executor>,
+    transfers: Arc<EscrowTransfers>,
     /// The counters whose new rights have not reached every region, with the number of attempts.
     retries: BTreeMap<RecordId, u32>,
     retry_at: Instant,
@@ -558,6 +574,7 @@ impl Rebalancer {
         let schedule = Schedule::every(Duration::MAX);
         supervisor.spawn_worker(Spec::new("escrow"), schedule, move || Self {
             executor: Arc::clone(&executor),
+            transfers: Arc::clone(&executor.escrow.transfers),
             retries: BTreeMap::new(),
             retry_at: Instant::now(),
         });
@@ -567,12 +584,17 @@ impl Rebalancer {
 impl Worker for Rebalancer {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         let executor = &self.executor;
-        let mut queued = std::mem::take(&mut *executor.escrow.transfers.queued.lock());
+        let mut queued = std::mem::take(&mut *self.transfers.queued.lock());
         if self.retry_at <= Instant::now() {
-            queued.extend(self.retries.keys().map(|record| (record.clone(), true)));
+            queued.extend(
+                self.retries
+                    .keys()
+                    .map(|record| (record.clone(), RebalanceDirection::Distribute)),
+            );
             self.retry_at = Instant::now() + RETRY_INTERVAL;
         }
-        let rebalance = |(record, in_other_regions): (RecordId, bool)| async move {
+        let rebalance = |(record, direction): (RecordId, RebalanceDirection)| async move {
+            let in_other_regions = direction == RebalanceDirection::Distribute;
             let request = request(&record, Rebalance { in_other_regions }, REBALANCE_TIMEOUT);
             let has_failed = executor.execute_unlimited(request).await.is_err();
             // The next decrement repeats a failed fetch.
@@ -595,6 +617,6 @@ impl Worker for Rebalancer {
     }
 
     async fn notified(&mut self) {
-        self.executor.escrow.transfers.wake.notified().await;
+        self.transfers.wake.notified().await;
     }
 }

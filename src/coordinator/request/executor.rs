@@ -7,6 +7,9 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::scope::EngineScope;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::local_replica::LocalReplica;
+use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::namespace::{Setting, record_of};
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::errors::RequestError;
@@ -20,14 +23,23 @@ use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
 use atoll_core::model::security::access::Principal;
 use atoll_runtime::admission::Admission;
+use atoll_runtime::env::clock::ClusterClock;
 use atoll_runtime::wait::RetryPolicy;
+use atoll_storage::Database;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::consistency::barriers::Barriers;
+use crate::consistency::frontiers::Frontiers;
+use crate::consistency::global_quorum::GlobalQuorum;
 use crate::consistency::guarantees::{ForwardTarget, Guarantees, RoutingDecision};
+use crate::consistency::release_gate::ReleaseGate;
+use crate::consistency::sessions::Sessions;
+use crate::namespaces::confirmations::Confirmations;
 use crate::namespaces::missed_bindings::MissedBindings;
 use crate::namespaces::protection::UnprotectedPlacement;
 use crate::namespaces::settings::{Configured, Settings};
+use crate::namespaces::settings_store::SettingsStore;
 use crate::request::admitter::Admitter;
 use crate::request::escrow::Escrow;
 use crate::request::execution::{Execute, Execution, Subrequests};
@@ -38,16 +50,28 @@ use crate::request::writer::Writer;
 use crate::routing::failover::Failover;
 use crate::routing::forward::Forwarder;
 use crate::routing::placements::PlacementRouter;
+use crate::routing::regions::ClusterRegions;
 
 /// Routes and executes requests, and retries them when a leader, replica or home region moves.
 pub struct Executor {
     pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub database: Database,
+    pub local_replica: Arc<LocalReplica>,
+    pub peers: Arc<PeerRegions>,
+    pub partitions: Arc<PartitionTable>,
     pub groups: Arc<GroupTable>,
     pub namespaces: Arc<NamespaceCatalog>,
     pub scope: EngineScope,
     pub placements: Arc<PlacementRouter>,
     pub admitter: Arc<Admitter>,
     pub replicas: Arc<Replicas>,
+    pub regions: Arc<ClusterRegions>,
+    pub sessions: Arc<Sessions>,
+    pub global_quorum: Arc<GlobalQuorum>,
+    pub frontiers: Arc<Frontiers>,
+    pub barriers: Arc<Barriers>,
+    pub gate: Arc<ReleaseGate>,
     pub guarantees: Arc<Guarantees>,
     pub reader: Arc<Reader>,
     pub writer: Arc<Writer>,
@@ -55,6 +79,8 @@ pub struct Executor {
     pub forwarder: Arc<Forwarder>,
     pub failover: Arc<Failover>,
     pub settings: Arc<Settings>,
+    pub settings_store: Arc<SettingsStore>,
+    pub confirmations: Arc<Confirmations>,
     pub missed_bindings: Arc<MissedBindings>,
 }
 
@@ -175,12 +201,12 @@ impl Executor {
     /// Runs the checks that do not depend on where the request is executed.
     async fn prepare(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
         self.check_restore(execution).await?;
-        self.check(execution)?;
+        self.check_consistency(execution)?;
         if self.scope.placement.is_some() && needs_current_bindings(execution) {
             Box::pin(self.placements.catch_up()).await?;
         }
         if let Some(frontier) = execution.request.frontier() {
-            Box::pin(self.forwarder.barriers.wait_for_dependencies(execution, frontier)).await?;
+            Box::pin(self.barriers.wait_for_dependencies(execution, frontier)).await?;
         }
         Ok(())
     }
@@ -220,7 +246,6 @@ impl Executor {
 
     async fn run(&self, execution: &Execution<'_>) -> Result<Response, RequestError> {
         self.prepare(execution).await?;
-        let gate = &self.forwarder.barriers.gate;
         let mut retrier = RetryPolicy::REQUEST.start();
         loop {
             let stored = self.namespaces.stored_name(&execution.request.namespace);
@@ -237,12 +262,12 @@ impl Executor {
                 RoutingDecision::Local(guard) => 'local: {
                     let result = match &execution.request.action {
                         Action::Write(transaction) if transaction.bounded_operations().next().is_some() => {
-                            let reliance = guard.reliance();
-                            Box::pin(self.escrow.write(execution, transaction, &stored, reliance)).await
+                            let requirement = guard.requirement();
+                            Box::pin(self.escrow.write(execution, transaction, &stored, requirement)).await
                         }
                         Action::Write(transaction) => {
                             self.writer
-                                .write(execution, transaction, &stored, guard.reliance())
+                                .write(execution, transaction, &stored, guard.requirement())
                                 .await
                         }
                         Action::Get(id) => {
@@ -256,7 +281,7 @@ impl Executor {
                             self.reader.get(execution.scope.single_partition(), id)
                         }
                         // Boxed to keep the future small for single-record requests.
-                        Action::Read(query) => Box::pin(gate.read(&self.reader, execution, query)).await,
+                        Action::Read(query) => Box::pin(self.gate.read(&self.reader, execution, query)).await,
                         Action::Configure(change, idempotency) => {
                             match Box::pin(self.settings.configure(execution, change, idempotency.clone()))
                                 .await
@@ -375,7 +400,7 @@ impl Executor {
     }
 
     /// Rejects consistency requirements that cannot be met regardless of where the request runs.
-    fn check(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
+    fn check_consistency(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
         let Some(level) = execution.level else {
             let name = self
                 .namespaces

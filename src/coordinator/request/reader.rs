@@ -100,7 +100,6 @@ impl Reader {
 
     /// Runs a query against the local replicas of the partitions in `scope`. Listings omit expired
     /// records.
-    #[expect(clippy::too_many_lines, reason = "one short match arm per query type")]
     fn query(&self, query: &Query, scope: PartitionScope) -> Result<QueryResult, RequestError> {
         let store = self.database.store.as_ref();
         let count = self.identity.partitions;

@@ -61,9 +61,10 @@ pub struct Replicas {
 impl Replicas {
     /// Returns the partitions in `scope` that have no replica on this node.
     pub fn not_held(&self, scope: PartitionScope) -> PartitionSet {
-        let groups = &self.groups;
-        let partitions = scope.partitions(self.identity.partitions);
-        partitions.filter(|partition| !groups.holds(*partition)).collect()
+        scope
+            .partitions(self.identity.partitions)
+            .filter(|partition| !self.groups.holds(*partition))
+            .collect()
     }
 
     /// Returns a generation number for the local replicas in `scope`, or `None` if any is missing.
@@ -108,10 +109,9 @@ impl Replicas {
 
     /// Returns the partitions in `scope` whose local replica has stopped.
     pub fn stopped_replicas(&self, scope: PartitionScope) -> PartitionSet {
-        let table = &self.partitions;
-        let partitions = scope.partitions(self.identity.partitions);
-        partitions
-            .filter(|id| table.read(*id, |view| view.stopped.is_some()))
+        scope
+            .partitions(self.identity.partitions)
+            .filter(|id| self.partitions.read(*id, |view| view.stopped.is_some()))
             .collect()
     }
 

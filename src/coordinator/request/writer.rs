@@ -45,7 +45,7 @@ impl Writer {
         execution: &Execution<'_>,
         transaction: &Transaction,
         stored: &Namespace,
-        reliance: WriteRequirement,
+        requirement: WriteRequirement,
     ) -> Result<QueryResult, RequestError> {
         let partition = execution.scope.single_partition();
         if let (Some(reads), Some(node)) = (&self.replicas.read_index, execution.request.origin.node)
@@ -56,10 +56,12 @@ impl Writer {
         let mut transaction = transaction.clone();
         transaction.postpone(execution.started_at.elapsed());
         if transaction.is_for_objects() {
-            let clock = &*self.clock;
-            let peers = &*self.peers;
-            let is_home = matches!(reliance, WriteRequirement::Home);
-            LockClock { clock, peers }.prepare(&self.namespaces, &mut transaction, is_home)?;
+            let lock_clock = LockClock {
+                clock: &self.clock,
+                peers: &self.peers,
+            };
+            let is_home = matches!(requirement, WriteRequirement::Home);
+            lock_clock.prepare(&self.namespaces, &mut transaction, is_home)?;
         }
         transaction.set_generation(stored);
         transaction.set_policy(execution.policy(&self.namespaces));
@@ -69,7 +71,7 @@ impl Writer {
         let written = match &self.leader_writes {
             // Boxed to keep the future small in single-node regions.
             Some(leader_writes) => {
-                let writing = Box::pin(leader_writes.write(reliance, partition, transaction, admission));
+                let writing = Box::pin(leader_writes.write(requirement, partition, transaction, admission));
                 timeout_at(execution.deadline, writing).await
             }
             // No home check is needed here, because the caller holds the home guard if the write

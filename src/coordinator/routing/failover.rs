@@ -155,7 +155,7 @@ impl Failover {
         };
         remote
             .session
-            .merge(&self.sessions.current_session(execution.scope, false).ok()?);
+            .merge(&self.sessions.session_after_read(execution.scope).ok()?);
         let success = self.query_regions(execution, remote).await?.result.ok()?;
         let caught_up =
             self.sessions

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::inject_bug;
 use atoll_core::model::causality::session::SessionToken;
 use atoll_core::model::errors::{Committed, RequestError};
@@ -33,6 +34,7 @@ const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Sends a request to its [`ForwardTarget`], and waits for writes in other regions to replicate back.
 pub struct Forwarder {
     pub identity: NodeIdentity,
+    pub peers: Arc<PeerRegions>,
     pub counters: Arc<NodeCounters>,
     pub regions: Arc<ClusterRegions>,
     pub replicas: Arc<Replicas>,
@@ -133,7 +135,7 @@ impl Forwarder {
         region: RegionId,
     ) -> Result<Response, RequestError> {
         let unknown = || unknown_outcome(region);
-        if self.regions.peers.connections(&region).is_empty() {
+        if self.peers.connections(&region).is_empty() {
             return Err(unknown());
         }
         self.counters.secondary_writes.increment();
@@ -159,12 +161,14 @@ impl Forwarder {
         if let (Action::Configure(..), Ok(success)) = (&execution.request.action, &response.result)
             && !is_fallback
         {
-            let request = execution.request;
-            let deadline = execution.deadline;
-            let waiting =
-                self.sessions
-                    .wait_for_configuration(request, route.region, &success.session, deadline);
-            waiting.await?;
+            self.sessions
+                .wait_for_configuration(
+                    execution.request,
+                    route.region,
+                    &success.session,
+                    execution.deadline,
+                )
+                .await?;
         }
         if execution.is_object_write() {
             self.wait_for_write_back(execution, &response).await?;

@@ -86,7 +86,9 @@ impl Gatherer {
                 Ok(assignments) => assignments,
                 Err(missing) if tried.is_empty() => return Err(RequestError::NotHeld(missing)),
                 Err(_) => {
-                    unreadable.take().map_or(Ok(()), Err)?;
+                    if let Some(error) = unreadable {
+                        return Err(error);
+                    }
                     tried.clear();
                     retrier.pause_before(execution.deadline).await;
                     BTreeMap::new()
@@ -119,7 +121,8 @@ impl Gatherer {
                 .await;
         }
         let mut request = execution.request.clone();
-        (request.origin.node, request.origin.partitions) = (Some(node), Some(part));
+        request.origin.node = Some(node);
+        request.origin.partitions = Some(part);
         let local = Execution {
             request: &request,
             scope: PartitionScope::Subset(part),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::CallError;
 use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::model::causality::session::{Consistency, SessionToken};
 use atoll_core::model::consensus::raft::RaftIndex;
 use atoll_core::model::errors::RequestError;
@@ -30,6 +31,7 @@ use crate::request::response::{Response, no_response_error, peer_request};
 /// Sends a request to a partition's leader or to another replica.
 pub struct NodeForwarder {
     pub identity: NodeIdentity,
+    pub peers: Arc<PeerRegions>,
     pub namespaces: Arc<NamespaceCatalog>,
     pub tracer: Arc<Tracer>,
     /// `None` in a single-node region.
@@ -77,7 +79,7 @@ impl NodeForwarder {
             CallKind::AnyReplica => None,
         };
         request.trace = call.map(|(_, call, _)| call).or(request.trace);
-        let request = peer_request(request, self.global_quorum.peers.levels.active());
+        let request = peer_request(request, self.peers.levels.active());
         let result = raft.router.call(node, hop, request, execution.remaining()).await;
         if let Some((hop, call, partition)) = call {
             tracer.on_forwarded(&hop, call, node, partition);
@@ -217,7 +219,7 @@ fn interpret_response(
                 "partition leader {node} did not respond ({error}): the write may have been \
                  applied there; read the data to check"
             );
-            Err(no_response_error(reason, error.is_timeout, true))
+            Err(no_response_error(reason, error.is_timeout, error.may_have_run))
         }
         Err(error) => {
             tracing::debug!(%node, %error, "node did not respond to a forwarded request");

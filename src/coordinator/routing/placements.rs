@@ -86,8 +86,9 @@ impl PlacementRouter {
 
     /// Returns the regions that serve a placement, or none if the placement does not exist.
     pub fn regions(&self, placement: PlacementName) -> Vec<RegionId> {
-        let found = self.peers.list().placement(&placement);
-        found
+        self.peers
+            .list()
+            .placement(&placement)
             .into_iter()
             .flat_map(PlacementRecord::serving_regions)
             .collect()
@@ -106,7 +107,7 @@ impl PlacementRouter {
             return Ok(());
         }
         let limit = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
-        let caught_up = timeout(limit, Box::pin(global.settings.settings_store.catch_up())).await;
+        let caught_up = timeout(limit, Box::pin(global.settings_store.catch_up())).await;
         caught_up.map_err(|_| {
             RequestError::unavailable(
                 "this node has just started and did not receive the placements of namespaces: \

@@ -122,7 +122,7 @@ impl LocalChunks {
         // Check in the same order, so that a chunk is not missed during the transition.
         let (mut in_use, rest): (Vec<_>, Vec<_>) =
             ids.into_iter().partition(|id| chunks.stored().is_pinned(id));
-        let in_doubt = self.chunks_in_doubt();
+        let in_doubt = self.refresh_unsettled_chunks();
         in_use.extend(rest.iter().filter(|id| in_doubt.contains(id)));
         in_use.extend(
             chunks
@@ -165,7 +165,7 @@ impl LocalChunks {
 
     /// Returns the chunks of writes whose outcome is unknown and that may still commit. Also stops
     /// tracking writes that can no longer commit.
-    pub fn chunks_in_doubt(&self) -> BTreeSet<ChunkId> {
+    pub fn refresh_unsettled_chunks(&self) -> BTreeSet<ChunkId> {
         self.chunks.sweeps.in_doubt(|write: &InDoubt, deadline: Tick| {
             if self.peers.region(&write.region).is_none() {
                 return self.clock.tick() >= deadline;

@@ -95,7 +95,7 @@ impl QuorumChunks<'_> {
             let Some(source) = link.outbound().map(ChunkSource::Link) else {
                 continue;
             };
-            let downloaded = ChunkReads(self.replicator).download(&source, id).await;
+            let downloaded = ChunkReads::new(self.replicator).download(&source, id).await;
             if let Some(chunk) = downloaded {
                 return Some(chunk);
             }

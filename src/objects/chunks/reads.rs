@@ -4,6 +4,9 @@
 //! chunk anyway, and stream priorities apply only within one connection. A direct download would
 //! therefore compete with a second transfer of the same data.
 
+use std::sync::Arc;
+
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
@@ -13,17 +16,32 @@ use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::link::Priority;
 use atoll_runtime::wait::wait_until;
 
+use crate::chunks::local::LocalChunks;
 use crate::chunks::replicator::{ChunkReplicator, ChunkSource, DownloadKind};
 
 /// Downloads single chunks ahead of the backlog.
-pub struct ChunkReads<'a>(pub &'a ChunkReplicator);
+pub struct ChunkReads<'a> {
+    replicator: &'a ChunkReplicator,
+    local_chunks: &'a Arc<LocalChunks>,
+    peers: &'a PeerRegions,
+}
 
-impl ChunkReads<'_> {
+impl<'a> ChunkReads<'a> {
+    pub fn new(replicator: &'a ChunkReplicator) -> Self {
+        Self {
+            replicator,
+            local_chunks: &replicator.local_chunks,
+            peers: &replicator.peers,
+        }
+    }
+
     /// Returns the chunk if `source` supplies it.
     pub async fn download(&self, source: &ChunkSource, id: ChunkId) -> Option<Chunk> {
-        let received = self.0.get_chunks(source, &[id], Priority::Foreground).await;
-        let received =
-            received.inspect_err(|error| tracing::debug!(%id, %error, "failed to fetch a chunk from a node"));
+        let received = self
+            .replicator
+            .get_chunks(source, &[id], Priority::Foreground)
+            .await
+            .inspect_err(|error| tracing::debug!(%id, %error, "failed to fetch a chunk from a node"));
         received.ok()?.pop()?
     }
 
@@ -32,31 +50,33 @@ impl ChunkReads<'_> {
         let ChunkSource::Link(connection) = source else {
             return std::future::pending().await;
         };
-        let peers = &self.0.peers;
+        let peers = self.peers;
         let changes = || peers.subscribe_to_liveness_of(connection.peer().region);
         wait_until(changes, || !peers.is_alive(connection.as_ref())).await;
     }
 
     /// Makes the partition's leader fetch a chunk from other regions, unless this node is the leader.
     pub async fn through_leader(&self, partition: PartitionId, id: ChunkId) -> Option<(ChunkSource, Chunk)> {
-        let raft = self.0.raft.as_ref()?;
-        let leader = self.0.local_chunks.groups.leader(partition)?;
-        if !raft.router.reachable_peers().contains(&leader) || self.0.peers.levels.active() < FeatureLevel::V3
-        {
+        let raft = self.replicator.raft.as_ref()?;
+        let leader = self.local_chunks.groups.leader(partition)?;
+        if !raft.router.reachable_peers().contains(&leader) || self.peers.levels.active() < FeatureLevel::V3 {
             return None;
         }
         let source = ChunkSource::Node(leader);
-        let received = self.0.request_chunks(&source, &[id], DownloadKind::Read).await;
+        let received = self
+            .replicator
+            .request_chunks(&source, &[id], DownloadKind::Read)
+            .await;
         Some((source, received.ok()?.pop()??))
     }
 
     /// Fetches and stores a missing chunk before it is served to a follower or spoke in the region
     /// `reader`. If this returns `None` and the chunk is still missing, the reader uses other sources.
     pub async fn fetch_for(&self, reader: RegionId, id: ChunkId) -> Option<()> {
-        let local = &self.0.local_chunks;
+        let local = self.local_chunks;
         let missing = local.chunks.missing(vec![id]).await.ok()?;
         let partition = missing.into_keys().next()?;
-        let mut sources = self.0.chunk_sources(partition, true);
+        let mut sources = self.replicator.chunk_sources(partition);
         sources.retain(|source| self.is_between(reader, source));
         if sources.is_empty() || !local.groups.leads_group(partition) {
             return None;
@@ -91,8 +111,8 @@ impl ChunkReads<'_> {
         let ChunkSource::Link(connection) = source else {
             return false;
         };
-        let layout = &self.0.peers.routing.layout;
-        let local = self.0.identity.region;
+        let layout = &self.peers.routing.layout;
+        let local = self.replicator.identity.region;
         let origin = connection.peer().region;
         reader == local || (layout.connects(local, reader, origin) && !layout.are_neighbors(reader, origin))
     }

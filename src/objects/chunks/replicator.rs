@@ -173,9 +173,8 @@ impl ChunkReplicator {
     /// Returns the nodes from which to fetch a partition's chunks, in order of preference.
     ///
     /// The partition's replicas come first. The region's other nodes are next, because they may
-    /// have held the partition earlier. The region's packs follow, and then, if `include_remote` is
-    /// set, other regions, nearest first.
-    pub fn chunk_sources(&self, partition: PartitionId, include_remote: bool) -> Vec<ChunkSource> {
+    /// have held the partition earlier. The region's packs are last.
+    pub fn sources_in_region(&self, partition: PartitionId) -> Vec<ChunkSource> {
         let raft = self.raft.as_ref();
         let mut nodes = raft.map_or_else(Vec::new, |raft| {
             raft.router
@@ -186,14 +185,18 @@ impl ChunkReplicator {
         nodes.retain(|node| seen.insert(*node));
         let mut sources: Vec<ChunkSource> = nodes.into_iter().map(ChunkSource::Node).collect();
         sources.extend(self.local_chunks.chunks.has_packs().then_some(ChunkSource::Packs));
-        if !include_remote {
-            return sources;
-        }
+        sources
+    }
+
+    /// Returns [`Self::sources_in_region`], followed by the other regions, nearest first.
+    pub fn chunk_sources(&self, partition: PartitionId) -> Vec<ChunkSource> {
+        let mut sources = self.sources_in_region(partition);
         let mut regions = Vec::new();
         for peer in self.peers.iter() {
-            let links = peer.links().iter();
             let is_down = self.peers.is_down(peer);
-            let mut links: Vec<(bool, Arc<dyn Connection>)> = links
+            let mut links: Vec<(bool, Arc<dyn Connection>)> = peer
+                .links()
+                .iter()
                 .filter(|link| is_down || self.peers.is_responsive(link))
                 .filter_map(|link| Some((link.leads().contains(partition), link.outbound()?)))
                 .collect();

@@ -67,7 +67,7 @@ pub async fn check_pack(orphans: &Orphans<'_>, pack: &Pack) -> Result<Entries, R
     }
     let ids: Vec<_> = unlocated.iter().map(|(chunk, _)| *chunk).collect();
     // Fails unless the reachable nodes have the latest rows of all partitions.
-    orphans.region.survey(&ids, true).await?;
+    orphans.region.linearizable_survey(&ids).await?;
     if orphans.need(&unlocated).await?.missing.is_empty() {
         return Ok(Entries::Intact);
     }

@@ -1,7 +1,7 @@
 //! Moves chunks out of packs that are mostly garbage, in the wrong tier or in an obsolete scheme,
 //! and deletes the packs that are no longer needed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
 use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
-use atoll_core::model::objects::pack::{Extent, Pack, PackChange, PackContents, PackId, PackState, Stripe};
-use atoll_core::model::objects::quarantine::{Amount, ChunkRelease, Remainder, UnknownKind};
-use atoll_core::model::objects::storage_class::{Demand, Tier};
+use atoll_core::model::objects::pack::{Pack, PackChange, PackId, PackState};
+use atoll_core::model::objects::quarantine::{Amount, Remainder, UnknownKind};
+use atoll_core::model::objects::storage_class::Tier;
 use atoll_core::model::objects::storage_report::{Reclaimable, StorageReport, TierUsage, is_low_on_space};
 use atoll_core::model::services::ownership::Tenure;
 use atoll_core::model::time::hlc::WallTime;
@@ -23,10 +23,11 @@ use tokio::time::Instant;
 use crate::erasure_coding::catalog_repair::{Entries, check_pack};
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::orphans::Orphans;
-use crate::erasure_coding::region::{PackRegion, TIMEOUT, unavailable};
-use crate::erasure_coding::survey::{self, Finding};
+use crate::erasure_coding::pack_usage::{self, Inspection, is_live};
+use crate::erasure_coding::region::{PackRegion, RetirementCause, TIMEOUT, unavailable};
+use crate::erasure_coding::survey::{self, SurveyConsistency};
 use crate::erasure_coding::writer::{PackQueue, PackWriter, Queued};
-use crate::erasure_coding::{next_scan, sweeper};
+use crate::erasure_coding::{IDLE_THROTTLE, PACK_BUCKETS, sweeper};
 
 /// Time without progress after which an erasure also rewrites the packs of other custodians.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
@@ -39,52 +40,11 @@ const URGENT_THROTTLE: Throttle = Throttle::new(4);
 /// out, but may still commit.
 const URGENT_GRACE: Duration = Duration::from_millis(2 * limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
-/// A pack, and the region's demand for its chunks.
-struct Inspection {
-    pack: Pack,
-    /// Size of all chunks in the pack.
-    stored_bytes: u64,
-    /// The chunks for which this pack is the indexed location.
-    chunks: Vec<(ChunkId, Extent, Demand)>,
-    /// The chunks in `chunks` that no node uses, each with the time since its release if known.
-    garbage: BTreeMap<ChunkId, Option<Duration>>,
-    /// Owners of the chunks that no node uses, whether or not they are indexed.
-    garbage_owners: BTreeSet<ChunkOwner>,
-    /// The chunks that are kept only because a lost manifest may list them.
-    possibly_listed: Vec<ChunkId>,
-}
-
-impl Inspection {
-    fn physical_bytes(&self) -> u64 {
-        self.pack
-            .stripe
-            .as_ref()
-            .map_or(self.stored_bytes, Stripe::physical_bytes)
-    }
-
-    /// Returns the size of the garbage whose age satisfies `filter`.
-    fn garbage_bytes(&self, filter: impl Fn(Option<Duration>) -> bool) -> u64 {
-        let matching = self
-            .chunks
-            .iter()
-            .filter(|(id, ..)| self.garbage.get(id).is_some_and(|age| filter(*age)));
-        matching.map(|(_, extent, _)| u64::from(extent.stored_len)).sum()
-    }
-
-    /// Returns the time since the last release, or `None` if some garbage has no release record.
-    fn garbage_age(&self) -> Option<Duration> {
-        self.garbage
-            .values()
-            .try_fold(Duration::MAX, |youngest, age| Some(youngest.min((*age)?)))
-    }
-
-    fn live(&self) -> impl Iterator<Item = &(ChunkId, Extent, Demand)> + Clone {
-        self.chunks.iter().filter(|(_, _, demand)| is_live(demand))
-    }
-}
-
-fn is_live(demand: &Demand) -> bool {
-    demand.is_referenced() || demand.needs_pack
+/// The live chunks that leave a pack.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MovedChunks {
+    All,
+    InWrongTier,
 }
 
 /// The state of one scan of the catalog.
@@ -113,19 +73,24 @@ impl Scan {
             .set("packs/conversion", self.layout.conversion_condition());
         {
             let mut tally = region.stats.tally.lock();
-            (tally.tiers, tally.moving_bytes, tally.health.lost) = (self.tiers, self.moving_bytes, self.lost);
+            tally.tiers = self.tiers;
+            tally.moving_bytes = self.moving_bytes;
+            tally.health.lost = self.lost;
         }
         *region.stats.reclaimable_packs.lock() = self.reclaimable;
     }
 
     /// Returns the delay before the next scan.
     fn next(&self, interval: Duration, started: Instant) -> Next {
-        let urgent = interval.min(URGENT_INTERVAL);
-        match (self.low_nodes.is_empty(), self.has_worked) {
-            (true, true) => Next::After(interval),
-            (true, false) => next_scan(interval, started, false),
-            (false, true) => Next::After(urgent),
-            (false, false) => Next::After(urgent.max(URGENT_THROTTLE.delay(started))),
+        let (interval, throttle) = if self.low_nodes.is_empty() {
+            (interval, IDLE_THROTTLE)
+        } else {
+            (interval.min(URGENT_INTERVAL), URGENT_THROTTLE)
+        };
+        if self.has_worked {
+            Next::After(interval)
+        } else {
+            Next::After(interval.max(throttle.delay(started)))
         }
     }
 
@@ -163,85 +128,27 @@ pub struct ErasureProgress {
 /// Compacts the packs of which this node is the custodian.
 #[derive(Clone)]
 pub struct Compactor {
+    pub region: Arc<PackRegion>,
     pub writer: Arc<PackWriter>,
 }
 
 impl Compactor {
-    /// Returns all chunks of a pack, and the chunks for which it is the indexed location.
-    async fn contents(&self, id: PackId) -> Result<(PackContents, PackContents), RequestError> {
-        let read = self.writer.region.catalog(move |catalog| {
-            let contents = catalog.contents(id)?;
-            catalog.indexed(id, &contents).map(|indexed| (contents, indexed))
-        });
-        read.await
-    }
-
-    /// Surveys the chunks of several packs together.
-    async fn inspect(&self, packs: Vec<Pack>) -> Result<Vec<Inspection>, RequestError> {
-        let mut listed = Vec::new();
-        for pack in packs {
-            listed.push((self.contents(pack.id).await?, pack));
-        }
-        self.inspect_listed(listed).await
-    }
-
-    /// Like [`Self::inspect`], given the result of [`Self::contents`] for each pack.
-    async fn inspect_listed(
-        &self,
-        listed: Vec<((PackContents, PackContents), Pack)>,
-    ) -> Result<Vec<Inspection>, RequestError> {
-        let ids: Vec<ChunkId> = listed
-            .iter()
-            .flat_map(|((all, _), _)| all)
-            .map(|(id, _)| *id)
-            .collect();
-        let mut findings = survey::run(&self.writer.region, &ids, false).await?.into_iter();
-        let inspections = listed.into_iter().map(|((all, indexed), pack)| {
-            let mut indexed = indexed.into_iter().peekable();
-            let mut inspection = Inspection {
-                pack,
-                stored_bytes: all.iter().map(|(_, extent)| u64::from(extent.stored_len)).sum(),
-                chunks: Vec::new(),
-                garbage: BTreeMap::new(),
-                garbage_owners: BTreeSet::new(),
-                possibly_listed: Vec::new(),
-            };
-            for ((id, extent), finding) in all.into_iter().zip(&mut findings) {
-                let Finding {
-                    demand,
-                    release,
-                    may_be_listed,
-                } = finding;
-                inspection.possibly_listed.extend(may_be_listed.then_some(id));
-                inspection
-                    .garbage_owners
-                    .extend((!is_live(&demand)).then(|| id.owner()));
-                if indexed.next_if_eq(&(id, extent)).is_some() {
-                    inspection.chunks.push((id, extent, demand));
-                    if !is_live(&demand) {
-                        inspection.garbage.insert(id, release.map(ChunkRelease::age));
-                    }
-                }
-            }
-            inspection
-        });
-        Ok(inspections.collect())
-    }
-
-    /// Queues the live chunks that belong in another tier, or all live chunks if `is_forced`.
-    /// Returns their size.
-    fn queue_moves(&self, inspection: &Inspection, is_forced: bool, queue: &mut PackQueue) -> u64 {
-        let region = &self.writer.region;
+    /// Queues the selected live chunks, and returns their size.
+    fn queue_moves(&self, inspection: &Inspection, selection: MovedChunks, queue: &mut PackQueue) -> u64 {
+        let region = &self.region;
         let pack = &inspection.pack;
         let mut bytes = 0;
         for (id, extent, demand) in inspection.live() {
             let target = demand.target(region.clock.now(), region.objects.lifecycle_day);
             let tier = self.writer.effective_tier(target.unwrap_or(pack.tier));
-            if is_forced || tier != pack.tier {
-                let source = Some(pack.id);
-                let len = extent.len;
-                self.writer.push(queue, tier, Queued { id: *id, source, len });
-                bytes += u64::from(len);
+            if selection == MovedChunks::All || tier != pack.tier {
+                let chunk = Queued {
+                    id: *id,
+                    source: Some(pack.id),
+                    len: extent.len,
+                };
+                self.writer.push(queue, tier, chunk);
+                bytes += u64::from(extent.len);
             }
         }
         bytes
@@ -249,7 +156,7 @@ impl Compactor {
 
     /// Returns the time for which a pack's garbage is kept after its release.
     fn grace(&self, inspection: &Inspection, scan: &Scan) -> Duration {
-        let region = &self.writer.region;
+        let region = &self.region;
         if scan.is_urgent(&inspection.pack) && region.reaches_all_members() {
             URGENT_GRACE
         } else if self.has_quota(inspection) {
@@ -266,7 +173,7 @@ impl Compactor {
 
     /// Returns the time until the garbage in a pack that was retired at `since` may be deleted.
     fn remaining(&self, inspection: &Inspection, since: WallTime, scan: &Scan) -> Duration {
-        let region = &self.writer.region;
+        let region = &self.region;
         let now = region.clock.passed_time();
         let grace = if self.has_quota(inspection) {
             region.options.pack_after.min(region.objects.garbage_grace)
@@ -305,7 +212,7 @@ impl Compactor {
 
     /// Deletes a retired or abandoned pack unless a node depends on it. Returns whether it did.
     async fn delete(&self, pack: &Pack) -> Result<bool, RequestError> {
-        let region = &self.writer.region;
+        let region = &self.region;
         let reader = &self.writer.reader;
         match Box::pin(check_pack(&Orphans::new(&self.writer, None), pack)).await? {
             Entries::Intact => {}
@@ -317,10 +224,9 @@ impl Compactor {
                 )));
             }
         }
-        let released: Vec<ChunkId> = self
-            .contents(pack.id)
+        let released: Vec<ChunkId> = pack_usage::contents(&self.region, pack.id)
             .await?
-            .1
+            .indexed
             .into_iter()
             .map(|(id, _)| id)
             .collect();
@@ -349,33 +255,28 @@ impl Compactor {
     /// Returns whether any node still needs the pack that contains the `released` chunks.
     async fn is_pack_needed(&self, released: &[ChunkId]) -> Result<bool, RequestError> {
         inject_bug!(DeletePackWithoutSurvey, return Ok(false));
-        let demands = self.writer.region.survey(released, true).await?;
+        let demands = self.region.linearizable_survey(released).await?;
         Ok(demands.iter().any(|demand| demand.needs_pack))
     }
 
     /// Unlists a pack whose writer has failed. If the writer is still running, it cannot activate
     /// the pack afterward. The data is kept, because a rollback may have undone the activation.
     async fn abort_if_abandoned(&self, pack: &Pack) -> Result<(), RequestError> {
-        let region = &self.writer.region;
+        let region = &self.region;
         match pack.state {
             PackState::Writing(node) if node == region.identity.node => {
-                drop(self.writer.generation.lock().await);
+                self.writer.wait_for_current_write().await;
             }
             PackState::Writing(node)
                 if region.is_custodian(pack.id) && !region.reachable().contains(&node) => {}
             _ => return Ok(()),
         }
-        let id = pack.id;
-        let revision = pack.revision;
-        let released = Vec::new();
-        region
-            .commit(PackChange::Delete {
-                id,
-                revision,
-                released,
-            })
-            .await
-            .map(drop)
+        let abort = PackChange::Delete {
+            id: pack.id,
+            revision: pack.revision,
+            released: Vec::new(),
+        };
+        region.commit(abort).await.map(drop)
     }
 
     async fn compact(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RequestError> {
@@ -405,7 +306,7 @@ impl Compactor {
         let released_bytes = dead_bytes.saturating_sub(unknown_bytes);
         let is_urgent = scan.is_urgent(pack) && is_worthwhile(released_bytes);
         // An erasure would miss the garbage that moves to a new pack.
-        let may_shrink = unknown_bytes + recent_bytes == 0 || !self.writer.region.chunks.sweeps.is_erasing();
+        let may_shrink = unknown_bytes + recent_bytes == 0 || !self.region.chunks.sweeps.is_erasing();
         if is_urgent
             && may_shrink
             && is_worthwhile(released_bytes.saturating_sub(recent_bytes))
@@ -421,8 +322,13 @@ impl Compactor {
         }
         // Copying the live chunks before the pack can be deleted would only add to the space in use.
         let kept_bytes = live_bytes + recent_bytes;
-        let is_forced = is_converted || (!is_urgent && 2 * kept_bytes < inspection.stored_bytes);
-        scan.moving_bytes += self.queue_moves(inspection, is_forced, &mut scan.queue);
+        let is_mostly_garbage = 2 * kept_bytes < inspection.stored_bytes;
+        let selection = if is_converted || (!is_urgent && is_mostly_garbage) {
+            MovedChunks::All
+        } else {
+            MovedChunks::InWrongTier
+        };
+        scan.moving_bytes += self.queue_moves(inspection, selection, &mut scan.queue);
         Ok(())
     }
 
@@ -430,7 +336,7 @@ impl Compactor {
     async fn dispose(&self, inspection: &Inspection, scan: &mut Scan) -> Result<(), RequestError> {
         let mut pack = inspection.pack.clone();
         if pack.is_active()
-            && let Some(retired) = self.writer.region.retire(&pack, false).await?
+            && let Some(retired) = self.region.retire(&pack, RetirementCause::Unneeded).await?
         {
             pack = retired;
             scan.has_worked = true;
@@ -479,7 +385,7 @@ impl Compactor {
             })
             .collect();
         Box::pin(self.writer.write_beside(pack, &kept, &scan.queue)).await?;
-        for emptied in self.inspect(vec![pack.clone()]).await? {
+        for emptied in pack_usage::inspect(&self.region, vec![pack.clone()]).await? {
             if emptied.live().next().is_none() {
                 Box::pin(self.dispose(&emptied, scan)).await?;
             }
@@ -490,7 +396,7 @@ impl Compactor {
     async fn scan(&self, activity: &Activity) -> Result<Next, RequestError> {
         let scan_started = Instant::now();
         let writer = &self.writer;
-        let region = &self.writer.region;
+        let region = &self.region;
         let reports = region.reports().await;
         let mut scan = Scan {
             layout: region.layout(&reports),
@@ -514,15 +420,18 @@ impl Compactor {
             packs.retain(|pack| !matches!(pack.state, PackState::Writing(_)) && region.is_custodian(pack.id));
             let mut listed = Vec::new();
             for pack in packs {
-                match self.contents(pack.id).await {
+                match pack_usage::contents(&self.region, pack.id).await {
                     Ok(contents) => listed.push((contents, pack)),
                     Err(error) => result = Err(error),
                 }
             }
-            for inspection in self.inspect_listed(listed).await? {
+            for inspection in pack_usage::inspect_listed(&self.region, listed).await? {
                 result = result.and(Box::pin(self.compact(&inspection, &mut scan)).await);
             }
-            activity.set_progress(after.map_or(0, |id| u64::from(id.bucket()) + 1), Some(256));
+            activity.set_progress(
+                after.map_or(0, |id| u64::from(id.bucket()) + 1),
+                Some(PACK_BUCKETS),
+            );
             region.throttle(started).await;
             if scan.queue.len() >= limits::PACK_QUEUE_MAX {
                 result = result.and(
@@ -533,7 +442,7 @@ impl Compactor {
                 );
             }
         }
-        activity.set_progress(256, Some(256));
+        activity.set_progress(PACK_BUCKETS, Some(PACK_BUCKETS));
         scan.publish(region);
         let has_written = writer.flush(&mut scan.queue).await?;
         result?;
@@ -551,7 +460,7 @@ impl Compactor {
         progress: &mut Option<ErasureProgress>,
     ) -> Result<Remainder, RequestError> {
         let writer = &self.writer;
-        let region = &self.writer.region;
+        let region = &self.region;
         let state = match progress {
             Some(state) => state,
             None => progress.insert(self.find_erased(owners).await?),
@@ -559,19 +468,22 @@ impl Compactor {
         let adopted = state.adopted;
         let mut remainder = self.erase_tracked(state).await?;
         if let Some(id) = state.possibly_listed {
-            let findings = survey::run(region, &[id], false).await?;
+            let findings = survey::run(region, &[id], SurveyConsistency::Eventual).await?;
             if findings.iter().any(|finding| finding.may_be_listed) {
                 remainder = remainder.max(Remainder::PossiblyListed);
             }
         }
-        if remainder == Remainder::Removable
-            || (remainder == Remainder::Nothing && progress.take_if(|state| state.has_more).is_some())
-        {
+        if remainder == Remainder::Nothing && state.has_more {
+            // The next call scans the catalog again.
+            *progress = None;
+            return Ok(Remainder::Removable);
+        }
+        if remainder == Remainder::Removable {
             return Ok(Remainder::Removable);
         }
         writer.reader.clear_cache();
         let swept = Box::pin(sweeper::erase(writer, owners)).await;
-        if region.stats.sweeps.report().adopted != adopted {
+        if region.adoptions() != adopted {
             // An adopted pack may contain erased chunks.
             *progress = None;
             return Ok(Remainder::Removable);
@@ -580,7 +492,7 @@ impl Compactor {
     }
 
     async fn erase_tracked(&self, state: &mut ErasureProgress) -> Result<Remainder, RequestError> {
-        let region = &self.writer.region;
+        let region = &self.region;
         let is_stalled = state.advanced_at.elapsed() >= TAKEOVER_DELAY;
         let mut total = Remainder::Nothing;
         let mut result = Ok(());
@@ -611,12 +523,12 @@ impl Compactor {
     }
 
     async fn find_erased(&self, owners: &BTreeSet<ChunkOwner>) -> Result<ErasureProgress, RequestError> {
-        let region = &self.writer.region;
+        let region = &self.region;
         let mut found = BTreeSet::new();
         let mut after = None;
-        let adopted = region.stats.sweeps.report().adopted;
+        let adopted = region.adoptions();
         let mut possibly_listed = None;
-        *self.writer.generation.lock().await += 1;
+        self.writer.invalidate_queues().await;
         region.catch_up().await?;
         while found.len() < limits::PACK_QUEUE_MAX
             && let Some(packs) = region.next_page(&mut after).await?
@@ -624,7 +536,7 @@ impl Compactor {
             for pack in &packs {
                 self.abort_if_abandoned(pack).await?;
             }
-            for inspection in self.inspect(packs).await? {
+            for inspection in pack_usage::inspect(&self.region, packs).await? {
                 if !inspection.garbage_owners.is_disjoint(owners) {
                     found.insert(inspection.pack.id);
                 }
@@ -647,22 +559,24 @@ impl Compactor {
     /// Moves the live chunks out of a pack and deletes the pack, unless it has unknown chunks.
     async fn erase_pack(&self, mut pack: Pack) -> Result<Remainder, RequestError> {
         let mut queue = self.writer.new_queue().await;
-        for inspection in self.inspect(vec![pack.clone()]).await? {
-            self.queue_moves(&inspection, true, &mut queue);
+        for inspection in pack_usage::inspect(&self.region, vec![pack.clone()]).await? {
+            self.queue_moves(&inspection, MovedChunks::All, &mut queue);
             // The garbage of other owners keeps its grace period, because a backup may need it.
-            let sweeps = &self.writer.region.chunks.sweeps;
+            let sweeps = &self.region.chunks.sweeps;
             for (id, extent, demand) in &inspection.chunks {
                 if !is_live(demand) && !sweeps.is_erased(id.owner()) {
-                    let source = Some(pack.id);
-                    let len = extent.len;
+                    let chunk = Queued {
+                        id: *id,
+                        source: Some(pack.id),
+                        len: extent.len,
+                    };
                     let tier = self.writer.effective_tier(pack.tier);
-                    self.writer
-                        .push(&mut queue, tier, Queued { id: *id, source, len });
+                    self.writer.push(&mut queue, tier, chunk);
                 }
             }
         }
-        let low = low_nodes(&self.writer.region.reports().await);
-        let reachable = self.writer.region.reachable();
+        let low = low_nodes(&self.region.reports().await);
+        let reachable = self.region.reachable();
         let has_all_holders = pack.shards().iter().all(|shard| reachable.contains(&shard.node));
         if has_all_holders && pack.shards().iter().any(|shard| low.contains(&shard.node)) {
             let chunks = queue.take_all();
@@ -670,12 +584,12 @@ impl Compactor {
         }
         self.writer.flush(&mut queue).await?;
         if pack.is_active() {
-            let Some(retired) = self.writer.region.retire(&pack, false).await? else {
+            let Some(retired) = self.region.retire(&pack, RetirementCause::Unneeded).await? else {
                 return Ok(Remainder::Removable);
             };
             pack = retired;
         }
-        for inspection in self.inspect(vec![pack.clone()]).await? {
+        for inspection in pack_usage::inspect(&self.region, vec![pack.clone()]).await? {
             let garbage: Vec<ChunkId> = inspection.garbage.into_keys().collect();
             let orphans = Orphans::new(&self.writer, None);
             if orphans.holds_retired(pack.id, &garbage).await? {
@@ -693,11 +607,11 @@ impl Compactor {
 
 impl Worker for Compactor {
     async fn notified(&mut self) {
-        self.writer.region.stats.repair_needed.notified().await;
+        self.region.stats.repair_needed.notified().await;
     }
 
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        if !self.writer.region.should_scan_catalog() {
+        if !self.region.should_scan_catalog() {
             return Ok(Next::Scheduled);
         }
         Box::pin(self.scan(activity)).await.map_err(external)

@@ -63,9 +63,10 @@ impl<'a> PackInspector<'a> {
             };
             self.inspected.insert(id, copy);
         }
-        let copies = located
-            .iter()
-            .map(|location| self.inspected.get(&location.as_ref()?.0.id).cloned());
+        let copies = located.iter().map(|location| {
+            let (pack, _) = location.as_ref()?;
+            self.inspected.get(&pack.id).cloned()
+        });
         Ok(copies.collect())
     }
 

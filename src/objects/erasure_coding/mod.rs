@@ -4,7 +4,7 @@
 //! [pack](atoll_core::model::objects::pack), and its replicas are released.
 //!
 //! - `region` commits catalog changes, and sends and serves the requests between nodes.
-//! - `survey` determines which chunks the region still needs.
+//! - `survey` determines which chunks the region still needs, and `pack_usage` groups them by pack.
 //! - `layout` tracks the nodes that can hold shards, and `codec` encodes and decodes stripes.
 //! - `reader` and `writer` read chunks from packs and create packs.
 //! - `packer` packs and releases replicas. `compactor` moves chunks between packs and deletes
@@ -32,6 +32,7 @@ mod compactor;
 mod inspector;
 mod layout;
 pub mod orphans;
+mod pack_usage;
 mod packer;
 pub mod reader;
 pub mod region;
@@ -59,10 +60,12 @@ use atoll_runtime::supervision::{Next, Schedule, Spec, Supervisor, Throttle};
 
 use self::writer::PackWriter;
 
+/// Number of values of `PackId::bucket`, the unit in which scans report their progress.
+const PACK_BUCKETS: u64 = 256;
 /// Limits scans that find no work to 5% of the time, however much data the region has.
 const IDLE_THROTTLE: Throttle = Throttle::new(19);
 
-/// Returns the delay after a scan that began at `started`.
+/// Returns the delay after a scan that started at `started`.
 fn next_scan(interval: Duration, started: Instant, has_worked: bool) -> Next {
     if has_worked {
         Next::Scheduled
@@ -81,10 +84,19 @@ pub fn start(
     let region = Arc::clone(&reader.region);
     let schedule = Schedule::every(region.options.pack_interval);
     let writer = Arc::new(PackWriter::new(Arc::clone(reader), quotas, entropy));
-    let packer = packer::Packer(Arc::clone(&writer));
-    let compactor = Compactor { writer };
+    let packer = packer::Packer {
+        region: Arc::clone(&region),
+        writer: Arc::clone(&writer),
+    };
+    let compactor = Compactor {
+        region: Arc::clone(&region),
+        writer,
+    };
     let compacting = compactor.clone();
-    let repairer = repairer::Repairer(Arc::clone(reader));
+    let repairer = repairer::Repairer {
+        region,
+        reader: Arc::clone(reader),
+    };
     supervisor.spawn_worker(Spec::new("packer"), schedule, move || packer.clone());
     supervisor.spawn_worker(Spec::new("compactor"), schedule, move || compacting.clone());
     supervisor.spawn_worker(Spec::new("repairer"), schedule, move || repairer.clone());

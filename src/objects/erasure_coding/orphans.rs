@@ -250,7 +250,7 @@ impl<'a> Orphans<'a> {
             Some((contents, _)) => {
                 // Fails unless the reachable nodes have the latest rows of all partitions.
                 let ids: Vec<ChunkId> = contents.iter().map(|(id, _)| *id).collect();
-                let demands = self.region.survey(&ids, true).await?;
+                let demands = self.region.linearizable_survey(&ids).await?;
                 let need = self.need(contents).await?;
                 let mut demands = ids.iter().zip(demands);
                 demands.any(|(id, demand)| demand.needs_pack && !need.packed.contains(id))

@@ -17,17 +17,24 @@ use tokio::time::Instant;
 
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::next_scan;
-use crate::erasure_coding::region::unavailable;
+use crate::erasure_coding::region::{PackRegion, unavailable};
 use crate::erasure_coding::writer::{PackQueue, PackWriter, Queued};
 
 /// Size below which a batch waits for more chunks. A tiny pack wastes most of its disk blocks.
 const BATCH_BYTES_MIN: u64 = 4 * 1024 * 1024;
 
+/// A replica that is waiting for a pack in `tier`.
+struct SettledChunk {
+    age: Duration,
+    tier: Tier,
+    chunk: Queued,
+}
+
 /// The state of one scan of the chunk store.
 struct Scan {
     queue: PackQueue,
-    /// Chunks for the queue, each with its age and destination.
-    settled: Vec<(Duration, Tier, Queued)>,
+    /// Chunks for the queue.
+    settled: Vec<SettledChunk>,
     usage: TierUsage,
     reclaimable: Reclaimable,
     pending_bytes: u64,
@@ -37,13 +44,16 @@ struct Scan {
 }
 
 #[derive(Clone)]
-pub struct Packer(pub Arc<PackWriter>);
+pub struct Packer {
+    pub region: Arc<PackRegion>,
+    pub writer: Arc<PackWriter>,
+}
 
 impl Packer {
     /// Returns the chunks whose packs exist with full redundancy. A catalog that was rolled back
     /// lists packs that no longer exist.
     async fn in_complete_packs(&self, covered: BTreeMap<PackId, (Pack, Vec<ChunkId>)>) -> Vec<ChunkId> {
-        let reader = &self.0.reader;
+        let reader = &self.writer.reader;
         let mut chunks = Vec::new();
         let mut is_cold_available = true;
         for (pack, ids) in covered.into_values() {
@@ -68,8 +78,8 @@ impl Packer {
 
     /// Releases or queues the replicas in one page.
     async fn scan_page(&self, ids: Vec<ChunkId>, scan: &mut Scan) -> Result<(), RequestError> {
-        let writer = &self.0;
-        let region = &self.0.region;
+        let writer = &self.writer;
+        let region = &self.region;
         let settle_time = region.options.pack_after;
         let now = region.clock.now();
         let infos = region.chunks.stored().describe(&ids).await.map_err(unavailable)?;
@@ -78,9 +88,8 @@ impl Packer {
         let mut garbage = Vec::new();
         let mut covered = BTreeMap::<PackId, (Pack, Vec<ChunkId>)>::new();
         for (((id, info), demand), location) in ids.into_iter().zip(infos).zip(demands).zip(located) {
-            let (Some(info), pack) = (info, location.map(|(pack, _)| pack)) else {
-                continue;
-            };
+            let Some(info) = info else { continue };
+            let pack = location.map(|(pack, _)| pack);
             if !demand.is_referenced() {
                 garbage.push((id, info.size.stored_len));
             }
@@ -103,9 +112,16 @@ impl Packer {
                 .filter(|_| demand.rows > 0)
             {
                 let tier = writer.effective_tier(tier);
-                let source = pack.map(|pack| pack.id);
-                let len = info.size.len;
-                scan.settled.push((info.age, tier, Queued { id, source, len }));
+                let chunk = Queued {
+                    id,
+                    source: pack.map(|pack| pack.id),
+                    len: info.size.len,
+                };
+                scan.settled.push(SettledChunk {
+                    age: info.age,
+                    tier,
+                    chunk,
+                });
             }
         }
         self.count_garbage(&garbage, &mut scan.reclaimable).await?;
@@ -133,7 +149,7 @@ impl Packer {
         if garbage.is_empty() {
             return Ok(());
         }
-        let region = &self.0.region;
+        let region = &self.region;
         let now = region.clock.latest_time();
         let grace = region.objects.garbage_grace;
         let retention = if region.is_low_on_space() && region.reaches_all_members() {
@@ -154,8 +170,8 @@ impl Packer {
 
     /// Writes the chunks that the scan has collected.
     async fn flush(&self, scan: &mut Scan) {
-        let writer = &self.0;
-        let settle_time = self.0.region.options.pack_after;
+        let writer = &self.writer;
+        let settle_time = self.region.options.pack_after;
         let mut chunks = std::mem::take(&mut scan.settled);
         if chunks.is_empty() {
             return;
@@ -166,17 +182,17 @@ impl Packer {
             .scheme(Tier::Hot)
             .is_some_and(|scheme| scheme.is_mirror())
         {
-            chunks.retain(|(_, tier, _)| *tier != Tier::Hot);
+            chunks.retain(|settled| settled.tier != Tier::Hot);
         }
         scan.pending_bytes += chunks
             .iter()
-            .map(|(_, _, chunk)| u64::from(chunk.len))
+            .map(|settled| u64::from(settled.chunk.len))
             .sum::<u64>();
-        chunks.retain(|(age, ..)| *age >= settle_time);
+        chunks.retain(|settled| settled.age >= settle_time);
         // Chunks that were written together tend to be deleted together.
-        chunks.sort_by_key(|(age, ..)| Reverse(*age));
+        chunks.sort_by_key(|settled| Reverse(settled.age));
         let mut overdue = BTreeSet::new();
-        for (age, tier, chunk) in chunks {
+        for SettledChunk { age, tier, chunk } in chunks {
             overdue.extend((age >= 2 * settle_time).then_some(chunk.id));
             writer.push(&mut scan.queue, tier, chunk);
         }
@@ -190,10 +206,10 @@ impl Packer {
     }
 
     async fn scan(&self, activity: &Activity) -> Result<bool, RequestError> {
-        let region = &self.0.region;
-        let stored = self.0.region.chunks.stored();
+        let region = &self.region;
+        let stored = self.region.chunks.stored();
         let mut scan = Scan {
-            queue: self.0.new_queue().await,
+            queue: self.writer.new_queue().await,
             settled: Vec::new(),
             usage: TierUsage::default(),
             reclaimable: Reclaimable::default(),
@@ -228,7 +244,8 @@ impl Packer {
         scan.reclaimable.fragmented_bytes = usage.disk_bytes.saturating_sub(live_bytes);
         *region.stats.reclaimable_replicas.lock() = scan.reclaimable;
         let mut tally = region.stats.tally.lock();
-        (tally.replicated, tally.unpacked_bytes) = (scan.usage, scan.pending_bytes);
+        tally.replicated = scan.usage;
+        tally.unpacked_bytes = scan.pending_bytes;
         scan.error.map_or(Ok(scan.has_worked), Err)
     }
 }
@@ -237,10 +254,6 @@ impl Worker for Packer {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
         let started = Instant::now();
         let has_worked = Box::pin(self.scan(activity)).await.map_err(external)?;
-        Ok(next_scan(
-            self.0.region.options.pack_interval,
-            started,
-            has_worked,
-        ))
+        Ok(next_scan(self.region.options.pack_interval, started, has_worked))
     }
 }

@@ -29,8 +29,10 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::erasure_coding::codec;
-use crate::erasure_coding::region::{PackRegion, TIMEOUT, unavailable};
+use crate::erasure_coding::region::{PackRegion, RetirementCause, TIMEOUT, unavailable};
 
+/// Memory that is charged for each cached chunk in addition to its data.
+const CACHE_ENTRY_BYTES: u64 = 1024;
 /// Maximum time that a read waits for the latest catalog before it tries other regions.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a read also reconstructs a range whose holder has not responded.
@@ -47,7 +49,7 @@ struct ByLength;
 
 impl Weighter<ChunkId, Chunk> for ByLength {
     fn weight(&self, _: &ChunkId, chunk: &Chunk) -> u64 {
-        chunk.bytes().len() as u64 + 1024
+        chunk.bytes().len() as u64 + CACHE_ENTRY_BYTES
     }
 }
 
@@ -130,7 +132,8 @@ impl PackReader {
             if failed.as_ref() == Some(&location) {
                 return None;
             }
-            match self.read_cached(id, &location.0, location.1).await {
+            let (pack, extent) = &location;
+            match self.read_cached(id, pack, *extent).await {
                 Ok(chunk) => return Some(chunk),
                 Err(error) => tracing::debug!(%id, %error, "failed to read a chunk from a pack"),
             }
@@ -279,7 +282,7 @@ impl PackReader {
 
     async fn mark_cold_pack_lost(&self, pack: &Pack, error: &str) {
         if pack.is_active()
-            && let Ok(Some(_)) = Box::pin(self.region.retire(pack, true)).await
+            && let Ok(Some(_)) = Box::pin(self.region.retire(pack, RetirementCause::Lost)).await
         {
             tracing::error!(pack = %pack.id, %error, "a cold pack is unreadable; fetching its chunks from other regions");
         }
@@ -309,7 +312,7 @@ impl PackReader {
             result
         } else {
             // Recorded early, because a client's read cancels the request before the limit.
-            self.region.stats.tally.lock().cold_error = Some(timed_out(slow).to_string());
+            self.region.set_cold_error(Some(timed_out(slow).to_string()));
             let rest = timeout(limit.saturating_sub(slow), request).await;
             rest.unwrap_or_else(|_| Err(timed_out(limit)))
         };
@@ -317,7 +320,7 @@ impl PackReader {
             .as_ref()
             .err()
             .filter(|error| matches!(error, ColdError::Unavailable(_)));
-        self.region.stats.tally.lock().cold_error = error.map(ToString::to_string);
+        self.region.set_cold_error(error.map(ToString::to_string));
         result
     }
 

@@ -40,12 +40,13 @@ use atoll_storage::pack_catalog::PackCatalog;
 use atoll_storage::partition::ReadError;
 use atoll_storage::{Database, NodeChunks, crc64};
 use bytes::Bytes;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::erasure_coding::layout::Outages;
-use crate::erasure_coding::survey;
+use crate::erasure_coding::survey::{self, SurveyConsistency};
 use crate::erasure_coding::sweep_state::SweepState;
 
 /// Timeout for a request to another node, and for catching up with a leader.
@@ -54,6 +55,15 @@ pub const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
 /// Converts a local storage error.
 pub fn unavailable(error: impl std::error::Error + 'static) -> RequestError {
     RequestError::unavailable(error_chain(&error))
+}
+
+/// The reason for retiring a pack.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RetirementCause {
+    /// The pack's chunks are garbage or have moved.
+    Unneeded,
+    /// The pack is unreadable.
+    Lost,
 }
 
 /// The results of one engine's latest scans.
@@ -159,6 +169,20 @@ impl PackRegion {
         self.groups.expelled().is_none() && self.raft.as_ref().is_none_or(is_member)
     }
 
+    /// Returns whether the last request to the cold store failed.
+    pub fn is_cold_store_failing(&self) -> bool {
+        self.stats.tally.lock().cold_error.is_some()
+    }
+
+    pub fn set_cold_error(&self, error: Option<String>) {
+        self.stats.tally.lock().cold_error = error;
+    }
+
+    /// Returns the number of times that this node has added unlisted data to the catalog.
+    pub fn adoptions(&self) -> u64 {
+        self.stats.sweeps.report().adopted
+    }
+
     /// Pauses for as long as a step has taken, if client requests are in flight.
     pub async fn throttle(&self, started: Instant) {
         if self.admissions.in_flight() > 0 {
@@ -258,7 +282,8 @@ impl PackRegion {
     }
 
     async fn propose(&self, change: PackChange) -> Result<(), RequestError> {
-        let (system, (done, result)) = (self.system.lock().await, oneshot::channel());
+        let system = self.system.lock().await;
+        let (done, result) = oneshot::channel();
         system.send(PartitionMessage::Maintain(
             Maintenance::ChangePack(Box::new(change)),
             Some(done),
@@ -375,7 +400,8 @@ impl PackRegion {
     }
 
     /// Retires a pack. Returns the new record, or `None` if the record has changed.
-    pub async fn retire(&self, pack: &Pack, is_lost: bool) -> Result<Option<Pack>, RequestError> {
+    pub async fn retire(&self, pack: &Pack, cause: RetirementCause) -> Result<Option<Pack>, RequestError> {
+        let is_lost = cause == RetirementCause::Lost;
         let since = self.clock.latest_time();
         let retired = pack.with_state(PackState::Retired { since, is_lost });
         Ok(self
@@ -399,16 +425,27 @@ impl PackRegion {
         shards: &[Shard],
         data: Vec<Bytes>,
     ) -> Result<(), RequestError> {
-        let puts = broadcast(shards.iter().zip(data), |(shard, bytes)| async move {
-            if self.is_upgraded(shard.node) {
-                let put = calls::PutDescribedShard(*shard, description.clone(), bytes);
-                self.call(shard.node, put).await
-            } else {
-                let put = calls::PutShard(*shard, description.tier, bytes);
-                self.call(shard.node, put).await
-            }
-        });
-        puts.responses().await.into_iter().collect()
+        // A broadcast retains its targets, which would keep every buffer until the last put ends.
+        let mut puts = Vec::new();
+        for (shard, bytes) in shards.iter().zip(data) {
+            puts.push(self.put_shard(description, *shard, bytes));
+        }
+        join_all(puts).await.into_iter().collect()
+    }
+
+    async fn put_shard(
+        &self,
+        description: &PackDescription,
+        shard: Shard,
+        bytes: Bytes,
+    ) -> Result<(), RequestError> {
+        if self.is_upgraded(shard.node) {
+            let put = calls::PutDescribedShard(shard, description.clone(), bytes);
+            self.call(shard.node, put).await
+        } else {
+            let put = calls::PutShard(shard, description.tier, bytes);
+            self.call(shard.node, put).await
+        }
     }
 
     async fn store_shard(
@@ -544,8 +581,8 @@ impl PackRegion {
     }
 
     /// Returns the combined demand of the region's nodes for each chunk, as [`survey::run`] does.
-    pub async fn survey(&self, ids: &[ChunkId], is_linearizable: bool) -> Result<Vec<Demand>, RequestError> {
-        let findings = survey::run(self, ids, is_linearizable).await?;
+    pub async fn linearizable_survey(&self, ids: &[ChunkId]) -> Result<Vec<Demand>, RequestError> {
+        let findings = survey::run(self, ids, SurveyConsistency::Linearizable).await?;
         Ok(findings.into_iter().map(|finding| finding.demand).collect())
     }
 

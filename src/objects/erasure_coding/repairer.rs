@@ -19,7 +19,10 @@ use tokio::time::Instant;
 
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::reader::PackReader;
+use crate::erasure_coding::region::{PackRegion, RetirementCause};
 
+/// Maximum number of scans per pack interval while repairs make progress.
+const BUSY_SCANS_PER_INTERVAL: u32 = 10;
 /// Number of stripes that a node repairs concurrently. Each 6+3 stripe takes up to 60 MiB.
 const REPAIRS_MAX: usize = 2;
 /// Limits scans to a fifth of the time. They are more urgent than other scans, because they detect
@@ -74,13 +77,16 @@ fn diagnose(
 
 /// Repairs the stripes of which this node is the custodian.
 #[derive(Clone)]
-pub struct Repairer(pub Arc<PackReader>);
+pub struct Repairer {
+    pub region: Arc<PackRegion>,
+    pub reader: Arc<PackReader>,
+}
 
 impl Repairer {
-    /// Probes all stripes. Returns those that need a change, starting with the most endangered.
+    /// Probes all stripes. Returns the packs that need a change, most endangered first.
     async fn scan(&self) -> Result<Vec<PackId>, RequestError> {
-        let region = &self.0.region;
-        let layout = RegionLayout::load(&self.0.region).await;
+        let region = &self.region;
+        let layout = RegionLayout::load(&self.region).await;
         let mut queue = BTreeSet::new();
         let mut by_redundancy = BTreeMap::new();
         let mut degraded = 0;
@@ -88,7 +94,7 @@ impl Repairer {
         while let Some(mut packs) = region.next_page(&mut after).await? {
             packs.retain(|pack| (pack.is_active() || pack.is_lost()) && region.is_custodian(pack.id));
             let states = self
-                .0
+                .reader
                 .probe(packs.iter().flat_map(Pack::shards).copied().collect())
                 .await;
             for pack in &packs {
@@ -110,14 +116,15 @@ impl Repairer {
             }
         }
         let health = &mut region.stats.tally.lock().health;
-        (health.by_redundancy, health.degraded, health.queued) =
-            (by_redundancy, degraded, queue.len() as u64);
+        health.by_redundancy = by_redundancy;
+        health.degraded = degraded;
+        health.queued = queue.len() as u64;
         Ok(queue.into_iter().map(|(_, id)| id).collect())
     }
 
     /// Checks a pack again, and applies the change that it needs. Returns whether it changed.
     async fn repair(&self, id: PackId) -> Result<bool, RequestError> {
-        let region = &self.0.region;
+        let region = &self.region;
         let started = Instant::now();
         let pack = region.catalog(move |catalog| catalog.pack(id)).await?;
         let Some(pack) = pack.filter(|pack| pack.is_active() || pack.is_lost()) else {
@@ -126,16 +133,21 @@ impl Repairer {
         let reset_to_active = PackChange::Put(pack.with_state(PackState::Active), Vec::new());
         let Some(stripe) = &pack.stripe else {
             return Ok(pack.is_lost()
-                && self.0.is_intact(&pack).await?
+                && self.reader.is_intact(&pack).await?
                 && region.commit(reset_to_active).await?);
         };
         let layout = RegionLayout::load(region).await;
-        let diagnosis = diagnose(&pack, stripe, &self.0.probe(stripe.shards.clone()).await, &layout);
+        let diagnosis = diagnose(
+            &pack,
+            stripe,
+            &self.reader.probe(stripe.shards.clone()).await,
+            &layout,
+        );
         match diagnosis.action {
             None => Ok(false),
             Some(Action::Revive) => region.commit(reset_to_active).await,
             Some(Action::Retire) => {
-                let is_retired = region.retire(&pack, true).await?.is_some();
+                let is_retired = region.retire(&pack, RetirementCause::Lost).await?.is_some();
                 if is_retired {
                     tracing::error!(pack = %id, "a stripe has lost too many shards; fetching its chunks from other regions");
                 }
@@ -159,15 +171,16 @@ impl Repairer {
     ) -> Result<Vec<Bytes>, RequestError> {
         if indexes.iter().all(|index| health[*index] == ShardHealth::Healthy) {
             let copies = indexes.iter().map(|index| {
-                self.0
-                    .region
+                self.region
                     .read_shard(&stripe.shards[*index], 0..stripe.shard_bytes)
             });
             if let Ok(copies) = try_join_all(copies).await {
                 return Ok(copies);
             }
         }
-        self.0.reconstruct(stripe, indexes, 0..stripe.shard_bytes).await
+        self.reader
+            .reconstruct(stripe, indexes, 0..stripe.shard_bytes)
+            .await
     }
 
     /// Writes shards to their new holders, which verify them against the original checksums.
@@ -178,7 +191,7 @@ impl Repairer {
         plan: &[(usize, NodeId)],
         health: &[ShardHealth],
     ) -> Result<bool, RequestError> {
-        let region = &self.0.region;
+        let region = &self.region;
         let indexes: Vec<usize> = plan.iter().map(|(index, _)| *index).collect();
         let data = self.read_shards(stripe, &indexes, health).await?;
         let claim = Pack {
@@ -194,7 +207,8 @@ impl Repairer {
         for &(index, node) in plan {
             let shard = &mut repaired.shards[index];
             old.push(*shard);
-            (shard.id.revision, shard.node) = (claim.revision, node);
+            shard.id.revision = claim.revision;
+            shard.node = node;
             new.push(*shard);
         }
         let description = region.description_of(pack, &repaired).await?;
@@ -214,11 +228,11 @@ impl Repairer {
 
 impl Worker for Repairer {
     async fn notified(&mut self) {
-        self.0.region.stats.repair_needed.notified().await;
+        self.region.stats.repair_needed.notified().await;
     }
 
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        let region = &self.0.region;
+        let region = &self.region;
         let started = Instant::now();
         if !region.should_scan_catalog() {
             return Ok(Next::Scheduled);
@@ -242,7 +256,7 @@ impl Worker for Repairer {
         result.map_err(external)?;
         // After changes, the next scan updates the statistics and finds any remaining work.
         Ok(Next::After(if has_changed {
-            scan_pause.max(region.options.pack_interval / 10)
+            scan_pause.max(region.options.pack_interval / BUSY_SCANS_PER_INTERVAL)
         } else {
             scan_pause.max(region.options.pack_interval)
         }))

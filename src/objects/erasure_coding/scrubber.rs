@@ -11,6 +11,7 @@ use atoll_runtime::env::shards::ShardError;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
 use tokio::time::Instant;
 
+use crate::erasure_coding::PACK_BUCKETS;
 use crate::erasure_coding::reader::PackReader;
 use crate::erasure_coding::region::PackRegion;
 use crate::erasure_coding::sweeper::list_shards;
@@ -68,7 +69,7 @@ async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failur
             }
             THROTTLE.pause(started).await;
         }
-        activity.set_progress(u64::from(step) + 1, Some(256));
+        activity.set_progress(u64::from(step) + 1, Some(PACK_BUCKETS));
     }
     Ok(())
 }
@@ -76,7 +77,7 @@ async fn scrub(region: Arc<PackRegion>, activity: Activity) -> Result<(), Failur
 /// Refetches the replicas of lost disks and drains disks. Fails while a disk has failed, which
 /// degrades the node's health.
 async fn reconcile_disks(region: Arc<PackRegion>, _: Activity) -> Result<(), Failure> {
-    let is_cold_failing = region.stats.tally.lock().cold_error.is_some();
+    let is_cold_failing = region.is_cold_store_failing();
     region
         .conditions
         .set("cold/unavailable", is_cold_failing.then(cold_store_failing));

@@ -20,6 +20,15 @@ use crate::erasure_coding::region::{PackRegion, TIMEOUT, unavailable};
 
 const RETRY: RetryPolicy = RetryPolicy::every(Duration::from_millis(500));
 
+/// The writes that a survey must observe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum SurveyConsistency {
+    /// The writes that each node has applied. Sufficient for planning.
+    Eventual,
+    /// Every write that has committed or may still commit. Required before data is deleted.
+    Linearizable,
+}
+
 /// The combined responses for one chunk.
 #[derive(Clone, Copy, Default)]
 pub struct Finding {
@@ -50,8 +59,9 @@ impl Finding {
 pub async fn run(
     region: &PackRegion,
     ids: &[ChunkId],
-    is_linearizable: bool,
+    consistency: SurveyConsistency,
 ) -> Result<Vec<Finding>, RequestError> {
+    let is_linearizable = consistency == SurveyConsistency::Linearizable;
     let mut findings = Vec::with_capacity(ids.len());
     for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
         findings.extend(run_page(region, page, is_linearizable).await?);

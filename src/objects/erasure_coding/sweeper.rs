@@ -19,7 +19,7 @@ use atoll_storage::chunk_demand::expired_accesses;
 use tokio::time::Instant;
 
 use crate::erasure_coding::orphans::Orphans;
-use crate::erasure_coding::region::{PackRegion, unavailable};
+use crate::erasure_coding::region::{PackRegion, RetirementCause, unavailable};
 use crate::erasure_coding::shard_sweep::ShardSweep;
 use crate::erasure_coding::sweep_state::{ScanTicket, Sweep};
 use crate::erasure_coding::writer::PackWriter;
@@ -33,7 +33,9 @@ const URGENT_COLD_INTERVALS: u32 = 3;
 
 pub fn start(writer: &Arc<PackWriter>, supervisor: &Supervisor) {
     let schedule = Schedule::every(writer.region.options.pack_interval);
-    let shards = ShardSweeper(Arc::clone(writer));
+    let shards = ShardSweeper {
+        writer: Arc::clone(writer),
+    };
     supervisor.spawn_worker(Spec::new("shard-sweeper"), schedule, move || shards.clone());
     let cold = ColdSweeper {
         writer: Arc::clone(writer),
@@ -57,7 +59,7 @@ pub async fn list_shards(
         let is_listed = |pack: &Pack, id| {
             pack.shards()
                 .iter()
-                .any(|shard| (shard.id, shard.node) == (id, local))
+                .any(|shard| shard.id == id && shard.node == local)
         };
         ids.into_iter()
             .map(|id| Ok((id, catalog.pack(id.pack)?.filter(|pack| is_listed(pack, id)))))
@@ -161,23 +163,25 @@ async fn expire_accesses(region: &PackRegion) -> Result<(), RequestError> {
 }
 
 #[derive(Clone)]
-struct ShardSweeper(Arc<PackWriter>);
+struct ShardSweeper {
+    writer: Arc<PackWriter>,
+}
 
 impl ShardSweeper {
     async fn sweep(&self, ticket: &ScanTicket) -> Result<(), RequestError> {
-        let region = &self.0.region;
+        let region = &self.writer.region;
         let mut repaired = Ok(());
         if ticket.is_requested && region.is_member() {
-            repaired = Box::pin(catalog_repair::run(&Orphans::new(&self.0, None))).await;
+            repaired = Box::pin(catalog_repair::run(&Orphans::new(&self.writer, None))).await;
         }
         repaired.and(self.compare().await)
     }
 
     async fn compare(&self) -> Result<(), RequestError> {
-        let region = &self.0.region;
+        let region = &self.writer.region;
         update_records(region).await?;
         if region.is_member() {
-            ShardSweep::run(&Orphans::new(&self.0, None)).await?;
+            ShardSweep::run(&Orphans::new(&self.writer, None)).await?;
         }
         expire_accesses(region).await
     }
@@ -185,20 +189,20 @@ impl ShardSweeper {
 
 impl Worker for ShardSweeper {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
-        let region = &self.0.region;
+        let region = &self.writer.region;
         let started = Instant::now();
-        let adopted = region.stats.sweeps.report().adopted;
+        let adopted = region.adoptions();
         let ticket = start_scan(region, Sweep::Shards);
         finish_scan(region, &ticket, Box::pin(self.sweep(&ticket)).await)?;
         let report = region.stats.sweeps.report();
-        let may_be_needed =
-            report.amount(UnknownKind::Shards).count > 0 && Orphans::new(&self.0, None).is_data_missing();
+        let may_be_needed = report.amount(UnknownKind::Shards).count > 0
+            && Orphans::new(&self.writer, None).is_data_missing();
         let is_urgent = may_be_needed || report.adopted > adopted;
         Ok(next_scan(region.options.pack_interval, started, is_urgent))
     }
 
     async fn notified(&mut self) {
-        self.0.region.stats.sweeps.requested(Sweep::Shards).await;
+        self.writer.region.stats.sweeps.requested(Sweep::Shards).await;
     }
 }
 
@@ -240,7 +244,7 @@ impl ColdSweeper {
                 .filter(|pack| pack.tier == Tier::Cold && pack.is_active())
             {
                 if !self.writer.reader.is_in_cold_store(pack.id).await?
-                    && region.retire(pack, true).await?.is_some()
+                    && region.retire(pack, RetirementCause::Lost).await?.is_some()
                 {
                     tracing::error!(pack = %pack.id, "a pack is missing from the cold store; fetching its chunks from other regions");
                 }
@@ -256,7 +260,7 @@ impl Worker for ColdSweeper {
         let ticket = start_scan(region, Sweep::Cold);
         let is_leader = region.groups.leads_group(SYSTEM_PARTITION);
         // Other nodes list the store only to clear an error that they have recorded.
-        let has_failed = region.stats.tally.lock().cold_error.is_some();
+        let has_failed = region.is_cold_store_failing();
         let is_urgent = ticket.is_requested || Orphans::new(&self.writer, None).is_data_missing();
         let interval = region.options.pack_interval;
         let (directories, pause) = if is_urgent {

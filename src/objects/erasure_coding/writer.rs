@@ -75,7 +75,7 @@ pub struct PackWriter {
     entropy: Arc<dyn Entropy>,
     /// Locked while a pack is written. An erasure increments it to invalidate all queues, which may
     /// contain erased chunks.
-    pub generation: Mutex<u64>,
+    generation: Mutex<u64>,
 }
 
 impl PackWriter {
@@ -94,6 +94,16 @@ impl PackWriter {
             generation: *self.generation.lock().await,
             batches: BTreeMap::new(),
         }
+    }
+
+    /// Waits until the pack that is being written, if any, is active or has failed.
+    pub async fn wait_for_current_write(&self) {
+        let _idle = self.generation.lock().await;
+    }
+
+    /// Waits for the current write, and prevents the existing queues from being written.
+    pub async fn invalidate_queues(&self) {
+        *self.generation.lock().await += 1;
     }
 
     pub fn has_quota(&self, id: &ChunkId) -> bool {
@@ -226,7 +236,7 @@ impl PackWriter {
             match read {
                 Ok(chunk) => chunks.extend(chunk),
                 // Each further read would wait for the same timeout.
-                Err(error) if self.region.stats.tally.lock().cold_error.is_some() => return Err(error),
+                Err(error) if self.region.is_cold_store_failing() => return Err(error),
                 Err(error) => tracing::debug!(%error, "failed to read a chunk for a new pack"),
             }
         }
@@ -278,15 +288,16 @@ impl PackWriter {
         // Only the writer can be sure that a failed pack was never active, and commit its deletion.
         // After a crash, the compactor aborts the pack, and its data is quarantined.
         let mut active = intent.with_state(PackState::Active);
-        let contents;
-        (active.stripe, contents) = if let Some((scheme, holders)) = placement {
-            self.write_stripe(&intent, scheme, holders, chunks).await?
+        let contents = if let Some((scheme, holders)) = placement {
+            let written = self.write_stripe(&intent, scheme, holders, chunks).await?;
+            active.stripe = Some(written.stripe);
+            written.contents
         } else {
             let uploaded = self.upload(id, chunks).await;
             if uploaded.is_err() {
                 self.region.destroy(id, intent.revision, Vec::new()).await?;
             }
-            (None, uploaded?)
+            uploaded?
         };
         self.region.commit(PackChange::Put(active, contents)).await
     }
@@ -297,7 +308,7 @@ impl PackWriter {
         scheme: Scheme,
         holders: Vec<NodeId>,
         chunks: Vec<Chunk>,
-    ) -> Result<(Option<Stripe>, PackContents), RequestError> {
+    ) -> Result<PackDescription, RequestError> {
         let level = self.region.options.compression_level;
         let id = pack.id;
         let revision = pack.revision;
@@ -308,16 +319,12 @@ impl PackWriter {
             let mut contents = PackContents::new();
             for chunk in chunks {
                 let stored = compress(chunk.bytes(), level);
-                let [offset, stored_len, len] =
-                    [bytes.len(), stored.len(), chunk.bytes().len()].map(|len| len as u32);
-                contents.push((
-                    chunk.id(),
-                    Extent {
-                        offset,
-                        stored_len,
-                        len,
-                    },
-                ));
+                let extent = Extent {
+                    offset: bytes.len() as u32,
+                    stored_len: stored.len() as u32,
+                    len: chunk.bytes().len() as u32,
+                };
+                contents.push((chunk.id(), extent));
                 bytes.extend_from_slice(&stored);
             }
             let data = codec::encode(scheme, bytes);
@@ -351,7 +358,7 @@ impl PackWriter {
             }
             return Err(error);
         }
-        Ok((Some(description.stripe), description.contents))
+        Ok(description)
     }
 
     /// Uploads a cold pack. The store verifies the upload's signed hash. Reading the last chunk
@@ -379,17 +386,12 @@ impl PackWriter {
             return Err(unavailable(ColdError::Corrupt(path)));
         }
         let extents = chunks.iter().zip(ranges).map(|(chunk, range)| {
-            let offset = range.start;
-            let stored_len = range.len() as u32;
-            let len = chunk.bytes().len() as u32;
-            (
-                chunk.id(),
-                Extent {
-                    offset,
-                    stored_len,
-                    len,
-                },
-            )
+            let extent = Extent {
+                offset: range.start,
+                stored_len: range.len() as u32,
+                len: chunk.bytes().len() as u32,
+            };
+            (chunk.id(), extent)
         });
         Ok(extents.collect())
     }

@@ -27,6 +27,7 @@ use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Superv
 use atoll_storage::Database;
 use tokio::time::Instant;
 
+use crate::chunks::local::LocalChunks;
 use crate::chunks::replicator::ChunkReplicator;
 pub(super) use losses::find_losses;
 use pass::{ExposureQueue, Pass};
@@ -57,6 +58,7 @@ struct Inputs {
 
 /// Publishes this node's [`ExposureReport`].
 pub struct ExposureMeter {
+    local_chunks: Arc<LocalChunks>,
     replicator: Arc<ChunkReplicator>,
     prober: Prober,
     records: RecordMeter,
@@ -75,13 +77,7 @@ pub struct ExposureMeter {
 impl Worker for ExposureMeter {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         let inputs = self.inputs();
-        let is_valid = self
-            .replicator
-            .local_chunks
-            .chunks
-            .exposure()
-            .invalidated
-            .is_empty();
+        let is_valid = self.local_chunks.chunks.exposure().invalidated.is_empty();
         if is_valid && self.idle_at.as_ref() == Some(&inputs) && self.skipped_passes < IDLE_PASSES_MAX {
             self.skipped_passes += 1;
             self.update_rates(&mut ExposureReport::default());
@@ -91,7 +87,7 @@ impl Worker for ExposureMeter {
         self.idle_at = None;
         let result = Box::pin(self.measure(inputs)).await;
         if result.is_err() {
-            self.replicator.local_chunks.chunks.exposure().measured.clear();
+            self.local_chunks.chunks.exposure().measured.clear();
         }
         // A failed measurement does not affect requests, so it must not degrade the node's health.
         result.map(Next::After).map_err(external)
@@ -102,6 +98,7 @@ impl ExposureMeter {
     pub fn start(replicator: Arc<ChunkReplicator>, supervisor: &Supervisor) {
         let schedule = Schedule::every(INTERVAL).first_after(Duration::ZERO);
         supervisor.spawn_worker(Spec::new("exposure"), schedule, move || Self {
+            local_chunks: Arc::clone(&replicator.local_chunks),
             replicator: Arc::clone(&replicator),
             prober: Prober::new(Arc::clone(&replicator)),
             records: RecordMeter::default(),
@@ -116,7 +113,7 @@ impl ExposureMeter {
     }
 
     fn inputs(&self) -> Inputs {
-        let local = &self.replicator.local_chunks;
+        let local = &self.local_chunks;
         let role = |id: PartitionId| (local.groups.replica_generation(id), local.groups.leads_group(id));
         let links = local.peers.links();
         Inputs {
@@ -186,7 +183,7 @@ impl ExposureMeter {
     /// Applies the reported losses of chunks to the witnesses, and stores them. Returns whether they
     /// have changed or a verification is due.
     fn save_witnesses(&mut self) -> bool {
-        let mut state = self.replicator.local_chunks.chunks.exposure();
+        let mut state = self.local_chunks.chunks.exposure();
         let lost = std::mem::take(&mut state.lost);
         let invalidated = std::mem::take(&mut state.invalidated);
         for partition in &invalidated {
@@ -248,7 +245,7 @@ impl ExposureMeter {
         for set in sets {
             database.submit(set, Durability::Deferred).await??;
         }
-        let now = self.replicator.local_chunks.clock.now();
+        let now = self.local_chunks.clock.now();
         for (partition, witnesses) in &mut self.records.witnesses {
             if self.unverified.contains_key(partition) && !remaining.contains_key(partition) {
                 witnesses.verified_at = Some(now);
@@ -259,7 +256,7 @@ impl ExposureMeter {
     }
 
     fn publish(&mut self, pass: &Pass, changes: u64) -> ExposureReport {
-        let local = Arc::clone(&self.replicator.local_chunks);
+        let local = Arc::clone(&self.local_chunks);
         let mut report = ExposureReport::default();
         self.waiting.retain(|key, _| pass.queues.contains_key(key));
         for (&(partition, queue), contents) in &pass.queues {
@@ -301,7 +298,7 @@ impl ExposureMeter {
     }
 
     fn update_rates(&mut self, report: &mut ExposureReport) {
-        let local = &self.replicator.local_chunks;
+        let local = &self.local_chunks;
         let now = local.clock.tick();
         let confirmed_bytes = self.prober.confirmed_bytes + self.records.confirmed_bytes;
         let received_bytes = local.chunks.exposure().received_bytes;

@@ -203,13 +203,13 @@ impl Prober {
             }
             for (link, connection) in leaders.into_iter().take(NEAREST_REGIONS + 1) {
                 let node = (connection.peer().region, connection.peer().node);
-                let request = requests
+                let (_, ids) = requests
                     .entry(node)
                     .or_insert_with(|| (ChunkSource::Link(connection), Vec::new()));
                 // Without the row, the region's copy of a chunk may be garbage.
                 let applied = link.watermark(partition);
                 let referenced = pieces.iter().filter(|piece| applied.covers(&piece.dot));
-                request.1.extend(referenced.map(|piece| piece.id));
+                ids.extend(referenced.map(|piece| piece.id));
             }
         }
         requests.retain(|_, (_, ids)| !ids.is_empty());

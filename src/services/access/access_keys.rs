@@ -104,7 +104,7 @@ impl AccessKeyAdmin {
     ) -> ChangedAccessKey {
         let session = self
             .sessions
-            .current_session(PartitionScope::Partition(SYSTEM_PARTITION), true);
+            .session_after_write(PartitionScope::Partition(SYSTEM_PARTITION));
         ChangedAccessKey {
             id,
             revision: key.revision,

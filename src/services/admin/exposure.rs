@@ -63,7 +63,7 @@ pub async fn is_replicated(replicator: &ChunkReplicator, row: RowId, written: Ve
         return false;
     }
     // A follower may have missed the confirmation. The leader is the first source.
-    let sources = replicator.chunk_sources(partition, false);
+    let sources = replicator.sources_in_region(partition);
     let Some(source) = sources.first() else {
         return false;
     };

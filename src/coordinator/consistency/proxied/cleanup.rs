@@ -85,7 +85,7 @@ async fn settle_replicated(executor: &Executor, global: &IamRecords) -> Result<(
     if records.is_empty() {
         return Ok(());
     }
-    let frontiers = &executor.forwarder.barriers.frontiers;
+    let frontiers = &executor.frontiers;
     let ordered = ordered_buckets(executor, placement, &executor.namespaces)?;
     let mut candidates = Vec::new();
     for record in records {
@@ -121,13 +121,13 @@ async fn settle_replicated(executor: &Executor, global: &IamRecords) -> Result<(
 /// Loads a catalog with every change that any region of the engine applied before the call. Returns
 /// `None` if a region is unreachable. The caller must apply a timeout.
 async fn current_catalog(executor: &Executor) -> Result<Option<Box<NamespaceCatalog>>, RequestError> {
-    let local_replica = &executor.guarantees.local_replica;
+    let local_replica = &executor.local_replica;
     if !sync_with_all(executor).await || local_replica.is_missing_local_changes(SYSTEM_PARTITION) {
         return Ok(None);
     }
     let system = PartitionScope::Partition(SYSTEM_PARTITION);
     executor.replicas.catch_up_with_region(system).await?;
-    let database = &executor.forwarder.barriers.frontiers.database;
+    let database = &executor.database;
     let loaded = database
         .run(|store| NamespaceCatalog::load(store).map(Box::new))
         .await;
@@ -187,5 +187,5 @@ fn ordered_buckets(
 }
 
 fn store(executor: &Executor) -> &dyn Store {
-    executor.forwarder.barriers.frontiers.database.store.as_ref()
+    executor.database.store.as_ref()
 }

@@ -72,7 +72,7 @@ impl BucketAccess {
         executor: &Executor,
         readiness: DependencyReadiness,
     ) -> Option<DependencyUpdate> {
-        if executor.forwarder.barriers.peers.is_empty() && readiness == DependencyReadiness::Ready {
+        if executor.peers.is_empty() && readiness == DependencyReadiness::Ready {
             return Some(DependencyUpdate::default());
         }
         let has_lost_changes = readiness == DependencyReadiness::ChangesLost;
@@ -99,7 +99,7 @@ impl BucketAccess {
         } else if added.is_ordered {
             Frontier::default()
         } else {
-            let unapplied = executor.forwarder.barriers.partitions.unapplied(received);
+            let unapplied = executor.partitions.unapplied(received);
             acknowledged_by_all(executor, &received.beyond(&unapplied))
         };
         Some(DependencyUpdate {
@@ -128,7 +128,7 @@ impl BucketAccess {
         if !is_ordered && !self.is_write {
             return Ok(Dependencies::default());
         }
-        let applied = executor.forwarder.barriers.frontiers.capture_in(scope).await?;
+        let applied = executor.frontiers.capture_in(scope).await?;
         // A member that is restored from an old disk loses changes that it has acknowledged.
         let frontier = if is_ordered {
             applied
@@ -175,7 +175,7 @@ pub async fn prepare_conditional_write(
     let Some(marker) = marker_of(&executor.namespaces, bucket) else {
         return Ok(());
     };
-    if has_marker(executor, bucket)? || !executor.forwarder.barriers.is_enabled(STEP_TIMEOUT).await {
+    if has_marker(executor, bucket)? || !executor.barriers.is_enabled(STEP_TIMEOUT).await {
         return Ok(());
     }
     let written = IamRecords::of(executor).write(marker.put(&())).await;
@@ -202,13 +202,13 @@ fn has_marker(executor: &Executor, bucket: &Namespace) -> Result<bool, RequestEr
     let Some(marker) = marker_of(&executor.namespaces, bucket) else {
         return Ok(false);
     };
-    let store = executor.forwarder.barriers.frontiers.database.store.as_ref();
+    let store = executor.database.store.as_ref();
     Ok(marker.get(store)?.is_some())
 }
 
 /// Returns the entries of `frontier` that all other members have applied.
 pub(super) fn acknowledged_by_all(executor: &Executor, frontier: &Frontier) -> Frontier {
-    let peers = &executor.forwarder.barriers.peers;
+    let peers = &executor.peers;
     frontier.filter(|partition, change| {
         let is_invalid = partition.0 >= executor.identity.partitions.get();
         is_invalid || peers.iter().all(|peer| peer.watermark(partition).covers(change))
@@ -218,13 +218,12 @@ pub(super) fn acknowledged_by_all(executor: &Executor, frontier: &Frontier) -> F
 /// Waits for the changes that the engine's other regions have applied. Returns `false` if a region
 /// is unreachable. Also works in the global engine. The caller must apply a timeout.
 pub(super) async fn sync_with_all(executor: &Executor) -> bool {
-    let barriers = &executor.forwarder.barriers;
-    let syncs = broadcast(barriers.peers.voters(), |peer| barriers.sync_with(peer.region()));
+    let barriers = &executor.barriers;
+    let syncs = broadcast(executor.peers.voters(), |peer| barriers.sync_with(peer.region()));
     !syncs.responses().await.contains(&false)
 }
 
 async fn wait_for(executor: &Executor, dependencies: &Dependencies) -> DependencyReadiness {
-    let barriers = &executor.forwarder.barriers;
     let holder = dependencies.holder.unwrap_or(executor.identity.region);
     // A change that is still missing after a sync with every member was lost in an eviction or a
     // rollback.
@@ -234,17 +233,17 @@ async fn wait_for(executor: &Executor, dependencies: &Dependencies) -> Dependenc
             return false;
         }
         // A sync omits this region's changes, which a restored disk may still be recovering.
-        let unapplied = barriers.partitions.unapplied(&dependencies.frontier);
+        let unapplied = executor.partitions.unapplied(&dependencies.frontier);
         let recoverable = unapplied.filter(|partition, change| {
             change.replica.region == executor.identity.region
-                && barriers.peers.reachable_changes(partition).covers(change)
+                && executor.peers.reachable_changes(partition).covers(change)
         });
-        barriers.frontiers.wait(&recoverable, holder).await;
+        executor.frontiers.wait(&recoverable, holder).await;
         true
     });
     tokio::select! {
         biased;
-        () = barriers.frontiers.wait(&dependencies.frontier, holder) => DependencyReadiness::Ready,
+        () = executor.frontiers.wait(&dependencies.frontier, holder) => DependencyReadiness::Ready,
         synced = timeout(STEP_TIMEOUT, syncing) => match synced {
             Ok(true) => DependencyReadiness::ChangesLost,
             Ok(false) | Err(_) => DependencyReadiness::Behind,
@@ -255,7 +254,7 @@ async fn wait_for(executor: &Executor, dependencies: &Dependencies) -> Dependenc
 /// Waits until a second member has the changes in `frontier`, so that a failure of this region does
 /// not block the bucket. Returns at once if no member is reachable. The caller must apply a timeout.
 async fn replicate(executor: &Executor, frontier: &Frontier) {
-    let peers = &executor.forwarder.barriers.peers;
+    let peers = &executor.peers;
     let exposed = || {
         frontier.filter(|partition, change| {
             change.replica.region == executor.identity.region
@@ -264,7 +263,6 @@ async fn replicate(executor: &Executor, frontier: &Frontier) {
     };
     let changes = exposed();
     executor
-        .guarantees
         .global_quorum
         .expedite(PartitionScope::Subset(changes.partitions()));
     // Only a partition's leader receives acknowledgments promptly, so the members are also polled.

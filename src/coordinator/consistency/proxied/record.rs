@@ -51,7 +51,7 @@ pub struct Dependencies {
 impl Dependencies {
     /// Reads the dependencies that any node of this region has recorded.
     pub async fn load(iam: &IamRecords, id: &RecordId) -> Result<Self, RequestError> {
-        let local_replica = &iam.executor.guarantees.local_replica;
+        let local_replica = &iam.executor.local_replica;
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         let changes = || local_replica.subscribe_to_recovery(PartitionScope::Partition(SYSTEM_PARTITION));
         let has_recovered = || !local_replica.is_missing_local_changes(SYSTEM_PARTITION);

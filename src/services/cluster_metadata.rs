@@ -73,12 +73,15 @@ impl ClusterMetadata {
             node.{database, clock, namespaces, access, conditions, counters},
             regions, settings_store, confirmations, executor, create_lock);
         let access_keys = component!(AccessKeyAdmin:
-            node.{identity, clock, peers, groups, access, authorizer, conditions}, replicas, sessions, iam);
+            node.{identity, clock, peers, groups, access, authorizer, conditions, namespaces, partitions},
+            replicas, sessions, iam);
         let audit_heads = component!(AuditHeadPublisher: node.{identity, clock, database}, replicas, iam);
         let shares = Arc::default();
         let bandwidth = component!(BandwidthAllocator: node.{identity, peers, namespaces}, raft, shares);
         let levels = Arc::clone(&node.peers.levels);
-        let upgrades = component!(Upgrades: node.{identity}, levels, region_table, membership);
+        let upgrades = component!(Upgrades:
+            node.{identity, peers},
+            levels, region_table, membership);
         let (_, local) = cluster.node(&node.identity.node)?;
         let sites = Sites::new(
             region_log(cluster, node, coordinator),

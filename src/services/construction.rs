@@ -116,6 +116,7 @@ impl ServiceLayer {
         let region_table = Arc::clone(&coordinator.region_table);
         let membership = Arc::clone(&coordinator.membership);
         let packs = Arc::clone(&object_layer.packs);
+        let pack_region = Arc::clone(&packs.region);
         let local_chunks = Arc::clone(&object_layer.local_chunks);
         let chunk_replicator = Arc::clone(&object_layer.chunk_replicator);
         let global_iam = Arc::clone(&metadata.iam);
@@ -127,19 +128,23 @@ impl ServiceLayer {
         let inspector = component!(Inspector:
             node.{identity, status}, credentials, request_totals, executor, chunk_replicator);
         let inventory = component!(Inventory:
-            node.{identity, database, peers, groups, health_checker}, raft, local_chunks, encryption);
+            node.{identity, database, peers, groups, health_checker, chunks, partitions, conditions},
+            raft, local_chunks, encryption, packs, pack_region);
         let obstacles = Arc::default();
         let departure_survey = component!(DepartureSurvey:
             node.{identity, database, chunks, peers, partitions}, raft, writer, chunk_replicator, obstacles);
         let surveyors = Arc::default();
-        let surveyor = component!(DurabilitySurveyor: node.{namespaces}, inventory, chunk_replicator, departure_survey, surveyors);
+        let surveyor = component!(DurabilitySurveyor:
+            node.{namespaces, identity, peers, groups},
+            inventory, chunk_replicator, departure_survey, surveyors, pack_region);
         let engines = Arc::default();
         let node_admin = component!(NodeAdmin:
             node.{identity, local_replica, peers, scope}, raft, configuration, encryption, engines, packs, surveyor);
         let region_admin = component!(RegionAdmin:
             node.{identity, peers, groups, partitions, local_replica}, region_table, membership);
         let placement_admin = component!(PlacementAdmin:
-            node.{identity, peers, namespaces}, membership, global_quorum, placement_listeners);
+            node.{identity, peers, namespaces},
+            membership, global_quorum, placement_listeners, replicas);
         let replication_admin = component!(ReplicationAdmin: node.{identity, peers, pauses, scrub}, iam);
         let departures = component!(Departures:
             node.{identity, clock, local_replica, peers, groups, partitions},
@@ -150,11 +155,21 @@ impl ServiceLayer {
         let retention = cluster.replication.feed_retention;
         let frontier = Arc::default();
         let feeds = component!(Feeds:
-            node.{access, scope, namespaces, consumers, health}, log, iam, retention, frontier, placement);
+            node.{access, scope, namespaces, consumers, health, identity, clock, database},
+            log, iam, retention, frontier, placement, executor);
         let configs = cluster.sinks.clone();
         let sinks = component!(SinkService:
-            node.{namespaces, consumers, counters}, configs, log, iam, admitter, objects, placement);
+            node.{namespaces, consumers, counters, identity, clock, groups, partitions},
+            configs, log, iam, admitter, objects, placement);
         let backups = BackupService {
+            identity: node.identity,
+            clock: Arc::clone(&node.clock),
+            entropy: Arc::clone(&node.entropy),
+            peers: Arc::clone(&node.peers),
+            groups: Arc::clone(&node.groups),
+            iam: Arc::clone(&iam),
+            executor,
+            membership,
             scope: node.scope.clone(),
             placements: Arc::clone(&metadata.placements),
             erasure_databases: erasure_databases(node),
@@ -223,6 +238,8 @@ impl ServiceLayer {
         supervisor: &Supervisor,
     ) {
         let deleter = Deleter {
+            identity: node.identity,
+            database: node.database.clone(),
             records: Arc::clone(&self.erasures.records),
             groups: Arc::clone(&node.groups),
             counters: Arc::clone(&node.counters),
@@ -230,6 +247,8 @@ impl ServiceLayer {
             handles: Arc::clone(&coordinator.handles),
         };
         let purger = ErasurePurger {
+            identity: node.identity,
+            database: node.database.clone(),
             records: Arc::clone(&self.erasures.records),
             groups: Arc::clone(&node.groups),
             namespaces: Arc::clone(&node.namespaces),
@@ -294,6 +313,9 @@ fn erasure_service(
     coordinator: &Coordinator,
 ) -> Arc<ErasureService> {
     Arc::new(ErasureService {
+        identity: node.identity,
+        peers: Arc::clone(&node.peers),
+        namespaces: Arc::clone(&node.namespaces),
         records: erasure_records(node, coordinator, coordinator.raft.as_ref()),
         engine: node.scope.clone(),
         global_records: Arc::clone(&metadata.erasures),

@@ -21,7 +21,7 @@ use atoll_core::model::ids::RegionId;
 use atoll_crypto::{Cipher, KeyBytes, random};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
-use atoll_services::admin::encryption::{EncryptionAdmin, EncryptionView};
+use atoll_services::admin::encryption::{EncryptionAdmin, EncryptionView, RewrapMode};
 use atoll_storage::{DATA_KEY_COPY, DATA_KEY_FILE, FileChunks, FileShards, is_encrypted};
 
 use self::root_key::{RootKey, WrappedKey, read_optional, write_durably};
@@ -78,15 +78,6 @@ struct RootKeyStatus {
     root_key: String,
     /// Error of the last check.
     error: Option<String>,
-}
-
-/// The condition under which a check replaces the stored data key.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RewrapMode {
-    /// The file is unreadable, or an earlier root key wraps the data key.
-    IfOutdated,
-    /// Even if no configured root key can unwrap the stored data key.
-    Always,
 }
 
 /// The configured root keys of a data directory.
@@ -336,12 +327,7 @@ impl EncryptionAdmin for ActiveDataKey {
         }
     }
 
-    async fn rewrap(&self, force: bool) {
-        let mode = if force {
-            RewrapMode::Always
-        } else {
-            RewrapMode::IfOutdated
-        };
+    async fn rewrap(&self, mode: RewrapMode) {
         // The check records its own errors.
         if timeout(REWRAP_TIMEOUT, self.check_root_key(mode)).await.is_err() {
             self.status.lock().error =

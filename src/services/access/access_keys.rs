@@ -11,8 +11,10 @@ use atoll_auth::{AuthKey, new_key_id, new_secret};
 use atoll_cluster::health::conditions::Conditions;
 use atoll_cluster::metadata::access::AccessCatalog;
 use atoll_cluster::metadata::authorizer::Authorizer;
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_cluster::tables::iam::{access_key_record, revocations_record};
 use atoll_coordinator::consistency::sessions::Sessions;
@@ -82,6 +84,8 @@ pub struct ChangedAccessKey {
 
 /// Manages the access keys of the cluster.
 pub struct AccessKeyAdmin {
+    pub namespaces: Arc<NamespaceCatalog>,
+    pub partitions: Arc<PartitionTable>,
     pub identity: NodeIdentity,
     pub clock: Arc<ClusterClock>,
     pub peers: Arc<PeerRegions>,
@@ -233,10 +237,7 @@ impl AccessKeyAdmin {
         let Some(tenant) = admin.tenant.filter(|_| bytes > 0) else {
             return Ok(());
         };
-        let bytes_max = self
-            .authorizer
-            .namespaces
-            .metadata_bytes_max(&Namespace::for_tenant(tenant));
+        let bytes_max = self.namespaces.metadata_bytes_max(&Namespace::for_tenant(tenant));
         let after = self.access.key_totals(Some(tenant)).bytes + bytes;
         if after > bytes_max {
             return Err(RequestError::Conflict(format!(

@@ -23,7 +23,7 @@ impl AccessKeyAdmin {
         self.replicas
             .catch_up_with_region(PartitionScope::Partition(SYSTEM_PARTITION))
             .await?;
-        Ok(self.authorizer.namespaces.is_retired(tenant))
+        Ok(self.namespaces.is_retired(tenant))
     }
 
     /// Invalidates all credentials of a tenant, including those that other regions still issue.
@@ -31,7 +31,7 @@ impl AccessKeyAdmin {
         let record = TENANT_NAMES.record(&tenant);
         let row = self.iam.read(record.id()).await?;
         let state = TenantName {
-            generation: self.authorizer.namespaces.tenant_generation(tenant),
+            generation: self.namespaces.tenant_generation(tenant),
             is_retired: true,
         };
         self.iam.write(record.replace(&state, &row)).await
@@ -45,7 +45,7 @@ impl AccessKeyAdmin {
             return Ok(());
         }
         let deadline = Instant::now() + DROP_TIMEOUT;
-        let partitions = &self.sessions.partitions;
+        let partitions = &self.partitions;
         let changes = || {
             partitions
                 .subscribe_to_views(PartitionScope::Partition(SYSTEM_PARTITION))
@@ -64,7 +64,7 @@ impl AccessKeyAdmin {
             waiter.wait(changes).await;
         }
         let state = TenantName {
-            generation: self.authorizer.namespaces.tenant_generation(tenant),
+            generation: self.namespaces.tenant_generation(tenant),
             is_retired: false,
         };
         // The write is conditional, because a second release would invalidate the first new keys.
@@ -85,7 +85,6 @@ impl AccessKeyAdmin {
                 .all(|version| watermark.covers(&version.dot));
             // The release must causally follow every key that the peer created before the drop arrived.
             let has_keys = self
-                .sessions
                 .partitions
                 .read(SYSTEM_PARTITION, |view| view.vector.covers_all(&watermark));
             if !has_drop || !has_keys {

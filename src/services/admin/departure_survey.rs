@@ -348,11 +348,13 @@ impl DepartureSurvey {
         }
         // Among truncated logs, the shortest gap leads to the earliest commit that still exists.
         let best = ranges.into_iter().min_by_key(|range| {
-            if range.commits.is_empty() {
-                (range.first, true, range.last.seq)
+            let is_gap = range.commits.is_empty();
+            let rank = if is_gap {
+                range.last.seq
             } else {
-                (range.first, false, u64::MAX - range.last.seq)
-            }
+                u64::MAX - range.last.seq
+            };
+            (range.first, is_gap, rank)
         });
         Ok((best, unreachable))
     }
@@ -464,7 +466,8 @@ fn read_range(
             }
             return ControlFlow::Break(());
         }
-        (last, next) = (entry.header.last(), entry.header.last().seq + 1);
+        last = entry.header.last();
+        next = last.seq + 1;
         bytes += entry.commit.len();
         encoded.push(entry.commit);
         if bytes < EXPORT_PAGE_BYTES {

@@ -269,6 +269,10 @@ impl Departures {
         })
     }
 
+    fn set_obstacles(&self, obstacles: BTreeMap<RegionId, String>) {
+        *self.departure_survey.obstacles.lock() = obstacles;
+    }
+
     fn successor(&self, list: &RegionList, region: RegionId, requested: Option<RegionId>) -> RegionId {
         requested.unwrap_or_else(|| list.choose_successor(region, self.identity.region))
     }
@@ -422,7 +426,7 @@ impl LeaderWorker for DepartureWorker {
     }
 
     fn stand_by(&mut self, _: &Activity) -> Next {
-        self.departures.departure_survey.obstacles.lock().clear();
+        self.departures.set_obstacles(BTreeMap::new());
         Next::Scheduled
     }
 
@@ -469,7 +473,7 @@ impl LeaderWorker for DepartureWorker {
         } else {
             Next::After(RETRY_DELAY)
         };
-        *departures.departure_survey.obstacles.lock() = obstacles;
+        departures.set_obstacles(obstacles);
         Ok(next)
     }
 
@@ -500,13 +504,8 @@ impl DepartureWorker {
         list.require_no_placements(local)?;
         self.wait_for_chunks(list, activity).await?;
         // The scan lists only the chunks on reachable nodes.
-        let unavailable = departures
-            .surveyor
-            .survey(None)
-            .await?
-            .0
-            .findings
-            .unavailable_chunks();
+        let (surveyed, _) = departures.surveyor.survey(None).await?;
+        let unavailable = surveyed.findings.unavailable_chunks();
         if unavailable > 0 {
             self.chunks = ChunkScan::default();
             return Err(RequestError::unavailable(format!(
@@ -540,7 +539,9 @@ impl DepartureWorker {
             }
             let page = survey.stored_chunks(scan.after).await?;
             scan.checked += page.ids.len() as u64;
-            (scan.after, scan.is_last_page, scan.pending) = (page.next, page.next.is_none(), page.ids);
+            scan.after = page.next;
+            scan.is_last_page = page.next.is_none();
+            scan.pending = page.ids;
             let progress = format!(
                 "checking that other regions have all object chunks ({} checked)",
                 scan.checked

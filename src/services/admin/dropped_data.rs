@@ -234,7 +234,11 @@ impl DroppedData {
 
     async fn delete_settings(&self) -> Result<(), RequestError> {
         let is_due = &self.namespaces.has_dropped_settings;
-        if !self.may_write(SYSTEM_PARTITION) || !is_due.swap(false, Ordering::AcqRel) {
+        if !self.may_write(SYSTEM_PARTITION) {
+            return Ok(());
+        }
+        let was_due = is_due.swap(false, Ordering::AcqRel);
+        if !was_due {
             return Ok(());
         }
         let deleted = self.delete(&Namespace::system(), SYSTEM_PARTITION).await;
@@ -276,7 +280,8 @@ impl DroppedDataWorker {
         data.record_inferred().await?;
         let mut result = data.delete_settings().await;
         let led = data.led_partitions();
-        if !data.namespaces.has_dropped_rows.swap(false, Ordering::AcqRel) && led == self.cleaned {
+        let has_new_rows = data.namespaces.has_dropped_rows.swap(false, Ordering::AcqRel);
+        if !has_new_rows && led == self.cleaned {
             return result;
         }
         self.cleaned.clear();
@@ -308,7 +313,9 @@ impl DroppedDataWorker {
                 };
             }
         }
-        result.inspect(|()| self.cleaned = led)
+        result?;
+        self.cleaned = led;
+        Ok(())
     }
 }
 

@@ -13,6 +13,15 @@ pub struct EncryptionView {
     pub unencrypted_bytes: u64,
 }
 
+/// The condition under which a check replaces the stored data key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum RewrapMode {
+    /// The file is unreadable, or an earlier root key wraps the data key.
+    IfOutdated,
+    /// Even if no configured root key can unwrap the stored data key.
+    Always,
+}
+
 /// The encryption of a node's data directory.
 #[async_trait]
 pub trait EncryptionAdmin: Send + Sync + 'static {
@@ -20,6 +29,6 @@ pub trait EncryptionAdmin: Send + Sync + 'static {
     fn view(&self) -> EncryptionView;
 
     /// Checks the root key now, and wraps the data key with its current version if necessary.
-    /// [`Self::view`] reports the result. With `force`, the previous version need not be available.
-    async fn rewrap(&self, force: bool);
+    /// [`Self::view`] reports the result.
+    async fn rewrap(&self, mode: RewrapMode);
 }

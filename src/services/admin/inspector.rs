@@ -59,7 +59,7 @@ impl Inspector {
         limit: usize,
         admission: &Admission,
     ) -> Result<ConflictPage, RequestError> {
-        let mut from = after
+        let mut from: Vec<u8> = after
             .map(conflict_log::start_after)
             .transpose()?
             .unwrap_or_default();
@@ -69,8 +69,13 @@ impl Inspector {
                 .and_then(conflict_log::parse_id)
                 .unwrap_or(ConflictLogKey::full_range().to);
         }
-        self.conflict_page(namespace, from, is_newest_first, limit, admission)
-            .await
+        let query = Query::Conflicts {
+            namespace,
+            from: from.into(),
+            is_newest_first,
+            limit,
+        };
+        self.conflict_page(query, admission).await
     }
 
     /// Returns the conflict log entry with the given ID, if it exists within `namespace`.
@@ -83,7 +88,13 @@ impl Inspector {
         let from = conflict_log::parse_id(id).ok_or_else(|| {
             RequestError::Invalid("the conflict ID is invalid: use an ID from `atoll conflicts`".to_owned())
         })?;
-        let page = self.conflict_page(namespace, from, false, 1, admission).await?;
+        let query = Query::Conflicts {
+            namespace,
+            from: from.into(),
+            is_newest_first: false,
+            limit: 1,
+        };
+        let page = self.conflict_page(query, admission).await?;
         Ok(page.conflicts.into_iter().find(|conflict| conflict.id == id))
     }
 
@@ -94,20 +105,14 @@ impl Inspector {
         Ok(result.into_namespaces()?.into_keys().collect())
     }
 
-    async fn conflict_page(
-        &self,
-        namespace: Option<Namespace>,
-        from: Vec<u8>,
-        is_newest_first: bool,
-        limit: usize,
-        admission: &Admission,
-    ) -> Result<ConflictPage, RequestError> {
-        let query = Query::Conflicts {
-            namespace,
-            from: from.into(),
-            is_newest_first,
-            limit,
-        };
+    async fn conflict_page(&self, query: Query, admission: &Admission) -> Result<ConflictPage, RequestError> {
+        let is_newest_first = matches!(
+            query,
+            Query::Conflicts {
+                is_newest_first: true,
+                ..
+            }
+        );
         let subrequests = self.executor.subrequests(admission);
         let raw = subrequests.execute(system_query(query)).await?.into_conflicts()?;
         conflict_log::decode_page(raw, is_newest_first)

@@ -14,6 +14,7 @@ use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_coordinator::cluster::membership::RegionListManager;
 use atoll_coordinator::consistency::global_quorum::GlobalQuorum;
+use atoll_coordinator::request::replicas::Replicas;
 use atoll_core::model::cluster::placement::{
     PlacementError, PlacementId, PlacementName, PlacementRecord, Transit,
 };
@@ -33,6 +34,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handles `atoll placement`.
 pub struct PlacementAdmin {
+    pub replicas: Arc<Replicas>,
     pub identity: NodeIdentity,
     pub peers: Arc<PeerRegions>,
     pub namespaces: Arc<NamespaceCatalog>,
@@ -169,7 +171,7 @@ impl PlacementAdmin {
         let scope = PartitionScope::Partition(SYSTEM_PARTITION);
         let catching_up = async {
             self.global_quorum.catch_up_with_majority(scope).await;
-            self.membership.replicas.catch_up_with_region(scope).await
+            self.replicas.catch_up_with_region(scope).await
         };
         timeout_at(deadline, Box::pin(catching_up)).await.map_err(|_| {
             RequestError::unavailable(format!(

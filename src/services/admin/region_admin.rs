@@ -263,7 +263,6 @@ impl LeaderWorker for Promoter {
     }
 
     async fn notified(&mut self) {
-        // Cannot fail, because `admin` keeps the sender alive.
         self.epochs.changed().await;
     }
 }

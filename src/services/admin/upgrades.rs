@@ -11,6 +11,7 @@ use std::time::Duration;
 use atoll_cluster::rpc::{broadcast, levels};
 use atoll_cluster::state::feature_levels::{FeatureLevels, LevelError, Release};
 use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_cluster::state::region_table::RegionTable;
 use atoll_coordinator::cluster::membership::RegionListManager;
 use atoll_core::inject_bug;
@@ -102,6 +103,7 @@ impl UpgradeSurvey {
 
 /// Handles `atoll upgrade status` and `atoll upgrade finalize`.
 pub struct Upgrades {
+    pub peers: Arc<PeerRegions>,
     pub identity: NodeIdentity,
     pub levels: Arc<FeatureLevels>,
     pub region_table: Arc<RegionTable>,
@@ -258,7 +260,7 @@ impl Finalizer {
         if !levels.expects_activation() || levels.has_outdated_peer() {
             return false;
         }
-        self.upgrades.region_table.peers.list().is_provisional()
+        self.upgrades.peers.list().is_provisional()
             || self.joined_at.get_or_insert_with(Instant::now).elapsed() < ACTIVATION_TIMEOUT
     }
 }

@@ -46,8 +46,9 @@ impl UsageRefresher {
         let found = gathered
             .and_then(QueryResult::into_namespaces)
             .map_err(external)?;
-        let found = found.into_iter();
-        let stored = found.map(|(namespace, usage)| (self.namespaces.stored_name(&namespace), usage));
+        let stored = found
+            .into_iter()
+            .map(|(namespace, usage)| (self.namespaces.stored_name(&namespace), usage));
         self.quotas.usage.set_gathered(Some(stored.collect()));
         Ok(())
     }

@@ -41,7 +41,7 @@ use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWr
 use crate::backup::repair::start_verification;
 use crate::backup::service::BackupService;
 use crate::backup::target::Target;
-use crate::cdc::region_log::RegionLogEnds;
+use crate::cdc::region_log::{RegionLog, RegionLogEnds};
 use crate::jobs::JobProgressTracker;
 
 /// Number of missing chunks that are retried per round. Each attempt can end in a timeout.
@@ -60,6 +60,7 @@ pub(super) enum Snapshots {
 /// The writer of one backup. Must be discarded after any error or cancellation.
 pub(super) struct Archiver {
     backups: Arc<BackupService>,
+    log: Arc<RegionLog>,
     config: BackupConfig,
     pub(super) writer: ManifestWriter,
     pub(super) chunks: StoredChunks,
@@ -141,7 +142,7 @@ impl Archiver {
             manifest.header.needs_snapshot.extend(log.partitions.ids());
         }
         manifest.state.generation = generation;
-        manifest.state.writer = backups.jobs.entropy.next_u64() as u32;
+        manifest.state.writer = backups.entropy.next_u64() as u32;
         let chunks = StoredChunks::load(&target, &mut manifest).await?;
         // The previous writer may have failed because the target is full.
         target.remove(RESERVE).await?;
@@ -155,13 +156,14 @@ impl Archiver {
             reserved_bytes: 0,
             scratch: backups.scratch.clone(),
             clock: Arc::clone(&log.clock),
-            entropy: Arc::clone(&backups.jobs.entropy),
+            entropy: Arc::clone(&backups.entropy),
             groups: Arc::clone(&log.groups),
             levels: Arc::clone(&log.peers.levels),
         };
         writer.commit_and_delete_released().await?;
         Ok(Self {
             backups: Arc::clone(backups),
+            log: Arc::clone(log),
             config: config.clone(),
             writer,
             chunks,
@@ -171,7 +173,7 @@ impl Archiver {
 
     async fn first_manifest(backups: &BackupService, config: &BackupConfig) -> Result<Manifest, BackupError> {
         let log = &backups.log;
-        let now = backups.log.clock.now();
+        let now = backups.clock.now();
         tracing::warn!(backup = %config.name, target = %config.target.location, "the target is empty; starting a new backup");
         let cursor = Cursor {
             position: log.frontier().await?.position,
@@ -179,7 +181,6 @@ impl Archiver {
         };
         // This write also ensures that the system partition has a replica ID.
         backups
-            .jobs
             .iam
             .store_consumer(ConsumerId::Backup(config.name), cursor.clone(), now)
             .await?;
@@ -206,7 +207,7 @@ impl Archiver {
 
     /// Returns whether `interval` has passed since `last`, or `last` was dated by a fast clock.
     pub(super) fn is_due(&self, last: WallTime, interval: Duration) -> bool {
-        let log = &self.backups.log;
+        let log = &self.log;
         let now = log.clock.now();
         last.plus(interval) < now || last > now.plus(log.max_clock_drift)
     }
@@ -220,7 +221,7 @@ impl Archiver {
     ) -> Result<(), BackupError> {
         self.writer.reserve_space().await?;
         self.archive_log(progress).await?;
-        let mut due = self.writer.manifest.header.needs_snapshot.clone();
+        let mut due = self.writer.header().needs_snapshot.clone();
         let mut archived_at = Instant::now();
         due.extend(
             self.snapshot_times()
@@ -242,7 +243,7 @@ impl Archiver {
         while let Some(partition) = due.pop_first() {
             if snapshots == Snapshots::All {
                 // The snapshot records the missing chunks again, except for those of deleted objects.
-                let missing = &mut self.writer.manifest.header.missing_chunks;
+                let missing = &mut self.writer.header_mut().missing_chunks;
                 missing.retain(|(chunk, _)| chunk.partition != partition);
             }
             self.snapshot(partition, progress).await?;
@@ -252,7 +253,7 @@ impl Archiver {
                 archived_at = Instant::now();
             }
         }
-        if needs_verification && self.writer.manifest.state.verify_next.is_none() {
+        if needs_verification && self.writer.state().verify_next.is_none() {
             start_verification(&mut self.writer.manifest);
         }
         // Any remaining batch was empty, and has no files.
@@ -272,10 +273,10 @@ impl Archiver {
     /// Returns the time of a new round. A slow clock must not date it before existing restore points,
     /// even though a restart sets steady time back to its last stored value.
     fn round_time(&self) -> WallTime {
-        let log = &self.backups.log;
+        let log = &self.log;
         let latest = log.clock.latest_time();
         let is_slow = log.clock.now().plus(log.max_clock_drift) < latest;
-        match self.writer.manifest.state.last_round {
+        match self.writer.state().last_round {
             Some(round) if is_slow => latest.max(round.time.plus(Duration::from_millis(1))),
             _ => latest,
         }
@@ -283,17 +284,17 @@ impl Archiver {
 
     /// Archives the logs up to the current frontier, and extends the restorable range.
     async fn archive_log(&mut self, progress: &JobProgressTracker) -> Result<(), BackupError> {
-        let log = Arc::clone(&self.backups.log);
+        let log = Arc::clone(&self.log);
         let snapshot_times = self.snapshot_times();
         let started_at = self.round_time();
         let frontier = log.frontier().await?;
-        let mut position = self.writer.manifest.header.cursor.position.clone();
+        let mut position = self.writer.header().cursor.position.clone();
         let mut copy = LogCopy::new(
             self.writer.start_batch()?,
             self.chunks_to_retry(log.clock.passed_time()),
         );
         for (index, partition) in log.partitions.ids().enumerate() {
-            while !self.writer.manifest.header.needs_snapshot.contains(&partition) {
+            while !self.writer.needs_snapshot(partition) {
                 let page = log
                     .request(
                         partition,
@@ -304,7 +305,7 @@ impl Archiver {
                 let is_repaired = self.on_repair_time(partition, page.repaired_at, &snapshot_times);
                 if page.has_gap || is_repaired {
                     tracing::warn!(backup = %self.config.name, %partition, "the log is missing changes that were not archived; taking a new snapshot");
-                    self.writer.manifest.header.needs_snapshot.insert(partition);
+                    self.writer.header_mut().needs_snapshot.insert(partition);
                     break;
                 }
                 copy.add(partition, &page.commits, progress).await?;
@@ -323,20 +324,18 @@ impl Archiver {
                 }
             }
             // Retain the log entries that will follow the snapshot.
-            if self.writer.manifest.header.needs_snapshot.contains(&partition) {
-                (position[index], self.is_consumer_stale) = (frontier.position[index].clone(), true);
+            if self.writer.needs_snapshot(partition) {
+                position[index] = frontier.position[index].clone();
+                self.is_consumer_stale = true;
             }
         }
         self.commit_log(copy, &position, Some((started_at, &frontier)), progress)
             .await?;
-        if std::mem::take(&mut self.is_consumer_stale) {
+        if self.is_consumer_stale {
+            self.is_consumer_stale = false;
             let id = ConsumerId::Backup(self.config.name);
-            let cursor = self.writer.manifest.header.cursor.clone();
-            self.backups
-                .jobs
-                .iam
-                .store_consumer(id, cursor, started_at)
-                .await?;
+            let cursor = self.writer.header().cursor.clone();
+            self.backups.iam.store_consumer(id, cursor, started_at).await?;
         }
         self.backups
             .publish(self.config.name, Some(&self.writer.manifest));
@@ -350,7 +349,7 @@ impl Archiver {
         repaired_at: WallTime,
         snapshot_times: &BTreeMap<PartitionId, WallTime>,
     ) -> bool {
-        let repairs = &mut self.writer.manifest.state.repaired_at;
+        let repairs = &mut self.writer.state_mut().repaired_at;
         match repairs.insert(partition, repaired_at) {
             Some(known) => repaired_at != known && repaired_at != WallTime::default(),
             None => Some(&repaired_at) > snapshot_times.get(&partition),
@@ -358,7 +357,7 @@ impl Archiver {
     }
 
     fn chunks_to_retry(&mut self, now: WallTime) -> Vec<Reference> {
-        let missing = &mut self.writer.manifest.header.missing_chunks;
+        let missing = &mut self.writer.header_mut().missing_chunks;
         missing.retain(|(_, since)| since.plus(self.config.retention) > now);
         let count = missing.len().min(RETRIES_PER_ROUND);
         missing.rotate_left(count);
@@ -382,7 +381,7 @@ impl Archiver {
         progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         self.store_chunks(&mut batch, references, progress).await?;
-        let header = &mut self.writer.manifest.header;
+        let header = self.writer.header_mut();
         header.cursor.position.clone_from(position);
         if let Some((started_at, frontier)) = round.filter(|_| header.needs_snapshot.is_empty()) {
             self.add_restore_point(started_at, frontier);
@@ -398,7 +397,7 @@ impl Archiver {
 
     /// Extends the restorable range after a round that has archived everything up to `frontier`.
     fn add_restore_point(&mut self, started_at: WallTime, frontier: &RegionLogEnds) {
-        let drift = self.backups.log.max_clock_drift;
+        let drift = self.log.max_clock_drift;
         let Manifest { header, state, .. } = &mut self.writer.manifest;
         let horizon = Hlc::from_wall(started_at.plus(drift));
         let latest = frontier
@@ -443,7 +442,7 @@ impl Archiver {
             references: Vec::new(),
             progress,
         };
-        match self.backups.log.usable_replica(partition) {
+        match self.log.usable_replica(partition) {
             Some(generation) => self.read_local(&mut copy, generation).await?,
             None => self.read_remote(&mut copy).await?,
         }
@@ -462,7 +461,7 @@ impl Archiver {
             Some(BatchKind::Snapshot { through, .. }) => through,
             _ => Hlc::ZERO,
         };
-        let header = &mut self.writer.manifest.header;
+        let header = self.writer.header_mut();
         // Snapshots of a partition are ordered, even if the partition was rolled back.
         let mut through = state.last_hlc.max(previous_through);
         let position: &mut VersionVector = &mut header.cursor.position[usize::from(partition.0)];
@@ -495,7 +494,7 @@ impl Archiver {
     }
 
     async fn read_local(&self, copy: &mut SnapshotCopy<'_>, generation: u64) -> Result<(), BackupError> {
-        let log = &self.backups.log;
+        let log = &self.log;
         let partition = copy.parser.state.partition;
         let id = SnapshotId(0);
         log.replicas
@@ -520,8 +519,9 @@ impl Archiver {
         let mut reader = Box::new((source.for_remote_region(RowSelection::default()), validator));
         for number in 0.. {
             let reading = log.database.blocking.run_background(move || {
-                let chunk = reader.0.chunk(number)?;
-                reader.1.receive(&chunk.bytes).map_err(FetchRowsError::from)?;
+                let (source, validator) = &mut *reader;
+                let chunk = source.chunk(number)?;
+                validator.receive(&chunk.bytes).map_err(FetchRowsError::from)?;
                 Ok::<_, BackupError>((reader, chunk))
             });
             let chunk;

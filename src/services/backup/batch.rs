@@ -27,6 +27,8 @@ const BATCH_BYTES: u64 = 128 << 20;
 /// Number of packs that are transferred concurrently.
 const PACKS_IN_FLIGHT: usize = 3;
 const REFERENCES_PER_BLOB: usize = 1 << 16;
+/// Buffer space for the envelope of each blob.
+const ENVELOPE_CAPACITY: usize = 256;
 
 /// Identifies a chunk by the first half of its content hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -182,7 +184,7 @@ impl BatchWriter {
         let blobs = std::mem::take(&mut self.buffered);
         let target = self.target.clone();
         let path = self.path(&pack_name(pack));
-        let capacity = std::mem::take(&mut self.buffered_bytes) + 256 * blobs.len();
+        let capacity = std::mem::take(&mut self.buffered_bytes) + ENVELOPE_CAPACITY * blobs.len();
         let sealing = BlockingWork::Threads.run_background(move || {
             let mut file = Vec::with_capacity(capacity);
             let mut index = Vec::new();

@@ -50,7 +50,7 @@ pub(super) fn indexes(
         .filter(|batch| batch.kind == BatchKind::Chunks);
     let mut readers: Vec<_> = batches.map(|batch| BatchReader::new(target, batch.id)).collect();
     // A reader uses the last copy of a chunk.
-    readers.sort_by_key(|reader| !manifest.state.damaged.contains_key(&reader.id));
+    readers.sort_by_key(|reader| !manifest.is_damaged(reader.id));
     stream::iter(readers)
         .map(|reader| async move { (reader.id, reader.index().await) })
         .buffered(FILES_IN_FLIGHT)
@@ -66,7 +66,9 @@ pub(super) fn hash_of(blob: &Blob) -> Option<ChunkHash> {
 
 /// The chunks in the batches that are not known to be damaged.
 #[derive(Default)]
-pub(super) struct StoredChunks(pub(super) HashSet<ChunkHash>);
+pub(super) struct StoredChunks {
+    pub(super) hashes: HashSet<ChunkHash>,
+}
 
 impl StoredChunks {
     pub(super) async fn load(target: &Target, manifest: &mut Manifest) -> Result<Self, BackupError> {
@@ -75,8 +77,8 @@ impl StoredChunks {
         while let Some((id, index)) = indexes.next().await {
             match index {
                 Err(error) if error.is_corruption() => manifest.on_damage(id, &error),
-                _ if manifest.state.damaged.contains_key(&id) => {}
-                index => stored.0.extend(index?.iter().filter_map(hash_of)),
+                _ if manifest.is_damaged(id) => {}
+                index => stored.hashes.extend(index?.iter().filter_map(hash_of)),
             }
         }
         Ok(stored)
@@ -98,7 +100,8 @@ impl StoredChunks {
         while !references.is_empty() {
             let mut needed = std::mem::take(&mut references);
             needed.retain(|chunk| {
-                (hashes.insert(chunk.id.into()) && !self.0.contains(&chunk.id.into())) || chunk.is_manifest
+                let is_first = hashes.insert(chunk.id.into());
+                (is_first && !self.hashes.contains(&chunk.id.into())) || chunk.is_manifest
             });
             let reads = stream::iter(needed)
                 .map(|chunk| async move { (chunk, objects.read_chunk(chunk.partition, chunk.id).await) });
@@ -106,7 +109,7 @@ impl StoredChunks {
             while let Some((chunk, read)) = reads.next().await {
                 let mut read = read.ok();
                 // Without the list, a prune would delete the only copy of the listed chunks.
-                if read.is_none() && self.0.contains(&chunk.id.into()) {
+                if read.is_none() && self.hashes.contains(&chunk.id.into()) {
                     read = read_archived(&mut archived, writer, chunk.id).await?;
                 }
                 let missing = &mut writer.manifest.header.missing_chunks;
@@ -127,7 +130,7 @@ impl StoredChunks {
                     is_manifest: false,
                     ..chunk
                 }));
-                if self.0.insert(chunk.id.into()) {
+                if self.hashes.insert(chunk.id.into()) {
                     progress.add_bytes(bytes.len() as u64);
                     batch.add(BlobKind::Chunk(chunk.id.into()), bytes).await?;
                 }
@@ -246,6 +249,6 @@ impl ChunkReader {
                 format!("chunk {id} does not match its hash"),
             )
         };
-        Ok(found.ok_or_else(mismatch)?.1)
+        found.map(|(_, bytes)| bytes).ok_or_else(mismatch)
     }
 }

@@ -225,10 +225,12 @@ impl Claim {
         seen: &mut Observations,
     ) -> Result<bool, BackupError> {
         seen.owned = None;
-        if let Some((previous, since)) = seen.foreign.take_if(|(previous, _)| *previous != owner) {
+        let replaced = seen.foreign.take_if(|(previous, _)| *previous != owner);
+        if let Some((previous, since)) = replaced {
             seen.has_rival |= previous.site == owner.site && since.elapsed() >= CONFIRMATION_TIME;
         }
-        let unchanged = seen.foreign.get_or_insert((owner, Instant::now())).1.elapsed();
+        let (_, first_read_at) = seen.foreign.get_or_insert((owner, Instant::now()));
+        let unchanged = first_read_at.elapsed();
         let reason = match relation {
             Relation::Outdated => "has a history that this cluster is missing",
             Relation::SameDirectory if seen.has_rival => "is running in another cluster",
@@ -269,7 +271,7 @@ impl Claim {
                 "it has data but no owner, and this data directory is a copy",
             ));
         }
-        let is_upgrading = self.sites.log.peers.levels.active() < FeatureLevel::V3;
+        let is_upgrading = self.sites.active_level() < FeatureLevel::V3;
         Ok(match self.purpose {
             Purpose::Cold if is_upgrading => Tenure::Inherited,
             Purpose::Backup(_) if !target.version(ROOT).await?.exists() => Tenure::Confirmed,

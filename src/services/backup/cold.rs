@@ -40,7 +40,9 @@ impl From<BackupError> for ColdError {
 }
 
 /// One region's prefix in an S3 bucket.
-pub struct S3ColdStore(pub(super) Target);
+pub struct S3ColdStore {
+    pub(super) target: Target,
+}
 
 impl S3ColdStore {
     /// Reads the key and the credentials. Does not contact the store.
@@ -55,7 +57,8 @@ impl S3ColdStore {
                 .trim_start_matches('/')
                 .to_owned();
         }
-        Ok(Self(Target::open(&config).await?))
+        let target = Target::open(&config).await?;
+        Ok(Self { target })
     }
 }
 
@@ -66,7 +69,7 @@ impl ColdStore for S3ColdStore {
         chunks: Vec<(ChunkId, Bytes)>,
     ) -> BoxFuture<'a, Result<Vec<Range<u32>>, ColdError>> {
         Box::pin(async move {
-            let target = self.0.clone();
+            let target = self.target.clone();
             let name = path.to_owned();
             let sealing = spawn_blocking(move || {
                 let mut file = Vec::new();
@@ -83,7 +86,7 @@ impl ColdStore for S3ColdStore {
                 (file, ranges)
             });
             let (file, ranges) = sealing.await.map_err(unavailable)?;
-            self.0.put(path, file.into()).await?;
+            self.target.put(path, file.into()).await?;
             Ok(ranges)
         })
     }
@@ -91,10 +94,10 @@ impl ColdStore for S3ColdStore {
     fn read<'a>(&'a self, path: &'a str, range: Range<u32>) -> BoxFuture<'a, Result<Bytes, ColdError>> {
         Box::pin(async move {
             let stored = self
-                .0
+                .target
                 .get(path, Some(range.start.into()..range.end.into()))
                 .await?;
-            let target = self.0.clone();
+            let target = self.target.clone();
             let name = path.to_owned();
             let opening = spawn_blocking(move || target.open_blob(&name, range.start.into(), &stored));
             let record = opening.await.map_err(unavailable)??;
@@ -104,8 +107,8 @@ impl ColdStore for S3ColdStore {
 
     fn read_all<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Vec<(Chunk, Extent)>, ColdError>> {
         Box::pin(async move {
-            let object = self.0.get(path, None).await?;
-            let target = self.0.clone();
+            let object = self.target.get(path, None).await?;
+            let target = self.target.clone();
             let name = path.to_owned();
             let parse = move || {
                 parse_records(&object, |offset, record| {
@@ -118,7 +121,7 @@ impl ColdStore for S3ColdStore {
 
     fn exists<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<bool, ColdError>> {
         Box::pin(async move {
-            match self.0.store.head(&path.into()).await {
+            match self.target.store.head(&path.into()).await {
                 Err(object_store::Error::NotFound { .. }) => Ok(false),
                 found => found.map(|_| true).map_err(unavailable),
             }
@@ -127,7 +130,7 @@ impl ColdStore for S3ColdStore {
 
     fn remove<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<(), ColdError>> {
         Box::pin(async move {
-            match self.0.store.delete(&path.into()).await {
+            match self.target.store.delete(&path.into()).await {
                 Err(object_store::Error::NotFound { .. }) => Ok(()),
                 deleted => deleted.map_err(unavailable),
             }
@@ -135,7 +138,7 @@ impl ColdStore for S3ColdStore {
     }
 
     fn list(&self, directory: &str) -> BoxStream<'static, Result<String, ColdError>> {
-        let objects = self.0.store.list(Some(&directory.into()));
+        let objects = self.target.store.list(Some(&directory.into()));
         objects
             .map_ok(|object| object.location.to_string())
             .map_err(unavailable)

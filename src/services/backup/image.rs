@@ -89,6 +89,24 @@ pub(super) enum ImageContents {
     Everything,
 }
 
+/// The disk space for temporary databases and downloads.
+#[derive(Clone, Copy)]
+pub struct ScratchSpace<'a> {
+    pub(super) directory: &'a Path,
+    /// Disk space that an image must leave free.
+    pub(super) reserve_bytes: u64,
+}
+
+impl<'a> ScratchSpace<'a> {
+    /// Allows an image to fill the disk of `directory`.
+    pub fn unlimited(directory: &'a Path) -> Self {
+        Self {
+            directory,
+            reserve_bytes: 0,
+        }
+    }
+}
+
 /// The rows of a backup at one point in time. Dropping the image deletes its files.
 pub(super) struct Image {
     pub(super) store: RocksStore,
@@ -163,15 +181,16 @@ fn previous_snapshot(batches: &[BackupBatch], index: usize, at: Hlc) -> Option<u
 }
 
 impl Image {
-    /// Reads the snapshots and replays the log. `reserve_bytes` of disk space are left free.
+    /// Reads the snapshots and replays the log.
     ///
     /// A damaged snapshot is replaced by an older snapshot. Other damage is skipped, so callers
     /// must use [`Self::check_intact`] or [`Self::report_damage`].
     pub(super) async fn build(
-        (target, manifest): (&Target, &Manifest),
+        target: &Target,
+        manifest: &Manifest,
         at: Hlc,
         contents: ImageContents,
-        scratch: (&Path, u64),
+        scratch: ScratchSpace<'_>,
         progress: &JobProgressTracker,
     ) -> Result<Arc<Self>, BackupError> {
         let partitions = manifest.header.partitions;
@@ -206,9 +225,11 @@ impl Image {
 
     /// Checks that the log leads from the restore point `from` to the restore point `through`.
     pub(super) async fn check_range(
-        (target, manifest): (&Target, &Manifest),
-        (from, through): (Hlc, Hlc),
-        scratch: (&Path, u64),
+        target: &Target,
+        manifest: &Manifest,
+        from: Hlc,
+        through: Hlc,
+        scratch: ScratchSpace<'_>,
         progress: &JobProgressTracker,
     ) -> Result<(), BackupError> {
         let bases = bases_at(&manifest.batches, from);
@@ -266,9 +287,10 @@ impl Image {
         manifest: &Manifest,
         at: Hlc,
         contents: ImageContents,
-        (scratch, reserve_bytes): (&Path, u64),
+        scratch: ScratchSpace<'_>,
     ) -> Result<Arc<Self>, BackupError> {
-        let directory = temporary_directory(scratch)?;
+        let directory = temporary_directory(scratch.directory)?;
+        let reserve_bytes = scratch.reserve_bytes;
         let partitions = manifest.header.partitions;
         let is_complete = manifest.header.timeline.contains(at);
         let opening = BlockingWork::Threads.run(move || {
@@ -508,9 +530,9 @@ impl Image {
                     deps,
                     ..commit.change_meta(index)
                 };
-                *row = rows::merge(row.take(), &change.delta, &meta)
-                    .map_err(|error| invalid(&error))?
-                    .0;
+                let (merged, ..) =
+                    rows::merge(row.take(), &change.delta, &meta).map_err(|error| invalid(&error))?;
+                *row = merged;
             }
         }
         Ok(changed)

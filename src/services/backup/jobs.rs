@@ -16,7 +16,7 @@ use atoll_runtime::env::entropy::Entropy;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::error::BackupError;
-use crate::backup::restore::RestoreRequest;
+use crate::backup::restore_request::RestoreRequest;
 use crate::cdc::region_log::RegionLog;
 use crate::jobs::{
     JobId, JobProgressTracker, JobQueue, JobState, JobStatus, JobStore, MISSING_MAX, QueuedJob,

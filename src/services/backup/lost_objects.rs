@@ -16,11 +16,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::backup::chunks::ChunkReader;
 use crate::backup::error::BackupError;
+use crate::backup::live_requests::{namespaces_with_data, retry};
 use crate::backup::reconcile::UPLOADS_IN_FLIGHT;
-use crate::backup::restore::{namespaces_with_data, retry};
 use crate::backup::rows::{live_pages, row_name};
 use crate::backup::service::BackupService;
-use crate::jobs::JobProgressTracker;
+use crate::jobs::{JobProgressTracker, RowOutcome};
 
 /// Number of chunks of one object that are checked concurrently.
 const CHECKS_IN_FLIGHT: usize = 4;
@@ -36,8 +36,8 @@ pub(super) enum Checked {
 impl Checked {
     pub(super) fn count(self, progress: &JobProgressTracker, name: impl FnOnce() -> String) {
         match self {
-            Self::Intact => progress.count("unchanged", || None),
-            Self::Repaired => progress.count("repaired", || Some(format!("repaired: {}", name()))),
+            Self::Intact => progress.count(RowOutcome::Unchanged, || None),
+            Self::Repaired => progress.count(RowOutcome::Repaired, || Some(format!("repaired: {}", name()))),
         }
     }
 }
@@ -109,7 +109,7 @@ impl ObjectRepair<'_> {
         key: &Key,
         version: &ObjectVersion,
     ) -> Result<Checked, BackupError> {
-        let partition = partition_of(bucket, key, self.backups.log.identity.partitions);
+        let partition = partition_of(bucket, key, self.backups.identity.partitions);
         let mut has_lists = matches!(version.bytes, ObjectBytes::Manifests(_));
         let mut ids = version.chunks();
         let mut result = Checked::Intact;

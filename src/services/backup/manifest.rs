@@ -48,6 +48,8 @@ pub(super) const RESERVE: &str = "manifest.reserve";
 const PAGE_BATCHES: usize = 64;
 /// Number of small files that are read or deleted concurrently.
 pub(super) const FILES_IN_FLIGHT: usize = 16;
+/// Moves the start of a range past its first millisecond, which is only partly restorable.
+const RANGE_START_MARGIN: Duration = Duration::from_micros(1001);
 
 /// A chunk that a row or commit refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -177,6 +179,10 @@ impl Manifest {
         });
     }
 
+    pub(super) fn is_damaged(&self, id: BatchId) -> bool {
+        self.state.damaged.contains_key(&id)
+    }
+
     pub(super) fn is_bypassed(&self, id: BatchId) -> bool {
         self.state.damaged.get(&id) == Some(&Damage::Bypassed)
     }
@@ -213,7 +219,7 @@ impl Manifest {
             } else {
                 through.wall().min(newest)
             };
-            let from = self.state.time_of(from).plus(Duration::from_micros(1001));
+            let from = self.state.time_of(from).plus(RANGE_START_MARGIN);
             (format_wall_time(from.min(through)), format_wall_time(through))
         })
     }
@@ -326,6 +332,26 @@ pub(super) struct ManifestWriter {
 }
 
 impl ManifestWriter {
+    pub(super) fn header(&self) -> &Header {
+        &self.manifest.header
+    }
+
+    pub(super) fn header_mut(&mut self) -> &mut Header {
+        &mut self.manifest.header
+    }
+
+    pub(super) fn state(&self) -> &BackupState {
+        &self.manifest.state
+    }
+
+    pub(super) fn state_mut(&mut self) -> &mut BackupState {
+        &mut self.manifest.state
+    }
+
+    pub(super) fn needs_snapshot(&self, partition: PartitionId) -> bool {
+        self.header().needs_snapshot.contains(&partition)
+    }
+
     fn new_id(&self) -> BatchId {
         BatchId {
             created_at: self.clock.now(),
@@ -386,7 +412,8 @@ impl ManifestWriter {
         if let Some(newest) = self.manifest.batches.last() {
             self.unfinished.remove(&newest.id);
         }
-        (self.manifest.header.revision, self.is_new) = (self.new_id(), false);
+        self.manifest.header.revision = self.new_id();
+        self.is_new = false;
         let root = self.encode_root([&old_root, &old_copy]);
         self.target.replace(ROOT, &old_root, root.clone()).await?;
         self.target.replace(ROOT_COPY, &old_copy, root).await?;

@@ -13,7 +13,10 @@
 //! - `archiver` adds log entries and snapshots, and `chunks` adds the object data that they refer to.
 //! - `prune` removes expired data, `verify` reads everything back, and `repair` replaces damaged files.
 //! - `image` reconstructs the rows as of a time. `restore` and `reconcile` write them to the cluster.
-//! - `settings` and `system_records` restore everything else, and `lost_objects` repairs object data.
+//! - `restore_request` validates a restore, `restore_point` selects its cut, and `erasures` finds
+//!   the keys that it must skip. `live_requests` and `rows` access the destination.
+//! - `settings` plans the changes to settings, and `restore_settings` applies them.
+//! - `system_records` restores keys and handlers, and `lost_objects` repairs object data.
 //! - `placement` keeps restored data in its placement, and `restore_guard` closes a placement whose
 //!   data is missing. `outdated` rejects the backups of outdated recovery secrets.
 
@@ -23,9 +26,11 @@ mod chunks;
 mod claim;
 mod cold;
 mod envelope;
+mod erasures;
 mod error;
 mod image;
 mod jobs;
+mod live_requests;
 mod lost_objects;
 pub mod manifest;
 mod outdated;
@@ -38,6 +43,8 @@ mod replace;
 mod restore;
 mod restore_guard;
 mod restore_point;
+mod restore_request;
+mod restore_settings;
 mod rows;
 mod service;
 mod settings;
@@ -50,10 +57,11 @@ mod worker;
 
 pub use cold::S3ColdStore;
 pub use error::BackupError;
+pub use image::ScratchSpace;
 pub use jobs::{BackupJobRecord, JobKind, Jobs};
 pub use manifest::Manifest;
 pub use owned_cold::{ColdClaim, OwnedColdStore};
-pub use restore::{RestorePoint, RestoreRequest, RestoreScope};
+pub use restore_request::{RestorePoint, RestoreRequest, RestoreScope};
 pub use service::BackupService;
 pub use sites::Sites;
 pub use summary::describe_backups;

@@ -26,12 +26,15 @@ pub struct OwnedColdStore {
 }
 
 /// The claim on a cold store. The store is read-only once the claim is dropped.
-pub struct ColdClaim(Arc<Claim>, Target);
+pub struct ColdClaim {
+    claim: Arc<Claim>,
+    target: Target,
+}
 
 impl ColdClaim {
     /// Makes this cluster the owner. Without `is_forced`, only checks the ownership.
     pub async fn take(&self, is_forced: bool) -> Result<(), BackupError> {
-        Box::pin(self.0.take(&self.1, is_forced)).await
+        Box::pin(self.claim.take(&self.target, is_forced)).await
     }
 }
 
@@ -46,9 +49,12 @@ impl OwnedColdStore {
     /// Enables writes. Must be called once.
     pub fn claim(&self, sites: &Arc<Sites>, conditions: &Arc<Conditions>) -> ColdClaim {
         let claim = Claim::new(sites, &sites.log.groups, conditions, Purpose::Cold);
-        claim.hold(&self.inner.0);
+        claim.hold(&self.inner.target);
         self.claim.get_or_init(|| Arc::downgrade(&claim));
-        ColdClaim(claim, self.inner.0.clone())
+        ColdClaim {
+            claim,
+            target: self.inner.target.clone(),
+        }
     }
 }
 
@@ -60,7 +66,7 @@ impl ColdStore for OwnedColdStore {
                 .get()
                 .and_then(Weak::upgrade)
                 .ok_or_else(|| ColdError::Unavailable("the node is not running".to_owned()))?;
-            let proved = claim.tenure(&self.inner.0).await;
+            let proved = claim.tenure(&self.inner.target).await;
             proved.map_err(|error| ColdError::Unavailable(error.to_string()))
         })
     }

@@ -20,9 +20,10 @@ use futures_util::TryStreamExt as _;
 use tokio::time::Instant;
 
 use crate::backup::error::BackupError;
+use crate::backup::live_requests::RETRY_TIME;
 use crate::backup::manifest::Manifest;
 use crate::backup::reconcile::Reconciler;
-use crate::backup::restore::{RETRY_TIME, Restore};
+use crate::backup::restore::Restore;
 use crate::backup::service::BackupService;
 
 /// Checks that a backup belongs in this engine. Must precede any read of the backup's data.
@@ -109,7 +110,7 @@ impl PlacementPlan {
             return Ok(Self::default());
         }
         let mut definitions = restore.image.run(|image| definitions(&image.store)).await?;
-        let list = backups.log.peers.list();
+        let list = backups.peers.list();
         definitions.retain_mut(|placement| {
             placement.members.retain(|member| {
                 matches!(member.state, MemberState::Active | MemberState::Joining)
@@ -176,7 +177,7 @@ impl PlacementPlan {
             .collect();
         for name in used {
             let expectation = RestoreState::expect_data(admin.get(name)?.id, true);
-            backups.jobs.iam.write(expectation).await?;
+            backups.iam.write(expectation).await?;
         }
         for (name, assignment) in &self.bindings {
             assign(backups, name, assignment.clone()).await?;

@@ -38,22 +38,23 @@ pub(super) async fn prune(
     let Some(referenced) = referenced_chunks(writer, progress).await? else {
         return writer.commit().await;
     };
+    let unused_percent_max = if is_exact { 0 } else { UNUSED_PERCENT_MAX };
     let mut unused = Vec::new();
     let mut sparse = Vec::new();
     let mut indexes = indexes(&writer.target, &writer.manifest);
     while let Some((id, index)) = indexes.next().await {
         // An operator may still recover a damaged batch.
-        let Some(index) = intact(index)?.filter(|_| !writer.manifest.state.damaged.contains_key(&id)) else {
+        let Some(index) = intact(index)?.filter(|_| !writer.manifest.is_damaged(id)) else {
             continue;
         };
         let is_live = |blob: &Blob| hash_of(blob).is_some_and(|hash| referenced.contains(&hash));
         let (live, dead): (Vec<Blob>, Vec<Blob>) = index.into_iter().partition(is_live);
         let [live_bytes, dead_bytes] =
             [&live, &dead].map(|blobs| blobs.iter().map(Blob::stored_bytes).sum::<u64>());
-        if dead_bytes * 100 > (live_bytes + dead_bytes) * if is_exact { 0 } else { UNUSED_PERCENT_MAX } {
+        if dead_bytes * 100 > (live_bytes + dead_bytes) * unused_percent_max {
             dead.iter()
                 .filter_map(hash_of)
-                .for_each(|hash| _ = chunks.0.remove(&hash));
+                .for_each(|hash| _ = chunks.hashes.remove(&hash));
             if live.is_empty() {
                 unused.push(id);
             } else {
@@ -80,14 +81,15 @@ async fn remove_expired(
     let mut batches = manifest.batches.clone();
     let mut timeline = manifest.header.timeline.clone();
     // The newest restore point that is intact is always kept.
-    let newest = manifest.intact_ranges().pop().unwrap_or_default().1;
+    let (_, newest) = manifest.intact_ranges().pop().unwrap_or_default();
     let cutoff = manifest.state.cut_at(cutoff).min(newest);
     if !expire(&mut batches, &mut timeline, cutoff) {
         return Ok(());
     }
-    for id in replacements(manifest, timeline.ranges[0].0) {
+    let (oldest, _) = timeline.ranges[0];
+    for id in replacements(manifest, oldest) {
         verify_batch(archiver, id, progress).await?;
-        if archiver.writer.manifest.state.damaged.contains_key(&id) {
+        if archiver.writer.manifest.is_damaged(id) {
             return Ok(());
         }
     }
@@ -112,14 +114,15 @@ fn replacements(manifest: &Manifest, oldest: Hlc) -> Vec<BatchId> {
     for (index, batch) in manifest.batches[..count].iter().enumerate() {
         let is_replacement = match batch.kind {
             BatchKind::Snapshot { partition, .. } => {
-                !partitions.insert(partition) && bases.get(&partition) == Some(&index)
+                let has_predecessor = !partitions.insert(partition);
+                has_predecessor && bases.get(&partition) == Some(&index)
             }
             BatchKind::Chunks => {
                 !partitions.is_empty() && Some(batch.id.created_at) > manifest.state.verified_at
             }
             BatchKind::Log { .. } => false,
         };
-        if is_replacement && !manifest.state.damaged.contains_key(&batch.id) {
+        if is_replacement && !manifest.is_damaged(batch.id) {
             ids.push(batch.id);
         }
     }

@@ -19,7 +19,6 @@ use atoll_core::model::request::{Action, Operation, Precondition, Query, Transac
 use atoll_core::model::results::{ObjectView, QueryResult};
 use atoll_core::model::services::feed::{Event, Selector, Value};
 use atoll_core::model::services::restore::{are_equivalent, effective_version, transactions};
-use atoll_core::model::time::hlc::WallTime;
 use atoll_objects::{StoreFailure, UploadDestination, UploadKind};
 use atoll_replication::partition::events;
 use atoll_replication::partition::reading::LiveRowReader;
@@ -29,12 +28,15 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use crate::access::kms_keys::KmsError;
 use crate::backup::error::BackupError;
 use crate::backup::image::Image;
+use crate::backup::live_requests::retry;
 use crate::backup::lost_objects::{Checked, ObjectRepair};
-use crate::backup::restore::{Restore, retry};
+use crate::backup::restore::Restore;
+use crate::backup::restore_request::RestoreRequest;
 use crate::backup::rows::{
     Pages, current_version, has_chunks, is_delete_marker, is_versioned, live_pages, pages, reader_of,
     row_name, size_of_data,
 };
+use crate::jobs::{JobProgressTracker, RowOutcome};
 
 /// Number of concurrent writes of records, which lets them share commits.
 const WRITES_IN_FLIGHT: usize = 512;
@@ -58,12 +60,24 @@ struct Comparison {
 /// Restores one namespace.
 pub(super) struct Reconciler<'a> {
     pub(super) restore: &'a Restore<'a>,
+    request: &'a RestoreRequest,
+    progress: &'a JobProgressTracker,
     /// The rows in the image.
     pub(super) source: Selector,
     pub(super) destination: Namespace,
 }
 
-impl Reconciler<'_> {
+impl<'a> Reconciler<'a> {
+    pub(super) fn new(restore: &'a Restore<'a>, source: Selector, destination: Namespace) -> Self {
+        Self {
+            restore,
+            request: restore.request,
+            progress: restore.progress,
+            source,
+            destination,
+        }
+    }
+
     /// Repairs and marks the live rows that match the image, and checks that the restore may replace
     /// the other rows. Changes no row. Returns the total size of the image's rows.
     pub(super) async fn check(&self) -> Result<u64, BackupError> {
@@ -127,7 +141,7 @@ impl Reconciler<'_> {
             _ => Some(Checked::Intact),
         };
         let Some(checked) = checked else { return Ok(None) };
-        checked.count(self.restore.progress, || row_name(&self.destination, &event.row));
+        checked.count(self.progress, || row_name(&self.destination, &event.row));
         Ok(Some(event))
     }
 
@@ -137,10 +151,10 @@ impl Reconciler<'_> {
         let repair = ObjectRepair {
             backups: self.restore.backups,
             chunks: &self.restore.chunks,
-            progress: self.restore.progress,
-            is_dry_run: self.restore.request.is_dry_run,
+            progress: self.progress,
+            is_dry_run: self.request.is_dry_run,
         };
-        match Box::pin(retry(self.restore.progress, || {
+        match Box::pin(retry(self.progress, || {
             repair.repair(&self.destination, key, &live.version)
         }))
         .await
@@ -208,7 +222,7 @@ impl Reconciler<'_> {
 
     /// Deletes the live rows that the image does not have.
     async fn delete_extra(&self, live: Vec<Event>) -> Result<(), BackupError> {
-        let request = self.restore.request;
+        let request = self.request;
         let Comparison {
             different,
             mut extra,
@@ -230,7 +244,7 @@ impl Reconciler<'_> {
     }
 
     fn keeps_live_rows(&self) -> bool {
-        !self.restore.request.may_replace_rows() && !self.restore.request.is_dry_run
+        !self.request.may_replace_rows() && !self.request.is_dry_run
     }
 
     pub(super) async fn run(&self) -> Result<(), BackupError> {
@@ -252,27 +266,27 @@ impl Reconciler<'_> {
                 .sum();
             Box::pin(self.check_kms_keys(&page)).await?;
             self.write_all(self.without_unchanged(page).await?).await?;
-            self.restore.progress.advance(bytes);
+            self.progress.advance(bytes);
         }
-        let has_versions = self.restore.backups.namespaces.read(&self.destination, |live| {
-            live.bucket
-                .as_ref()
-                .is_some_and(|bucket| bucket.versioning != Versioning::Off)
-        });
+        let has_versions = self
+            .restore
+            .live_bucket(&self.destination)
+            .is_some_and(|bucket| bucket.versioning != Versioning::Off);
         let mut pages = self.live_pages(Some(RecordType::Object));
-        let mut previous = None;
+        let mut previous: Option<RecordId> = None;
         while has_versions
-            && (had_objects || !self.restore.request.is_whole_cluster())
+            && (had_objects || !self.request.is_whole_cluster())
             && let Some(mut page) = pages.try_next().await?
         {
             page.retain(|event| {
-                previous.replace(event.row.record.clone()).as_ref() != Some(&event.row.record)
-                    && !self.is_erased(&event.row)
+                let is_new_key = previous.as_ref() != Some(&event.row.record);
+                previous = Some(event.row.record.clone());
+                is_new_key && !self.is_erased(&event.row)
             });
             let fixes: Vec<_> = page
                 .iter()
                 .map(|event| {
-                    retry(self.restore.progress, || {
+                    retry(self.progress, || {
                         self.restore_current_version(&event.row.record.key)
                     })
                 })
@@ -289,7 +303,7 @@ impl Reconciler<'_> {
     pub(super) fn wanted_pages(&self) -> Pages<'static> {
         let image = Arc::clone(&self.restore.image);
         let selector = self.source.clone();
-        let now = self.now();
+        let now = self.restore.now();
         pages(image.partitions, move |partition, from| {
             let image = Arc::clone(&image);
             let request = LogRequest::Scan(selector.clone(), from);
@@ -317,11 +331,6 @@ impl Reconciler<'_> {
         )
     }
 
-    /// Returns a time that has certainly passed, so that a fast clock does not omit expiring values.
-    fn now(&self) -> WallTime {
-        self.restore.backups.log.clock.passed_time()
-    }
-
     fn is_erased(&self, row: &RowId) -> bool {
         let record = RecordId {
             namespace: self.source.namespace.clone(),
@@ -332,7 +341,7 @@ impl Reconciler<'_> {
 
     async fn compare(&self, live: Vec<Event>) -> Result<Comparison, BackupError> {
         let source = self.source.namespace.clone();
-        let now = self.now();
+        let now = self.restore.now();
         let comparing = self.restore.image.run(move |image| {
             let mut comparison = Comparison::default();
             for mut event in live {
@@ -384,7 +393,7 @@ impl Reconciler<'_> {
             .image
             .run(move |image| Ok(wanted.into_iter().partition(|event| is_changed(image, event))));
         let (changed, unchanged): (Vec<_>, Vec<_>) = splitting.await?;
-        self.restore.progress.advance(
+        self.progress.advance(
             unchanged
                 .iter()
                 .filter(|event| has_chunks(event))
@@ -411,25 +420,25 @@ impl Reconciler<'_> {
 
     async fn write_and_count(&self, event: &Event) -> Result<(), BackupError> {
         if self.is_erased(&event.row) {
-            self.count("skipped_erased", &event.row.record);
+            self.count(RowOutcome::SkippedErased, &event.row.record);
             return Ok(());
         }
         let outcome = if event.value.is_some() {
-            "written"
+            RowOutcome::Written
         } else {
-            "deleted"
+            RowOutcome::Deleted
         };
         self.count_result(
             outcome,
             &event.row,
-            retry(self.restore.progress, || self.write(event)).await,
+            retry(self.progress, || self.write(event)).await,
         )
     }
 
     /// Counts a write. An error that affects only this row does not stop the restore.
     fn count_result(
         &self,
-        outcome: &str,
+        outcome: RowOutcome,
         row: &RowId,
         result: Result<(), BackupError>,
     ) -> Result<(), BackupError> {
@@ -442,8 +451,7 @@ impl Reconciler<'_> {
                         BackupError::Rejected(_) | BackupError::Cluster(RequestError::QuotaExceeded(_))
                     ) =>
             {
-                self.restore
-                    .progress
+                self.progress
                     .add_missing(row_name(&self.destination, row), &error);
             }
             Err(error) => return Err(error),
@@ -452,8 +460,8 @@ impl Reconciler<'_> {
     }
 
     /// Counts a row. The example omits members and fields, because an erasure would not remove them.
-    fn count(&self, outcome: &str, RecordId { record_type, key, .. }: &RecordId) {
-        self.restore.progress.count(outcome, || {
+    fn count(&self, outcome: RowOutcome, RecordId { record_type, key, .. }: &RecordId) {
+        self.progress.count(outcome, || {
             Some(format!(
                 "{outcome}: {} {}/{key}",
                 record_type.name(),
@@ -467,7 +475,7 @@ impl Reconciler<'_> {
         let key = &event.row.record.key;
         if let Some(Value::Object(object)) = &event.value {
             // Caches compare modification times, so the time of a live object must not decrease.
-            let keeps_time = self.restore.request.is_whole_cluster() || is_versioned(&event.row);
+            let keeps_time = self.request.is_whole_cluster() || is_versioned(&event.row);
             let writing = self.write_object(key, object, |version| {
                 if keeps_time {
                     Operation::RestoreObject {
@@ -487,25 +495,21 @@ impl Reconciler<'_> {
         for writes in transactions(&self.destination, event) {
             self.commit(writes).await?;
         }
-        self.restore.progress.add_bytes(size_of_data(event));
+        self.progress.add_bytes(size_of_data(event));
         Ok(())
     }
 
     /// Returns the S3 notifications of a write. A restore into a new cluster sends none, because the
     /// receivers have already processed its objects.
     fn notifications(&self, write: &WriteRequest) -> Option<Vec<Notification>> {
-        let event = EventType::for_operation(&write.operation)
-            .filter(|_| !self.restore.request.is_whole_cluster())?;
-        let bucket = self
-            .restore
-            .backups
-            .namespaces
-            .read(&self.destination, |live| live.bucket.clone())?;
+        let event =
+            EventType::for_operation(&write.operation).filter(|_| !self.request.is_whole_cluster())?;
+        let bucket = self.restore.live_bucket(&self.destination)?;
         Some(Notification::matching(&bucket, &write.key, event, Cause::default))
     }
 
     async fn commit(&self, mut writes: Vec<WriteRequest>) -> Result<(), BackupError> {
-        if self.restore.request.is_dry_run {
+        if self.request.is_dry_run {
             return Ok(());
         }
         for write in &mut writes {
@@ -562,7 +566,7 @@ impl Reconciler<'_> {
             progress.advance(bytes.len() as u64);
             progress.add_bytes(bytes.len() as u64);
         };
-        if self.restore.request.is_dry_run {
+        if self.request.is_dry_run {
             while let Some(bytes) = body.try_next().await? {
                 on_data(&bytes);
             }
@@ -600,11 +604,11 @@ impl Reconciler<'_> {
     /// removed, and later versions are superseded by a copy or by a delete marker.
     async fn restore_current_version(&self, key: &Key) -> Result<(), BackupError> {
         let record = RecordId::new(self.source.namespace.clone(), RecordType::Object, key.clone());
-        let now = self.now();
+        let now = self.restore.now();
         if self.restore.image.is_uncertain(&record) {
             return Ok(());
         }
-        let request = self.restore.request;
+        let request = self.request;
         let counted = record.clone();
         let wanted = self
             .restore
@@ -641,15 +645,26 @@ impl Reconciler<'_> {
                 Some(_) if is_deleted => {
                     self.commit_one(key, Operation::RemoveObjectVersion { id: live.id })
                         .await?;
-                    self.count("undeleted", &counted);
+                    self.count(RowOutcome::Undeleted, &counted);
                     continue;
                 }
                 Some(wanted) => {
                     let written = Box::pin(self.write_object(key, wanted, put)).await;
-                    return self.count_result("written", &counted.sub_row(wanted.id.clone()), written);
+                    return self.count_result(
+                        RowOutcome::Written,
+                        &counted.sub_row(wanted.id.clone()),
+                        written,
+                    );
                 }
             }
-            self.count(if wanted.is_some() { "written" } else { "deleted" }, &counted);
+            self.count(
+                if wanted.is_some() {
+                    RowOutcome::Written
+                } else {
+                    RowOutcome::Deleted
+                },
+                &counted,
+            );
             return Ok(());
         }
     }

@@ -38,7 +38,7 @@ pub(super) async fn check_sizes(
     }
     for batch in archiver.writer.manifest.batches.clone() {
         let has_size = sizes.get(&batch::directory(batch.id)) == Some(&batch.bytes);
-        if !has_size && !archiver.writer.manifest.state.damaged.contains_key(&batch.id) {
+        if !has_size && !archiver.writer.manifest.is_damaged(batch.id) {
             verify_batch(archiver, batch.id, progress).await?;
         }
     }
@@ -92,7 +92,7 @@ pub(super) async fn verify_batch(
         Ok::<_, BackupError>(())
     };
     match reading.await {
-        Ok(()) => _ = archiver.writer.manifest.state.damaged.remove(&id),
+        Ok(()) => _ = archiver.writer.state_mut().damaged.remove(&id),
         Err(error) if error.is_corruption() => archiver.writer.manifest.on_damage(id, &error),
         Err(error) => return Err(error),
     }
@@ -108,7 +108,7 @@ pub(super) async fn repair(
     let writer = &mut archiver.writer;
     archiver.chunks = StoredChunks::load(&writer.target, &mut writer.manifest).await?;
     let mut damaged = writer.manifest.batches.clone();
-    damaged.retain(|batch| writer.manifest.state.damaged.contains_key(&batch.id));
+    damaged.retain(|batch| writer.manifest.is_damaged(batch.id));
     progress.start("copying the intact parts of damaged files", damaged.len() as u64);
     for batch in &damaged {
         if batch.kind == BatchKind::Chunks {
@@ -150,9 +150,7 @@ fn is_redundant_snapshot(manifest: &Manifest, batch: &BackupBatch) -> bool {
         .skip_while(|other| other.id != batch.id)
         .skip(1);
     earlier
-        .take_while(|other| {
-            other.kind == BatchKind::Chunks || !manifest.state.damaged.contains_key(&other.id)
-        })
+        .take_while(|other| other.kind == BatchKind::Chunks || !manifest.is_damaged(other.id))
         .any(|other| matches!(other.kind, BatchKind::Snapshot { partition: id, .. } if id == partition))
 }
 
@@ -170,7 +168,7 @@ pub(super) async fn remove_replaced_chunks(
     let Some(mut needed) = referenced_chunks(writer, progress).await? else {
         return Ok(());
     };
-    needed.retain(|hash| !archiver.chunks.0.contains(hash));
+    needed.retain(|hash| !archiver.chunks.hashes.contains(hash));
     let mut replaced = Vec::new();
     for batch in damaged {
         let is_needed = match intact(BatchReader::new(&writer.target, batch.id).index().await)? {
@@ -192,7 +190,7 @@ pub(super) async fn remove_replaced_chunks(
 async fn salvage(archiver: &mut Archiver, id: BatchId) -> Result<(), BackupError> {
     let reader = BatchReader::new(&archiver.writer.target, id);
     let mut index = intact(reader.index().await)?.unwrap_or_default();
-    index.retain(|blob| hash_of(blob).is_some_and(|hash| !archiver.chunks.0.contains(&hash)));
+    index.retain(|blob| hash_of(blob).is_some_and(|hash| !archiver.chunks.hashes.contains(&hash)));
     let packs: Vec<Vec<Blob>> = index
         .chunk_by(|one, next| one.pack == next.pack)
         .map(Vec::from)
@@ -204,7 +202,7 @@ async fn salvage(archiver: &mut Archiver, id: BatchId) -> Result<(), BackupError
         for blob in blobs {
             for (blob, plain) in intact(reader.open(vec![blob], stored.clone(), 0).await)?.unwrap_or_default()
             {
-                archiver.chunks.0.extend(hash_of(&blob));
+                archiver.chunks.hashes.extend(hash_of(&blob));
                 batch.add(blob.kind, plain).await?;
             }
         }

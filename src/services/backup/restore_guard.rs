@@ -18,7 +18,7 @@ use crate::backup::target::Target;
 impl BackupService {
     /// Fails while this engine is closed because its data has not been restored.
     pub fn check_restored(&self) -> Result<(), RequestError> {
-        self.jobs.iam.executor.check_restored()
+        self.executor.check_restored()
     }
 
     fn has_namespaces(&self, placement: PlacementName) -> bool {
@@ -55,7 +55,7 @@ impl BackupService {
 
     /// Catches up with the leader if this engine is closed, and records whether it remains closed.
     pub(super) async fn confirm_closure(&self) {
-        let is_closed = self.jobs.iam.executor.confirm_restored().await.is_err();
+        let is_closed = self.executor.confirm_restored().await.is_err();
         let restore = &self.namespaces.restore;
         restore.is_closure_confirmed.store(is_closed, Ordering::Relaxed);
     }
@@ -96,7 +96,7 @@ impl BackupService {
     /// Returns whether a backup was started by this engine, as opposed to a lost predecessor.
     pub(super) fn has_written(&self, manifest: &Manifest) -> bool {
         let header = &manifest.header;
-        header.cluster == self.log.identity.cluster
+        header.cluster == self.identity.cluster
             && header.placement == self.scope.placement
             && self
                 .log
@@ -109,6 +109,7 @@ impl BackupService {
     /// much newer.
     pub async fn restore_source(&self) -> (Option<BackupName>, Vec<String>) {
         let mut candidates = Vec::new();
+        let mut clusters = Vec::new();
         let mut problems = Vec::new();
         for config in &self.configs {
             if config.placement != self.scope.name() {
@@ -121,18 +122,19 @@ impl BackupService {
             match loading.await {
                 Ok(manifest) if config.region.is_some() && self.has_written(&manifest) => {}
                 Ok(manifest) => {
-                    candidates.push((manifest.newest_time(), manifest.header.cluster, config.name));
+                    clusters.push(manifest.header.cluster);
+                    candidates.push((manifest.newest_time(), config.name));
                 }
                 Err(BackupError::NoBackup(_)) if config.region.is_some() => {}
                 Err(error) => problems.push(format!("backup {} cannot be used: {error}", config.name)),
             }
         }
-        if candidates.windows(2).any(|pair| pair[0].1 != pair[1].1) {
+        if clusters.windows(2).any(|pair| pair[0] != pair[1]) {
             problems.push("the backups were written by different clusters".to_owned());
         }
         if !problems.is_empty() {
             return (None, problems);
         }
-        (candidates.into_iter().max().map(|(.., name)| name), problems)
+        (candidates.into_iter().max().map(|(_, name)| name), problems)
     }
 }

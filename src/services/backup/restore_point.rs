@@ -14,10 +14,10 @@ use crate::backup::error::BackupError;
 use crate::backup::image::END;
 use crate::backup::jobs::{BackupJobRecord, JobKind};
 use crate::backup::manifest::Manifest;
-use crate::backup::restore::RestorePoint;
+use crate::backup::restore_request::RestorePoint;
 use crate::backup::service::BackupService;
 use crate::backup::target::Target;
-use crate::jobs::{JobProgressTracker, JobState};
+use crate::jobs::{JobProgressTracker, JobState, RowOutcome};
 
 /// Time for which a restore waits for recent changes to be archived.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,7 +59,7 @@ pub(super) async fn find_restore_point(
         }
         manifest = Manifest::load(target).await?;
     }
-    let (at, time) = select(&manifest, point).ok_or_else(|| not_restorable(&manifest))?;
+    let (at, time) = cut_for(&manifest, point).ok_or_else(|| not_restorable(&manifest))?;
     let mut description = format_wall_time(time);
     if at == END {
         "the end of the archived log".clone_into(&mut description);
@@ -74,7 +74,7 @@ pub(super) async fn find_restore_point(
              the next restore point is {}",
             format_wall_time(next.time)
         );
-        progress.count("warning", || Some(warning));
+        progress.count(RowOutcome::Warning, || Some(warning));
     }
     let mut archived = time
         .min(job.requested_at)
@@ -98,7 +98,7 @@ fn skips(manifest: &Manifest, start: WallTime, end: WallTime) -> bool {
 }
 
 /// Returns the cut for a restore point, and the time that the cut represents.
-fn select(manifest: &Manifest, point: RestorePoint) -> Option<(Hlc, WallTime)> {
+fn cut_for(manifest: &Manifest, point: RestorePoint) -> Option<(Hlc, WallTime)> {
     let Manifest { header, state, .. } = manifest;
     match (point, state.last_round) {
         (RestorePoint::EndOfLog, _) => Some((END, manifest.newest_time().unwrap_or_default())),

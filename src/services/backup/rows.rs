@@ -39,7 +39,7 @@ pub(super) fn live_pages<'a>(
         prefix: prefix.to_owned(),
         record_type,
     };
-    pages(backups.log.identity.partitions, move |partition, from| {
+    pages(backups.identity.partitions, move |partition, from| {
         let request = LogRequest::Scan(selector.clone(), from);
         async move { Ok(backups.log.request(partition, request).await?) }
     })

@@ -1,28 +1,35 @@
 //! Accepts backup jobs, and runs the workers that archive on a schedule and execute jobs.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use atoll_auth::AuthKey;
 use atoll_cluster::health::conditions::Conditions;
 use atoll_cluster::metadata::access::AccessCatalog;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::scope::EngineScope;
 use atoll_cluster::rpc::fetch_rows::RowFetcher;
 use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_coordinator::cluster::membership::RegionListManager;
 use atoll_coordinator::iam::IamRecords;
 use atoll_coordinator::namespaces::protection::UnprotectedPlacement;
 use atoll_coordinator::request::admitter::Admitter;
+use atoll_coordinator::request::executor::Executor;
 use atoll_coordinator::routing::placements::PlacementRouter;
 use atoll_core::config::BackupConfig;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::ids::{BackupName, Namespace, RegionId};
+use atoll_core::model::ids::{BackupName, RegionId};
 use atoll_core::model::namespaces::binding::location_name;
 use atoll_objects::Objects;
 use atoll_replication::multiraft::RaftHandles;
+use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::env::entropy::Entropy;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use atoll_runtime::telemetry::counts::NodeCounters;
 use atoll_storage::Database;
@@ -32,11 +39,13 @@ use crate::admin::placement_admin::PlacementAdmin;
 use crate::backup::archiver::Archiver;
 use crate::backup::claim::{Claim, Purpose};
 use crate::backup::error::BackupError;
+use crate::backup::image::ScratchSpace;
 use crate::backup::jobs::{BackupJobRecord, JobKind, Jobs};
 use crate::backup::manifest::Manifest;
 use crate::backup::owned_cold::ColdClaim;
 use crate::backup::placement::check_source;
-use crate::backup::restore::{Restore, RestoreScope};
+use crate::backup::restore::Restore;
+use crate::backup::restore_request::RestoreScope;
 use crate::backup::sites::Sites;
 use crate::backup::target::Target;
 use crate::backup::verify::verify;
@@ -52,6 +61,14 @@ const GUARD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The configured backups.
 pub struct BackupService {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub entropy: Arc<dyn Entropy>,
+    pub peers: Arc<PeerRegions>,
+    pub groups: Arc<GroupTable>,
+    pub iam: Arc<IamRecords>,
+    pub executor: Arc<Executor>,
+    pub membership: Arc<RegionListManager>,
     /// The backups of all engines.
     pub configs: Vec<BackupConfig>,
     pub scope: EngineScope,
@@ -89,7 +106,9 @@ impl BackupService {
         if self.configs.iter().any(is_own) {
             let backups = Arc::clone(self);
             supervisor.spawn_worker(Spec::new("jobs"), schedule, move || {
-                OnLeader(RestoreWorker(Arc::clone(&backups)))
+                OnLeader(RestoreWorker {
+                    backups: Arc::clone(&backups),
+                })
             });
         }
         let weak = Arc::downgrade(self);
@@ -99,7 +118,9 @@ impl BackupService {
             let schedule = Schedule::every(GUARD_INTERVAL);
             let backups = Arc::clone(self);
             supervisor.spawn_worker(Spec::new("restore-guard"), schedule, move || {
-                OnLeader(RestoreGuardWorker(Arc::clone(&backups)))
+                OnLeader(RestoreGuardWorker {
+                    backups: Arc::clone(&backups),
+                })
             });
         }
         for config in self.configs.iter().filter(|config| config.region.is_some()) {
@@ -107,7 +128,7 @@ impl BackupService {
             if is_own(config) || self.scope.placement.is_none() {
                 self.publish(config.name, None);
             }
-            if is_own(config) && config.region == Some(self.log.identity.region) {
+            if is_own(config) && config.region == Some(self.identity.region) {
                 let backups = Arc::clone(self);
                 let config = config.clone();
                 supervisor.spawn_worker(Spec::new("archive").key(config.name), schedule, move || {
@@ -119,7 +140,7 @@ impl BackupService {
 
     pub fn config(&self, name: BackupName) -> Result<&BackupConfig, RequestError> {
         let found = self.configs.iter().find(|config| config.name == name);
-        let node = self.log.identity.node;
+        let node = self.identity.node;
         let config = found.ok_or_else(|| {
             RequestError::NotFound(format!(
                 "the regions.toml of {node} has no backup {name}: see `atoll backup list`"
@@ -188,21 +209,18 @@ impl BackupService {
         if let Some(reason) = self.misconfiguration(config).filter(|_| kind.changes_backup()) {
             return Err(RequestError::Conflict(reason));
         }
-        self.log
-            .replicas
-            .catch_up_with_configuration(&Namespace::iam())
-            .await?;
+        self.log.catch_up_with_system_records().await?;
         let region = if kind.changes_backup() {
             config.region
         } else {
-            Some(self.log.identity.region)
+            Some(self.identity.region)
         };
         let region = region.ok_or_else(|| {
             RequestError::Conflict(format!(
                 "backup {name} is configured as read_only, so it cannot be changed"
             ))
         })?;
-        if self.log.peers.list().state(&region) != Some(MemberState::Active) {
+        if self.peers.list().state(&region) != Some(MemberState::Active) {
             return Err(RequestError::Conflict(format!(
                 "the job would run in {region}, which is not an active region: use another region"
             )));
@@ -219,18 +237,13 @@ impl BackupService {
     }
 
     pub(super) fn new_claim(&self, name: BackupName) -> Arc<Claim> {
-        Claim::new(
-            &self.sites,
-            &self.log.groups,
-            &self.conditions,
-            Purpose::Backup(name),
-        )
+        Claim::new(&self.sites, &self.groups, &self.conditions, Purpose::Backup(name))
     }
 
     /// Makes this cluster the owner of a backup's target, and starts a job that adds a restore point.
     pub async fn claim(&self, name: BackupName, is_forced: bool) -> Result<BackupJobRecord, RequestError> {
         let config = self.config(name)?;
-        if config.region != Some(self.log.identity.region) {
+        if config.region != Some(self.identity.region) {
             return Err(RequestError::Conflict(format!(
                 "this region does not write backup {name}: use a node of the region that `atoll backup list` shows"
             )));
@@ -244,8 +257,11 @@ impl BackupService {
 
     /// Returns the directory for restore images, and the number of bytes to leave free. An image
     /// stops growing before the node has to reject writes.
-    pub(super) fn scratch_space(&self) -> (&Path, u64) {
-        (self.scratch.as_path(), 2 * self.disk_reserve_bytes)
+    pub(super) fn scratch_space(&self) -> ScratchSpace<'_> {
+        ScratchSpace {
+            directory: &self.scratch,
+            reserve_bytes: 2 * self.disk_reserve_bytes,
+        }
     }
 
     /// Verifies a backup. If it is damaged and this cluster writes it, starts a job that repairs it.
@@ -298,20 +314,23 @@ impl BackupService {
         );
     }
 
+    pub(super) fn auth_key(&self) -> Option<&AuthKey> {
+        self.access.rules.auth_key.as_deref()
+    }
+
     pub(super) fn is_leader(&self) -> bool {
-        is_region_leader(&self.log.groups) && self.is_active()
+        is_region_leader(&self.groups) && self.is_active()
     }
 
     /// Returns whether this region is an active member of the cluster.
     pub(super) fn is_active(&self) -> bool {
-        self.log.peers.local_state() == Some(MemberState::Active)
+        self.peers.local_state() == Some(MemberState::Active)
     }
 
     /// Runs the oldest restore or verification of this region.
     async fn run_next_job(self: &Arc<Self>) -> Result<(), Failure> {
         let mut pending = self.jobs.pending().map_err(external)?.into_iter();
-        let Some(job) =
-            pending.find(|job| job.region == self.log.identity.region && !job.kind.changes_backup())
+        let Some(job) = pending.find(|job| job.region == self.identity.region && !job.kind.changes_backup())
         else {
             return Ok(());
         };
@@ -333,44 +352,48 @@ impl BackupService {
 }
 
 /// Runs the jobs that only read a backup: restores and verifications.
-struct RestoreWorker(Arc<BackupService>);
+struct RestoreWorker {
+    backups: Arc<BackupService>,
+}
 
 impl LeaderWorker for RestoreWorker {
     fn groups(&self) -> &GroupTable {
-        &self.0.log.groups
+        &self.backups.groups
     }
 
     fn is_enabled(&self) -> bool {
-        self.0.is_active()
+        self.backups.is_active()
     }
 
     async fn lead(&mut self, _: &Activity) -> Result<Next, Failure> {
-        self.0.run_next_job().await?;
+        self.backups.run_next_job().await?;
         Ok(Next::Scheduled)
     }
 }
 
 /// Reports missing backups, and protects the placements that have come into use.
-struct RestoreGuardWorker(Arc<BackupService>);
+struct RestoreGuardWorker {
+    backups: Arc<BackupService>,
+}
 
 impl LeaderWorker for RestoreGuardWorker {
     fn groups(&self) -> &GroupTable {
-        &self.0.log.groups
+        &self.backups.groups
     }
 
     fn is_enabled(&self) -> bool {
-        self.0.is_active()
+        self.backups.is_active()
     }
 
     async fn prepare(&mut self, _: &Activity) -> Result<(), Failure> {
-        self.0.report_uncovered_placements();
-        self.0.report_removed_writers();
-        self.0.confirm_closure().await;
+        self.backups.report_uncovered_placements();
+        self.backups.report_removed_writers();
+        self.backups.confirm_closure().await;
         Ok(())
     }
 
     async fn lead(&mut self, _: &Activity) -> Result<Next, Failure> {
-        if let Some(placement) = UnprotectedPlacement::find(&self.0.jobs.iam.executor) {
+        if let Some(placement) = UnprotectedPlacement::find(&self.backups.executor) {
             placement.protect().await.map_err(external)?;
         }
         Ok(Next::Scheduled)

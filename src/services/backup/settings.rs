@@ -28,11 +28,19 @@ pub(super) struct SettingsPlan<'a> {
     pub(super) global_bucket_names: bool,
 }
 
+/// The changes to the settings of one namespace or tenant.
+pub(super) struct SettingsChanges {
+    /// Applied before the data is written.
+    pub(super) before: NamespaceChange,
+    /// Applied after the data is written.
+    pub(super) after: NamespaceChange,
+}
+
 impl SettingsPlan<'_> {
     /// Returns the settings to change before and after the data is written. Quotas and lifecycle
     /// rules come last, because they could reject or remove part of the data.
     #[deny(unused_variables)]
-    pub(super) fn changes(&self) -> [NamespaceChange; 2] {
+    pub(super) fn changes(&self) -> SettingsChanges {
         let NamespaceConfiguration {
             conflict_policy,
             merge_handler,
@@ -46,7 +54,8 @@ impl SettingsPlan<'_> {
             bucket,
         } = self.wanted.clone();
         let live = &self.live;
-        let [mut before, mut after] = <[NamespaceChange; 2]>::default();
+        let mut before = NamespaceChange::default();
+        let mut after = NamespaceChange::default();
         let home = (home_region.is_some() && live.home_region.is_none()).then_some(Some(self.region));
         if self.replaces_settings {
             if !self.destination.is_whole_tenant() {
@@ -70,16 +79,30 @@ impl SettingsPlan<'_> {
                 before.home_region = home;
                 before.claims_global_name = self.global_bucket_names;
             }
-            [before.bucket, after.bucket] = self.bucket_changes(&bucket).map(|change| change.map(Box::new));
+            let [first, last] = self.bucket_changes(&bucket);
+            before.bucket = first.map(Box::new);
+            after.bucket = last.map(Box::new);
         }
-        [before, after]
+        SettingsChanges { before, after }
     }
 
+    /// Returns the changes to the bucket before and after the data is written.
     fn bucket_changes(&self, wanted: &Bucket) -> [Option<BucketChange>; 2] {
+        let Bucket {
+            id: _,
+            changes: _,
+            created,
+            versioning,
+            owner,
+            documents,
+        } = wanted.clone();
         let mut wanted = Bucket {
             id: self.bucket_id,
             changes: 0,
-            ..wanted.clone()
+            created,
+            versioning,
+            owner,
+            documents,
         };
         // These documents name the original bucket, or would expose or expire a copy.
         if self.source != *self.destination {
@@ -102,7 +125,8 @@ impl SettingsPlan<'_> {
     /// Returns the names of the settings that differ from the backup after [`Self::changes`].
     pub(super) fn omitted(&self) -> Vec<String> {
         let mut restored = self.live.clone();
-        for change in self.changes() {
+        let SettingsChanges { before, after } = self.changes();
+        for change in [before, after] {
             restored = change.applied_to(restored.clone()).unwrap_or(restored);
         }
         differences(&self.wanted, &restored)

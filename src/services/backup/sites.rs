@@ -8,9 +8,9 @@ use std::time::Duration;
 use atoll_cluster::tables::SystemTable;
 use atoll_coordinator::iam::IamRecords;
 use atoll_core::config::NodeConfig;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::ids::Namespace;
 use atoll_core::model::services::ownership::{Mark, Site, SiteId, Tenure};
 use atoll_runtime::env::entropy::Entropy;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
@@ -97,6 +97,10 @@ impl Sites {
         self.log.peers.local_state() == Some(MemberState::Joining)
     }
 
+    pub(super) fn active_level(&self) -> FeatureLevel {
+        self.log.active_level()
+    }
+
     async fn refresh(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
         if self.log.peers.local_state() != Some(MemberState::Active) {
             return Ok(());
@@ -121,10 +125,7 @@ impl Sites {
 
     /// Returns all records that the region has committed, oldest first.
     pub(super) async fn committed(&self) -> Result<Vec<Site>, RequestError> {
-        self.log
-            .replicas
-            .catch_up_with_configuration(&Namespace::iam())
-            .await?;
+        self.log.catch_up_with_system_records().await?;
         self.stored().await
     }
 

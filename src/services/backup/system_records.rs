@@ -24,10 +24,12 @@ use futures_util::TryStreamExt as _;
 
 use crate::access::kms_keys::identity;
 use crate::backup::error::BackupError;
-use crate::backup::image::{END, Image, ImageContents};
+use crate::backup::image::{END, Image, ImageContents, ScratchSpace};
+use crate::backup::live_requests::RETRY_TIME;
 use crate::backup::manifest::Manifest;
 use crate::backup::reconcile::Reconciler;
-use crate::backup::restore::{RETRY_TIME, Restore, RestoreScope};
+use crate::backup::restore::Restore;
+use crate::backup::restore_request::RestoreScope;
 use crate::backup::rows::size_of_data;
 use crate::backup::sites::SITES;
 use crate::backup::target::Target;
@@ -56,10 +58,11 @@ pub async fn find_unusable_key(
     let scratch = std::env::temp_dir();
     let progress = JobProgressTracker::default();
     let image = Image::build(
-        (target, &manifest),
+        target,
+        &manifest,
         END,
         ImageContents::Nothing,
-        (scratch.as_path(), 0),
+        ScratchSpace::unlimited(&scratch),
         &progress,
     )
     .await?;
@@ -149,7 +152,7 @@ impl Restore<'_> {
             else {
                 continue;
             };
-            let auth_key = self.backups.access.rules.auth_key.as_ref();
+            let auth_key = self.backups.auth_key();
             if !auth_key.is_some_and(|auth_key| {
                 versions
                     .iter()
@@ -167,7 +170,7 @@ impl Restore<'_> {
     /// Returns whether an access key predates a drop of its tenant. Restoring the key would assign it
     /// to the tenant's successor.
     fn is_of_dropped_tenant(&self, event: &Event) -> bool {
-        if let Some(auth_key) = &self.backups.access.rules.auth_key
+        if let Some(auth_key) = self.backups.auth_key()
             && let Some(id) = access_key::id_of(&event.row.record)
             && let Some(Value::Register(versions)) = &event.value
         {
@@ -212,7 +215,7 @@ impl Restore<'_> {
 
     /// Writes the record of an access key or of a revocation list, with all its siblings.
     pub(super) async fn restore_access_key(&self, event: &Event) -> Result<(), BackupError> {
-        let iam = &self.backups.jobs.iam;
+        let iam = &self.backups.iam;
         for writes in transactions(&Namespace::iam(), event) {
             if let Err(rejected) = iam.try_write_all(writes, RETRY_TIME).await? {
                 let reason = format!("cannot write {}: {}", event.row.record, rejected.rejection);
@@ -229,11 +232,7 @@ impl Restore<'_> {
             prefix: String::new(),
             record_type: None,
         };
-        Reconciler {
-            restore: self,
-            source,
-            destination: Namespace::iam(),
-        }
+        Reconciler::new(self, source, Namespace::iam())
     }
 
     /// Restores the missing KMS keys of the restored tenants. Keys are never copied to another
@@ -301,12 +300,15 @@ impl Restore<'_> {
         let source = &reconciler.source.namespace;
         let destination = &reconciler.destination;
         let live = self.backups.merge_handlers.list(destination.tenant()).await?;
-        if live.iter().all(|stored| stored.name != name)
-            && !self
-                .copy_handler(name, source.tenant(), destination.tenant())
-                .await?
-        {
-            (change.conflict_policy, change.merge_handler) = (Some(ConflictPolicy::Siblings), None);
+        if live.iter().any(|stored| stored.name == name) {
+            return Ok(());
+        }
+        let is_copied = self
+            .copy_handler(name, source.tenant(), destination.tenant())
+            .await?;
+        if !is_copied {
+            change.conflict_policy = Some(ConflictPolicy::Siblings);
+            change.merge_handler = None;
             let warning = format!("handler {name} is missing, so {destination} has the siblings policy");
             self.progress.warn(&warning);
         }

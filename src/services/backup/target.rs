@@ -33,6 +33,8 @@ const KEY_BYTES_MIN: usize = 32;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for one S3 request, which transfers at most about 16 MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// Number of times that the S3 client repeats a failed request.
+const RETRIES_MAX: usize = 5;
 
 /// An open backup target. Paths are relative to its root. Cloning is cheap.
 #[derive(Clone)]
@@ -238,7 +240,7 @@ async fn s3_builder(config: &BackupTarget) -> Result<AmazonS3Builder, BackupErro
         clients: Arc::default(),
     };
     let retry = RetryConfig {
-        max_retries: 5,
+        max_retries: RETRIES_MAX,
         ..RetryConfig::default()
     };
     let mut builder = AmazonS3Builder::from_env();

@@ -9,7 +9,7 @@ use atoll_core::model::services::backup::{BackupBatch, BatchKind, bases_at};
 use crate::backup::batch::{self, BatchReader, Blob, INDEX, LocalBatchCopy, merkle_root, pack_name};
 use crate::backup::chunks::hash_of;
 use crate::backup::error::BackupError;
-use crate::backup::image::Image;
+use crate::backup::image::{Image, ScratchSpace};
 use crate::backup::manifest::Manifest;
 use crate::backup::target::Target;
 use crate::jobs::JobProgressTracker;
@@ -17,14 +17,13 @@ use crate::jobs::JobProgressTracker;
 /// Maximum number of problems in the error message.
 const PROBLEMS_SHOWN_MAX: usize = 20;
 
-/// Verifies a backup and returns a summary. `scratch` is a directory for the replayed rows and for
-/// downloads, with the number of bytes to leave free.
+/// Verifies a backup and returns a summary.
 ///
 /// # Errors
 /// Names the files that are missing or corrupt.
 pub async fn verify(
     target: &Target,
-    scratch: (&Path, u64),
+    scratch: ScratchSpace<'_>,
     progress: &JobProgressTracker,
 ) -> Result<String, BackupError> {
     let manifest = Manifest::load(target).await?;
@@ -34,7 +33,7 @@ pub async fn verify(
     let mut referenced = HashSet::new();
     for batch in &manifest.batches {
         let reader = BatchReader::new(target, batch.id);
-        match verify_batch(&reader, batch, scratch.0, progress).await {
+        match verify_batch(&reader, batch, scratch.directory, progress).await {
             Ok(index) if batch.kind == BatchKind::Chunks => stored.extend(index.iter().filter_map(hash_of)),
             Ok(_) => referenced.extend(reader.references().await?),
             Err(error) if error.is_corruption() => corrupt.push((batch, error.to_string())),
@@ -84,7 +83,7 @@ pub async fn verify(
 async fn replay(
     target: &Target,
     manifest: &Manifest,
-    scratch: (&Path, u64),
+    scratch: ScratchSpace<'_>,
     progress: &JobProgressTracker,
 ) -> Result<Vec<String>, BackupError> {
     let mut ranges = manifest.intact_ranges();
@@ -94,8 +93,8 @@ async fn replay(
         ranges.push((newest, newest));
     }
     let mut problems = Vec::new();
-    for range in ranges {
-        match Image::check_range((target, manifest), range, scratch, progress).await {
+    for (from, through) in ranges {
+        match Image::check_range(target, manifest, from, through, scratch, progress).await {
             Err(BackupError::Rejected(problem) | BackupError::Damaged(problem)) => problems.push(problem),
             checked => checked?,
         }

@@ -10,6 +10,7 @@ use atoll_core::model::services::backup::BatchKind;
 use atoll_core::model::time::hlc::Hlc;
 use atoll_runtime::env::clock::{Clock as _, format_wall_time};
 use atoll_runtime::supervision::{Activity, Failure, Next, external};
+use atoll_runtime::telemetry::counts::NodeCounters;
 use atoll_runtime::wait::RetryPolicy;
 use indicatif::HumanBytes;
 use tokio::time::Instant;
@@ -26,6 +27,8 @@ use crate::jobs::{JobProgressTracker, LeaderWorker};
 
 /// Maximum delay before a failed round of archiving is repeated.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Maximum interval between rounds while the backup has no current restore point.
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum interval between automatic prunes.
 const PRUNE_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Time for which `atoll backup create` waits for the other regions' timestamps to be resolved.
@@ -42,6 +45,7 @@ pub(super) struct ArchiveWorker {
     backups: Arc<BackupService>,
     config: BackupConfig,
     claim: Arc<Claim>,
+    counters: Arc<NodeCounters>,
     /// `None` until the backup is opened, and after an operation has failed or was canceled.
     archiver: Option<Archiver>,
     archive_at: Instant,
@@ -65,9 +69,18 @@ enum Step {
     },
 }
 
+/// An operation on the backup whose failure is reported to health.
+#[derive(Clone, Copy, strum::Display)]
+enum Duty {
+    #[strum(to_string = "written")]
+    Write,
+    #[strum(to_string = "verified")]
+    Verify,
+}
+
 impl LeaderWorker for ArchiveWorker {
     fn groups(&self) -> &GroupTable {
-        &self.backups.log.groups
+        &self.backups.groups
     }
 
     fn is_enabled(&self) -> bool {
@@ -100,7 +113,7 @@ impl LeaderWorker for ArchiveWorker {
             let verified = self.step(Step::Verify { restart: false }, progress).await;
             // Verification takes at most half of the time.
             self.verify_at = Instant::now() + now.elapsed();
-            self.report("verified", matches!(verified, Err(BackupError::Access { .. })));
+            self.report(Duty::Verify, matches!(verified, Err(BackupError::Access { .. })));
             verified.map_err(external)?;
         }
         if now < self.archive_at && !self.needs_repair() {
@@ -110,7 +123,7 @@ impl LeaderWorker for ArchiveWorker {
         let is_restorable = self.manifest().is_some_and(has_restore_point);
         self.archive_at = match &result {
             Ok(_) if is_restorable => now + self.config.interval,
-            Ok(_) => Instant::now() + self.config.interval.min(Duration::from_secs(2)),
+            Ok(_) => Instant::now() + self.config.interval.min(CATCH_UP_INTERVAL),
             Err(_) => Instant::now() + self.config.interval.min(RETRY_DELAY_MAX),
         };
         self.set_failures(match &result {
@@ -149,6 +162,7 @@ impl ArchiveWorker {
             backups: Arc::clone(backups),
             config: config.clone(),
             claim: backups.new_claim(config.name),
+            counters: Arc::clone(&backups.counters),
             archiver: None,
             archive_at: now,
             prune_at: now,
@@ -160,7 +174,7 @@ impl ArchiveWorker {
 
     fn pending_jobs(&self) -> Result<Vec<BackupJobRecord>, Failure> {
         let mut pending = self.backups.jobs.pending().map_err(external)?;
-        let regions = self.backups.log.peers.list();
+        let regions = self.backups.peers.list();
         pending.retain(|job| job.backup == self.config.name && regions.is_voter(&job.region));
         Ok(pending)
     }
@@ -183,7 +197,7 @@ impl ArchiveWorker {
         let Some(archiver) = &self.archiver else {
             return false;
         };
-        let verified_at = archiver.writer.manifest.state.verified_at;
+        let verified_at = archiver.writer.state().verified_at;
         self.is_verifying() || verified_at.is_none_or(|at| archiver.is_due(at, self.config.verify_interval))
     }
 
@@ -191,8 +205,8 @@ impl ArchiveWorker {
     fn close(&mut self) {
         self.archiver = None;
         self.archive_at = Instant::now();
-        self.report("written", false);
-        self.report("verified", false);
+        self.clear_failure(Duty::Write);
+        self.clear_failure(Duty::Verify);
         self.failures = 0;
         self.backups.publish(self.config.name, None);
         self.backups.conditions.set_backup(self.config.name, None);
@@ -205,11 +219,11 @@ impl ArchiveWorker {
             .conditions
             .set_backup(self.config.name, Some(is_current));
         self.failures = failures;
-        self.report("written", failures >= FAILURES_REPORTED);
+        self.report(Duty::Write, failures >= FAILURES_REPORTED);
     }
 
     /// Reports to health whether the backup cannot be written or verified.
-    fn report(&self, action: &str, is_failing: bool) {
+    fn report(&self, action: Duty, is_failing: bool) {
         let name = self.config.name;
         let condition = is_failing.then(|| Condition {
             subject: Subject::Backups,
@@ -219,7 +233,15 @@ impl ArchiveWorker {
         });
         self.backups
             .conditions
-            .set(&format!("backup/{name}/{action}"), condition);
+            .set(&self.condition_key(action), condition);
+    }
+
+    fn clear_failure(&self, action: Duty) {
+        self.backups.conditions.set(&self.condition_key(action), None);
+    }
+
+    fn condition_key(&self, action: Duty) -> String {
+        format!("backup/{}/{action}", self.config.name)
     }
 
     /// Executes a step, and returns the number of bytes by which it changed the size of the backup.
@@ -230,7 +252,7 @@ impl ArchiveWorker {
         };
         let size_before = archiver.writer.manifest.size_bytes();
         let result = Box::pin(self.execute(&mut archiver, step, progress)).await;
-        let counts = self.backups.counters.backups.get(self.config.name);
+        let counts = self.counters.backups.get(self.config.name);
         counts
             .written_bytes
             .add(std::mem::take(&mut archiver.writer.written_bytes));
@@ -252,7 +274,7 @@ impl ArchiveWorker {
         let manifest = &mut archiver.writer.manifest;
         match step {
             Step::Archive(_) if manifest.state.needs_repair() => {
-                self.backups.counters.backups.get(self.config.name).repairs.add(1);
+                self.counters.backups.get(self.config.name).repairs.add(1);
                 repair::repair(archiver, progress).await
             }
             Step::Archive(snapshots) => archiver.run(snapshots, progress).await,
@@ -266,7 +288,7 @@ impl ArchiveWorker {
             }
             Step::Prune { repack } => {
                 let tenure = self.claim.tenure(&archiver.writer.target).await?;
-                let now = self.backups.log.clock.passed_time();
+                let now = self.backups.clock.passed_time();
                 let batches = manifest
                     .batches
                     .iter()
@@ -297,7 +319,7 @@ impl ArchiveWorker {
             return Ok(format!("removed {}{}", HumanBytes(removed), self.remarks()));
         }
         progress.start("archiving the log", 0);
-        let requested_at = job.requested_at.max(self.backups.log.clock.earlier_time());
+        let requested_at = job.requested_at.max(self.backups.clock.earlier_time());
         let mut added = 0;
         if job.kind == (JobKind::Create { snapshot: true }) {
             self.verify(progress).await?;
@@ -333,7 +355,7 @@ impl ArchiveWorker {
             }
             self.step(Step::Verify { restart: false }, progress).await?;
         }
-        self.report("verified", false);
+        self.clear_failure(Duty::Verify);
         Ok(())
     }
 
@@ -346,7 +368,7 @@ impl ArchiveWorker {
     ) -> Result<u64, BackupError> {
         let mut added = self.step(Step::Archive(Snapshots::Required), progress).await?;
         let deadline = Instant::now() + RESOLVE_TIMEOUT;
-        let peers = &Arc::clone(&self.backups.log.peers);
+        let peers = &Arc::clone(&self.backups.peers);
         let mut retrier = RetryPolicy::BACKGROUND.start();
         while let Some(manifest) = self.manifest() {
             // A clock that was fast when the job started may have been corrected since.

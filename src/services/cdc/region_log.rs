@@ -12,9 +12,10 @@ use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_coordinator::request::replicas::Replicas;
 use atoll_core::format::log_requests::{LogEnd, LogPage, LogRequest};
+use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::ids::PartitionId;
+use atoll_core::model::ids::{Namespace, PartitionId};
 use atoll_core::model::partitions::partition_set::{PartitionScope, PartitionSet};
 use atoll_core::model::services::feed::Position;
 use atoll_core::model::time::hlc::Hlc;
@@ -65,6 +66,15 @@ pub struct RegionLog {
 }
 
 impl RegionLog {
+    pub(crate) fn active_level(&self) -> FeatureLevel {
+        self.peers.levels.active()
+    }
+
+    /// Waits until this node has the system records that the region has committed.
+    pub(crate) async fn catch_up_with_system_records(&self) -> Result<(), RequestError> {
+        self.replicas.catch_up_with_configuration(&Namespace::iam()).await
+    }
+
     /// Executes a request on the local replica if there is a usable one, and otherwise on the leader.
     pub async fn request(
         &self,

@@ -34,7 +34,7 @@ mod store;
 
 pub use leader::{LeaderWorker, OnLeader, is_region_leader};
 pub use progress::JobProgressTracker;
-pub(crate) use progress::{MISSING_MAX, retry_message};
+pub(crate) use progress::{MISSING_MAX, RowOutcome, retry_message};
 pub(crate) use queue::RESULT_RETENTION;
 pub use queue::{JobQueue, QueuedJob};
 pub use status::{JobId, JobState, JobStatus, Report};

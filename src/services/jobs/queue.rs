@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use atoll_coordinator::iam::IamRecords;
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::ids::Namespace;
 use atoll_runtime::env::store::Store;
 use tokio::time::sleep;
 
@@ -67,7 +66,7 @@ impl<'a, J: QueuedJob> JobQueue<'a, J> {
 
     /// Returns the unfinished jobs and the recently finished jobs, oldest first.
     pub async fn list(&self) -> Result<Vec<J>, RequestError> {
-        self.catch_up().await?;
+        self.log.catch_up_with_system_records().await?;
         let jobs = self.log.database.run(|store| J::STORE.all(store)).await??;
         // A result replaces the pending record of the same job.
         let by_id: BTreeMap<JobId, J> = jobs.into_iter().map(|job| (job.id(), job)).collect();
@@ -76,7 +75,7 @@ impl<'a, J: QueuedJob> JobQueue<'a, J> {
 
     /// Returns the latest record of a job that this region has committed.
     pub async fn get(&self, id: JobId) -> Result<Option<J>, RequestError> {
-        self.catch_up().await?;
+        self.log.catch_up_with_system_records().await?;
         let pending = self.tables.pending.get(self.replica(), &id)?;
         Ok(self.tables.finished.get(self.replica(), &id)?.or(pending))
     }
@@ -129,12 +128,5 @@ impl<'a, J: QueuedJob> JobQueue<'a, J> {
 
     fn replica(&self) -> &dyn Store {
         self.log.database.store.as_ref()
-    }
-
-    async fn catch_up(&self) -> Result<(), RequestError> {
-        self.log
-            .replicas
-            .catch_up_with_configuration(&Namespace::iam())
-            .await
     }
 }

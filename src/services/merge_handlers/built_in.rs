@@ -20,9 +20,9 @@ pub(super) fn merge(handler: &BuiltIn, values: &[Bytes]) -> Result<Vec<u8>, Merg
             merge_objects(&objects, 1, &mut merged)?;
             Ok(merged)
         }
-        BuiltIn::Max => select(values, None, Ordering::is_ge),
-        BuiltIn::Min => select(values, None, Ordering::is_le),
-        BuiltIn::MaxField(field) => select(values, Some(field), Ordering::is_ge),
+        BuiltIn::Max => best_value(values, None, Ordering::is_ge),
+        BuiltIn::Min => best_value(values, None, Ordering::is_le),
+        BuiltIn::MaxField(field) => best_value(values, Some(field), Ordering::is_ge),
     }
 }
 
@@ -68,7 +68,11 @@ fn merge_objects(objects: &[&[u8]], depth: usize, merged: &mut Vec<u8>) -> Resul
 
 /// Returns one of the values unchanged. A newer value replaces the best value so far if `wins`
 /// accepts their ordering.
-fn select(values: &[Bytes], field: Option<&str>, wins: fn(Ordering) -> bool) -> Result<Vec<u8>, MergeError> {
+fn best_value(
+    values: &[Bytes],
+    field: Option<&str>,
+    wins: fn(Ordering) -> bool,
+) -> Result<Vec<u8>, MergeError> {
     let mut best: Option<(Rank, &Bytes)> = None;
     for value in values {
         let compared: &RawValue = match field {
@@ -116,10 +120,12 @@ impl Rank {
             .ok()?
             .checked_add(digits.len() as i64 - fraction.len() as i64)?;
         let magnitude = (point, digits.trim_end_matches('0').to_owned());
-        Some(match (digits, json.starts_with('-')) {
-            ("", _) => Self::Zero,
-            (_, true) => Self::Negative(Reverse(magnitude)),
-            (_, false) => Self::Positive(magnitude),
+        Some(if digits.is_empty() {
+            Self::Zero
+        } else if json.starts_with('-') {
+            Self::Negative(Reverse(magnitude))
+        } else {
+            Self::Positive(magnitude)
         })
     }
 

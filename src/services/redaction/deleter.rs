@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
 use atoll_coordinator::request::admitter::Admitter;
 use atoll_core::format::keys::row::RowKey;
 use atoll_core::model::causality::vector::VersionVector;
@@ -15,6 +16,7 @@ use atoll_replication::partition::PartitionHandle;
 use atoll_runtime::env::store::Store;
 use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
 use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_storage::Database;
 use atoll_storage::partition::{erasable_rows, read_position};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -23,6 +25,8 @@ use crate::redaction::records::ErasureRecords;
 
 /// Writes the deletes of the erasures that this region executes.
 pub struct Deleter {
+    pub identity: NodeIdentity,
+    pub database: Database,
     pub records: Arc<ErasureRecords>,
     pub groups: Arc<GroupTable>,
     pub counters: Arc<NodeCounters>,
@@ -35,7 +39,7 @@ impl Deleter {
     /// Processes the new cutoffs in the partitions that this node leads, and records the progress.
     /// A failed partition does not hold up the other partitions.
     async fn advance(&self, erasure: &PendingErasure, activity: &Activity) -> Result<(), Failure> {
-        let node = self.records.identity.node;
+        let node = self.identity.node;
         let recorded = erasure.deletions.get(&node).cloned().unwrap_or_default();
         let mut deletions = recorded.clone();
         let mut result = Ok(());
@@ -69,7 +73,7 @@ impl Deleter {
         erasure: &PendingErasure,
         partition: PartitionId,
     ) -> Result<Option<Deletion>, Failure> {
-        let database = &self.records.database;
+        let database = &self.database;
         let generation = self.groups.replica_generation(partition);
         let applied = || read_position(database.store.as_ref(), partition).map(|position| position.vector);
         let done = erasure.deletion(partition);
@@ -113,7 +117,7 @@ impl Deleter {
             let is_erased = move |id: &RowId, row: &Row| row.erasure(id.sub_key.as_ref(), &covered).is_some();
             let find = move |store: &dyn Store| erasable_rows(store, &range, &scope, is_erased);
             let rows;
-            (rows, rest) = self.records.database.run(find).await??;
+            (rows, rest) = self.database.run(find).await??;
             if rows.is_empty() {
                 continue;
             }

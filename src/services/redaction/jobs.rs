@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::scope::EngineScope;
 use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_coordinator::request::replicas::Replicas;
 use atoll_coordinator::request::writer::Writer;
 use atoll_core::model::cluster::placement::PlacementRecord;
@@ -65,6 +68,9 @@ impl From<(ErasureId, Receipt)> for ErasureView {
 
 /// Starts and lists erasures.
 pub struct ErasureService {
+    pub identity: NodeIdentity,
+    pub peers: Arc<PeerRegions>,
+    pub namespaces: Arc<NamespaceCatalog>,
     pub records: Arc<ErasureRecords>,
     pub engine: EngineScope,
     /// The global engine's records, whose erasures a placement repeats.
@@ -87,7 +93,7 @@ impl ErasureService {
             ));
         }
         self.check_engine(&scope)?;
-        self.writer.namespaces.check_no_object_lock(&scope.namespace)?;
+        self.namespaces.check_no_object_lock(&scope.namespace)?;
         let vectors = self.writer.settled_vectors().await?;
         let dropped = self.dropped_through(admin.tenant);
         check_limits(&self.records.pending()?.erasures, admin.tenant, dropped)?;
@@ -97,7 +103,7 @@ impl ErasureService {
 
     /// Returns the highest ID that an erasure of a tenant's predecessors can have.
     fn dropped_through(&self, tenant: Option<Tenant>) -> Option<ErasureId> {
-        let start = self.writer.namespaces.tenant_start(tenant?);
+        let start = self.namespaces.tenant_start(tenant?);
         (start != Hlc::ZERO).then(|| ErasureId::new(start.wall(), u64::MAX))
     }
 
@@ -139,7 +145,7 @@ impl ErasureService {
         scope: ErasureScope,
         vectors: ErasureVectors,
     ) -> Result<ErasureView, RequestError> {
-        let identity = &self.records.identity;
+        let identity = &self.identity;
         let now = self.clock.now();
         let job = ErasureJob {
             scope,
@@ -155,7 +161,7 @@ impl ErasureService {
         ];
         // Bindings are ignored, because a placement can still have the files of a dropped namespace.
         if erasure.job.scope.keys == ErasureKeys::All {
-            let placements = self.records.peers.list().placements().iter();
+            let placements = self.peers.list().placements().iter();
             parts.extend(placements.map(|placement| ErasurePart::Placement(placement.id, None)));
         }
         self.records.write(id, &parts).await?;
@@ -167,7 +173,7 @@ impl ErasureService {
     pub(super) async fn repeat(&self, scope: ErasureScope) -> Result<ErasureId, RequestError> {
         let job = ErasureJob {
             scope,
-            origin: self.records.identity.region,
+            origin: self.identity.region,
             requested_at: self.clock.now(),
             regions: BTreeSet::new(),
         };
@@ -227,7 +233,7 @@ impl ErasureService {
 
     /// Returns the placements that still have a copy and have not completed an erasure.
     fn awaited_placements(&self, erasure: &PendingErasure) -> Vec<&PlacementRecord> {
-        let placements = self.records.peers.list().placements().iter();
+        let placements = self.peers.list().placements().iter();
         placements
             .filter(|placement| erasure.awaits(placement.id) && !placement.members.is_empty())
             .collect()
@@ -239,7 +245,7 @@ impl ErasureService {
             return Ok(());
         };
         let global = &self.global_records;
-        let local = self.records.identity.region;
+        let local = self.identity.region;
         let members = self.records.writers();
         for erasure in global.pending()?.erasures {
             let id = erasure.id;
@@ -252,7 +258,6 @@ impl ErasureService {
                     .await?;
             } else if pending.iter().all(|started| started.id != id)
                 && self
-                    .writer
                     .namespaces
                     .check_no_object_lock(&erasure.job.scope.namespace)
                     .is_ok()
@@ -273,7 +278,8 @@ impl ErasureService {
                 .iter_mut()
                 .filter(|status| placement.is_linked(&status.region))
             {
-                (status.state, status.completed_at) = (RegionErasureState::Unconfirmed, None);
+                status.state = RegionErasureState::Unconfirmed;
+                status.completed_at = None;
                 let reason =
                     format!("placement {name} has not finished: see `atoll erase status {name}.{id}`");
                 status.waiting_for.push(reason);
@@ -291,7 +297,7 @@ impl ErasureService {
     fn progress(&self, erasure: &PendingErasure) -> RegionProgress {
         let nodes = self.records.nodes();
         let is_complete = erasure.have_reached(&nodes, Stage::Compacted);
-        let recorded = erasure.regions.get(&self.records.identity.region);
+        let recorded = erasure.regions.get(&self.identity.region);
         RegionProgress {
             confirmed_at: recorded.map_or_else(|| self.clock.latest_time(), |recorded| recorded.confirmed_at),
             nodes,
@@ -301,11 +307,11 @@ impl ErasureService {
 
     /// Writes the records that this region owes for an erasure.
     async fn advance(&self, erasure: &PendingErasure) -> Result<(), RequestError> {
-        let local = self.records.identity.region;
+        let local = self.identity.region;
         let members = self.records.regions();
         let is_executor = erasure.executor(&members) == Some(local);
         // A placement that this node has not received yet must not be mistaken for a deleted one.
-        let epoch = self.records.peers.list().epoch();
+        let epoch = self.peers.list().epoch();
         let may_complete = is_executor
             && erasure
                 .placements

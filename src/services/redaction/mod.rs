@@ -52,7 +52,8 @@ pub fn start(
     repeater: Repeater,
     supervisor: &Supervisor,
 ) {
-    let [delete, purge] = [(); 2].map(|()| Arc::new(Notify::new()));
+    let delete = Arc::new(Notify::new());
+    let purge = Arc::new(Notify::new());
     let workers = [Arc::clone(&delete), Arc::clone(&purge)];
     supervisor.spawn_worker(Spec::new("jobs"), Schedule::every(POLL_INTERVAL), move || {
         OnLeader(jobs::JobWorker {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
 use atoll_coordinator::request::replicas::Replicas;
 use atoll_core::format::keys::conflict_log::ConflictLogKey;
 use atoll_core::format::keys::row::{KeyRange, RowKey};
@@ -38,11 +39,11 @@ use atoll_runtime::env::clock::ClusterClock;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::{Durability, Store, commit};
 use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
-use atoll_storage::NodeChunks;
 use atoll_storage::partition::{
     discard_staged_snapshot, erasable_conflicts, erasable_outcomes, has_logged, has_raft_entries, has_staged,
     read_position,
 };
+use atoll_storage::{Database, NodeChunks};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
@@ -116,6 +117,8 @@ struct Round {
 
 /// Purges deleted values from one node.
 pub struct ErasurePurger {
+    pub identity: NodeIdentity,
+    pub database: Database,
     pub records: Arc<ErasureRecords>,
     pub groups: Arc<GroupTable>,
     pub namespaces: Arc<NamespaceCatalog>,
@@ -134,7 +137,7 @@ pub struct ErasurePurger {
 
 impl ErasurePurger {
     fn store(&self) -> &dyn Store {
-        self.records.database.store.as_ref()
+        self.database.store.as_ref()
     }
 
     /// Advances an erasure as far as possible. Returns `true` if the files must be compacted.
@@ -147,7 +150,7 @@ impl ErasurePurger {
             }
             return Ok(false);
         };
-        let stage = erasure.stage(self.records.identity.node);
+        let stage = erasure.stage(self.identity.node);
         if stage == Stage::Cleared && !erasure.have_reached(&self.records.nodes(), Stage::Cleared) {
             // This node may now lead a partition that it did not store before. Its followers wait for it.
             Box::pin(self.clear_logs(&erasure.job, &barriers, round)).await?;
@@ -176,7 +179,7 @@ impl ErasurePurger {
             self.report(erasure, stage, "compacting the files").await?;
             return Ok(true);
         }
-        drop(round.owners.take());
+        round.owners = None;
         round.recheck_interval = RECHECK_INTERVAL_MAX.min(round.recheck_interval + super::POLL_INTERVAL);
         round.recheck_at = started.plus(round.recheck_interval);
         self.report(erasure, stage, &waiting_detail(&round.remainder))
@@ -303,7 +306,12 @@ impl ErasurePurger {
                 .unredacted
                 .entry(partition)
                 .or_insert(LogIndex(0)..LogIndex(u64::MAX));
-            while self.redactor.step(&selection, entries).await? && Instant::now() < deadline {}
+            loop {
+                let can_continue = self.redactor.step(&selection, entries).await?;
+                if !can_continue || Instant::now() >= deadline {
+                    break;
+                }
+            }
             is_clear &= entries.start >= entries.end;
         }
         Ok(is_clear)
@@ -343,12 +351,7 @@ impl ErasurePurger {
             .catch_up_with_region(PartitionScope::Partition(partition));
         if self.groups.holds(partition) && matches!(timeout(CATCH_UP_TIMEOUT, caught_up).await, Ok(Ok(()))) {
             let set = discard_staged_snapshot(self.store(), partition)?;
-            commit(
-                self.records.database.committer.as_ref(),
-                set,
-                Durability::Deferred,
-            )
-            .await?;
+            commit(self.database.committer.as_ref(), set, Durability::Deferred).await?;
         }
         Ok(!has_staged(self.store(), partition, Staged::Snapshot)?)
     }
@@ -386,7 +389,7 @@ impl ErasurePurger {
     async fn clear_outcomes(&self, erasure: &PendingErasure) -> Result<bool, Failure> {
         let job = &erasure.job;
         let mut is_clear = true;
-        let confirmed = erasure.regions.get(&self.records.identity.region);
+        let confirmed = erasure.regions.get(&self.identity.region);
         let confirmed_at = confirmed.map_or(job.requested_at, |region| region.confirmed_at);
         let until = self.records.repeated_until(job).await?.unwrap_or(confirmed_at);
         for &partition in erasure
@@ -396,7 +399,7 @@ impl ErasurePurger {
         {
             let namespace = job.scope.namespace.clone();
             let find = move |store: &dyn Store| erasable_outcomes(store, partition, &namespace, until);
-            let outcomes = self.records.database.run(find).await??;
+            let outcomes = self.database.run(find).await??;
             is_clear &= outcomes.is_empty();
             if !outcomes.is_empty() && self.groups.leads(partition) {
                 let message = PartitionMessage::Maintain(Maintenance::PurgeOutcomes(outcomes), None);
@@ -408,7 +411,7 @@ impl ErasurePurger {
 
     async fn clear_conflicts(&self, job: &ErasureJob) -> Result<(), Failure> {
         let until = self.records.repeated_until(job).await?;
-        let database = &self.records.database;
+        let database = &self.database;
         let mut rest = Some(ConflictLogKey::full_range());
         while let Some(range) = rest.take() {
             let scope = job.scope.clone();
@@ -463,10 +466,7 @@ impl ErasurePurger {
             to: RowKey::partition_range(last).to,
         };
         self.chunks.stored().shred().await?;
-        self.records
-            .database
-            .run(move |store| store.shred(&rows))
-            .await??;
+        self.database.run(move |store| store.shred(&rows)).await??;
         let completed = markers(finished.iter().map(|erasure| erasure.id));
         self.records.commit_locally(completed).await?;
         for erasure in finished {
@@ -477,7 +477,7 @@ impl ErasurePurger {
 
     /// Records this node's progress if it has changed.
     async fn report(&self, erasure: &PendingErasure, stage: Stage, detail: &str) -> Result<(), Failure> {
-        let node = self.records.identity.node;
+        let node = self.identity.node;
         let detail = detail.to_owned();
         let progress = NodeProgress { stage, detail };
         if erasure.nodes.get(&node) != Some(&progress) {
@@ -490,7 +490,7 @@ impl ErasurePurger {
     /// Makes a failure visible in the erasure's status, if the store still accepts writes.
     async fn report_failure(&self, erasure: &PendingErasure, failure: &Failure) {
         let detail = format!("failed and will retry: {}", error_chain(&**failure));
-        let stage = erasure.stage(self.records.identity.node);
+        let stage = erasure.stage(self.identity.node);
         let _ = self.report(erasure, stage, &detail).await;
     }
 }
@@ -523,8 +523,9 @@ impl Worker for PurgeWorker {
         let mut ready = Vec::new();
         let mut result = Ok(());
         for erasure in &pending.erasures {
-            let key = (erasure.id, erasure.stage(purger.records.identity.node));
-            if key.1 == Stage::Compacted {
+            let stage = erasure.stage(purger.identity.node);
+            let key = (erasure.id, stage);
+            if stage == Stage::Compacted {
                 continue;
             }
             let mut round = rounds.remove(&key).unwrap_or_default();

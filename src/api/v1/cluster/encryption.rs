@@ -1,6 +1,7 @@
 //! Endpoints for this node's encryption at rest.
 
 use atoll_client::admin::encryption::NodeEncryption;
+use atoll_services::admin::encryption::RewrapMode;
 
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
@@ -23,9 +24,13 @@ pub(super) async fn get(api: &ClusterApi) -> HttpResult {
 }
 
 pub(super) async fn rewrap(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let force = http.query.flag("force")?;
+    let mode = if http.query.flag("force")? {
+        RewrapMode::Always
+    } else {
+        RewrapMode::IfOutdated
+    };
     if let Some(encryption) = &api.node_admin.encryption {
-        encryption.rewrap(force).await;
+        encryption.rewrap(mode).await;
     }
     get(api).await
 }

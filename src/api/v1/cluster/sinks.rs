@@ -113,7 +113,7 @@ async fn select(
     let sink = path::name(http.params[0])?;
     let letters = api
         .sinks
-        .dead_letters(sink, (http.query.text("id"), http.query.text("after")), PAGE_SIZE)
+        .dead_letters(sink, http.query.text("id"), http.query.text("after"), PAGE_SIZE)
         .await?;
     let next = letters.get(PAGE_SIZE - 1).map(|last| last.id.clone());
     Ok((sink, letters, next))

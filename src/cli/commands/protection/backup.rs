@@ -299,7 +299,7 @@ async fn verify_offline(
     let mut verifying = Box::pin(async {
         backup::verify(
             &Target::open(&config.target).await?,
-            (std::env::temp_dir().as_path(), 0),
+            backup::ScratchSpace::unlimited(&std::env::temp_dir()),
             &progress,
         )
         .await

@@ -115,7 +115,7 @@ impl Roster {
         roster
     }
 
-    fn select(&self, is_selected: impl Fn(&NodeId, &HeldPartitions) -> bool) -> Vec<NodeId> {
+    fn nodes_where(&self, is_selected: impl Fn(&NodeId, &HeldPartitions) -> bool) -> Vec<NodeId> {
         let selected = self
             .partitions
             .iter()
@@ -128,8 +128,8 @@ impl Roster {
     fn referrers(&self) -> BTreeSet<NodeId> {
         let up_to_date = self.partitions.values().filter(|node| node.held == node.current);
         let covered = up_to_date.flat_map(|node| node.current.iter()).collect();
-        let selected =
-            self.select(|_, node| node.held == node.current || !node.held.difference(&covered).is_empty());
+        let selected = self
+            .nodes_where(|_, node| node.held == node.current || !node.held.difference(&covered).is_empty());
         selected.into_iter().collect()
     }
 }
@@ -161,7 +161,7 @@ impl<'a> Census<'a> {
         if let Some(check) = &mut check {
             check.set_nodes(&roster.members, &roster.sources - &roster.staying);
         }
-        let config = &inventory.local_chunks.packs.region.config;
+        let config = &inventory.pack_region.config;
         let mut census = Self {
             inventory,
             replicator,
@@ -205,16 +205,16 @@ impl<'a> Census<'a> {
             let voters = group.map_or(&planned, |view| &view.voters);
             let voting = self
                 .roster
-                .select(|node, replicas| voters.contains(node) && replicas.current.contains(partition));
+                .nodes_where(|node, replicas| voters.contains(node) && replicas.current.contains(partition));
             let is_behind = |node| self.roster.members.contains(node) && !voting.contains(node);
             let is_rebuilding = !voting.is_empty() && planned.iter().any(is_behind);
             // Outdated replicas count only if the group has no quorum that could be ahead of them.
             let holders = if voting.is_empty() {
                 self.roster
-                    .select(|_, replicas| replicas.held.contains(partition))
+                    .nodes_where(|_, replicas| replicas.held.contains(partition))
             } else {
                 self.roster
-                    .select(|_, replicas| replicas.current.contains(partition))
+                    .nodes_where(|_, replicas| replicas.current.contains(partition))
             };
             self.count(&Redundancy {
                 subject: Subject::Rows,
@@ -231,7 +231,7 @@ impl<'a> Census<'a> {
     }
 
     fn pack_inspector(&self) -> PackInspector<'a> {
-        let packs = &self.inventory.local_chunks.packs;
+        let packs = &self.inventory.packs;
         PackInspector::new(packs, packs.region.layout(&self.roster.reports))
     }
 

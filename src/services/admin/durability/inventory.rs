@@ -6,10 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::health::checker::HealthChecker;
+use atoll_cluster::health::conditions::Conditions;
+use atoll_cluster::health::durability::DurabilityCache;
 use atoll_cluster::rpc::calls::{ChunkIdPage, VerifyStored};
 use atoll_cluster::rpc::{Rpc, RpcResult, calls};
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::durability::{DurabilityRequest, HeldPartitions, NodeDurabilityReport};
 use atoll_core::format::requests::PeerRequest;
@@ -22,15 +25,17 @@ use atoll_core::model::objects::chunk::ChunkId;
 use atoll_core::model::objects::storage_report::StorageReport;
 use atoll_core::model::records::record::RowId;
 use atoll_objects::chunks::local::LocalChunks;
+use atoll_objects::erasure_coding::PackReader;
+use atoll_objects::erasure_coding::region::PackRegion;
 use atoll_replication::multiraft::{CallKind, RaftHandles};
 use atoll_runtime::env::shards::ShardError;
 use atoll_runtime::env::store::{Store, StoreError};
-use atoll_storage::{Database, needed_after, rows_needing};
+use atoll_storage::{Database, NodeChunks, needed_after, rows_needing};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::admin::encryption::EncryptionAdmin;
+use crate::admin::encryption::{EncryptionAdmin, RewrapMode};
 
 const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
 /// Time after which a replica that has not caught up counts as outdated. Covers an election.
@@ -40,6 +45,11 @@ pub(super) const NAMES_MAX: usize = 100;
 
 /// Sends and serves [`DurabilityRequest`]s.
 pub struct Inventory {
+    pub chunks: Arc<NodeChunks>,
+    pub partitions: Arc<PartitionTable>,
+    pub conditions: Arc<Conditions>,
+    pub packs: Arc<PackReader>,
+    pub pack_region: Arc<PackRegion>,
     pub identity: NodeIdentity,
     pub database: Database,
     pub peers: Arc<PeerRegions>,
@@ -69,7 +79,7 @@ impl Inventory {
                 calls::FindReferrers::respond(&rows)
             }
             DurabilityRequest::VerifyChunk(id) => {
-                let chunks = &self.local_chunks.chunks;
+                let chunks = &self.chunks;
                 let has_failed = chunks.stored().get(id).await.is_err();
                 if has_failed {
                     chunks.backlog().corrupt += 1;
@@ -78,7 +88,7 @@ impl Inventory {
                 VerifyStored::respond(&Ok(has_failed))
             }
             DurabilityRequest::VerifyShard(id, len) => {
-                let read = self.local_chunks.packs.region.shards.read(id, 0..len).await;
+                let read = self.pack_region.shards.read(id, 0..len).await;
                 VerifyStored::respond(&Ok(!matches!(read, Ok(_) | Err(ShardError::Missing(_)))))
             }
             DurabilityRequest::VerifyRootKey => VerifyStored::respond(&Ok(self.is_root_key_failing().await)),
@@ -97,16 +107,20 @@ impl Inventory {
         let Some(encryption) = &self.encryption else {
             return false;
         };
-        encryption.rewrap(false).await;
+        encryption.rewrap(RewrapMode::IfOutdated).await;
         encryption.view().error.is_some()
+    }
+
+    pub(super) fn cache(&self) -> &DurabilityCache {
+        &self.health_checker.durability
     }
 
     fn local_report(&self) -> NodeDurabilityReport {
         let cache = &self.health_checker.durability;
         NodeDurabilityReport {
             uptime: cache.created_at.elapsed(),
-            conditions: self.health_checker.conditions.all(),
-            intact_backups: self.health_checker.conditions.intact_backups(),
+            conditions: self.conditions.all(),
+            intact_backups: self.conditions.intact_backups(),
             survey: cache
                 .survey()
                 .map(|survey| ((*survey.result).clone(), survey.started_at.elapsed())),
@@ -123,10 +137,7 @@ impl Inventory {
         let catch_ups: Vec<_> = ids.iter().map(|id| self.catch_up(*id)).collect();
         let mut partitions = HeldPartitions::default();
         for (is_current, id) in join_all(catch_ups).await.into_iter().zip(ids) {
-            let is_running = self
-                .health_checker
-                .partitions
-                .read(id, |view| view.stopped.is_none());
+            let is_running = self.partitions.read(id, |view| view.stopped.is_none());
             if is_running && self.groups.holds(id) {
                 partitions.held.insert(id);
                 if is_current {
@@ -195,7 +206,7 @@ impl Inventory {
                     .ok()
             }
             PeerRequest::Durability(request) => Some(self.handle(request).await),
-            PeerRequest::Packs(request) => Some(self.local_chunks.packs.region.handle(*request).await),
+            PeerRequest::Packs(request) => Some(self.pack_region.handle(*request).await),
             PeerRequest::Chunks(request) => Some(
                 self.local_chunks
                     .handle_chunk_request(&self.peer(node), request)

@@ -56,7 +56,7 @@ impl DurabilityMonitor {
     /// the shortest uptime among them.
     async fn exchange(&self) -> (BTreeSet<NodeId>, Duration) {
         let inventory = &self.surveyor.inventory;
-        let cache = &inventory.health_checker.durability;
+        let cache = inventory.cache();
         let mut others = inventory.reachable();
         others.remove(&inventory.identity.node);
         let sent_at = Instant::now();
@@ -95,7 +95,7 @@ impl DurabilityMonitor {
     }
 
     fn is_due(&self, shortest_uptime: Duration) -> bool {
-        let Some(survey) = self.surveyor.inventory.health_checker.durability.survey() else {
+        let Some(survey) = self.surveyor.inventory.cache().survey() else {
             return true;
         };
         let findings = &survey.result.findings;
@@ -116,7 +116,7 @@ impl Worker for DurabilityMonitor {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         let inventory = &self.surveyor.inventory;
         if inventory.groups.expelled().is_some() {
-            inventory.health_checker.durability.view.lock().survey = None;
+            inventory.cache().view.lock().survey = None;
             return Ok(Next::Scheduled);
         }
         let (responding, shortest_uptime) = self.exchange().await;

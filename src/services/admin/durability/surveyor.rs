@@ -9,6 +9,9 @@ use atoll_cluster::health::durability::DatedSurvey;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::calls::VerifyStored;
 use atoll_cluster::state::counterparts::Counterparts;
+use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::durability::SurveyResult;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::consensus::NodeChange;
@@ -19,6 +22,7 @@ use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_core::model::objects::storage_report::DiskState;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_objects::chunks::replicator::ChunkReplicator;
+use atoll_objects::erasure_coding::region::PackRegion;
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
@@ -41,6 +45,10 @@ type Surveyed = Result<(Arc<SurveyResult>, Vec<String>), RequestError>;
 
 /// Surveys one engine, and the placement engines that it hosts.
 pub struct DurabilitySurveyor {
+    pub identity: NodeIdentity,
+    pub peers: Arc<PeerRegions>,
+    pub groups: Arc<GroupTable>,
+    pub pack_region: Arc<PackRegion>,
     pub namespaces: Arc<NamespaceCatalog>,
     pub inventory: Arc<Inventory>,
     pub chunk_replicator: Arc<ChunkReplicator>,
@@ -55,7 +63,7 @@ impl DurabilitySurveyor {
         let survey = async move {
             let mut excluded = BTreeSet::new();
             loop {
-                if let Some(reason) = self.inventory.groups.expelled() {
+                if let Some(reason) = self.groups.expelled() {
                     return Err(RequestError::unavailable(reason));
                 }
                 let started_at = Instant::now();
@@ -86,8 +94,8 @@ impl DurabilitySurveyor {
     /// Returns whether a check targets the region's only node, and there are enough other regions to
     /// take the place of other nodes.
     fn relies_on_other_regions(&self, check: &Check, result: &SurveyResult) -> bool {
-        let node = self.inventory.identity.node;
-        let others = self.inventory.peers.voters().len();
+        let node = self.identity.node;
+        let others = self.peers.voters().len();
         let has_enough = match check.intent_for(node) {
             Some(Intent::Stop) => others >= 1,
             Some(Intent::Destroy) => others >= 2 && result.lost.is_empty() && result.unavailable.is_empty(),
@@ -102,14 +110,9 @@ impl DurabilitySurveyor {
         // A leaving node also waits for the packs that have been replaced to be retired.
         let is_node_leaving = !survey.result.nodes.is_subset(&self.inventory.staying());
         let needs_repair = shards.is_some_and(|tally| tally.rebuilding > 0 || is_node_leaving);
-        if self.inventory.health_checker.durability.publish(survey) && needs_repair {
-            self.inventory
-                .local_chunks
-                .packs
-                .region
-                .stats
-                .repair_needed
-                .notify_waiters();
+        let is_published = self.inventory.cache().publish(survey);
+        if is_published && needs_repair {
+            self.pack_region.stats.repair_needed.notify_waiters();
         }
     }
 
@@ -117,10 +120,7 @@ impl DurabilitySurveyor {
     async fn survey_all(&self, check: Option<&Check>) -> Vec<(Option<PlacementName>, Surveyed)> {
         let mut surveys = vec![self.survey(check.cloned())];
         let mut names = vec![None];
-        for (placement, engine) in self
-            .surveyors
-            .expected(&self.inventory.peers, self.inventory.identity.region)
-        {
+        for (placement, engine) in self.surveyors.expected(&self.peers, self.identity.region) {
             let name = placement.id.name;
             // A new placement cannot start until a failed node is removed, and has no data to lose.
             if engine.is_none() && self.namespaces.bindings.bound_to(name).is_empty() {
@@ -154,7 +154,7 @@ impl DurabilitySurveyor {
                     .values()
                     .all(|tally| tally.rebuilding == 0)
         };
-        let survey = self.inventory.health_checker.durability.survey();
+        let survey = self.inventory.cache().survey();
         let placements = self.surveyors.running();
         survey.is_some_and(is_complete) && placements.iter().all(|(_, engine)| engine.is_rebuilt())
     }
@@ -178,7 +178,7 @@ impl DurabilitySurveyor {
         mut nodes: BTreeSet<NodeId>,
         disks: &[(NodeId, &str)],
     ) -> Result<Vec<String>, RequestError> {
-        let config = &self.inventory.local_chunks.packs.region.config;
+        let config = &self.pack_region.config;
         let mut known = self.inventory.staying();
         known.extend(config.nodes().iter().map(|node| node.id));
         if let Some(node) = nodes
@@ -301,7 +301,7 @@ impl DurabilitySurveyor {
         let _ = timeout(DETECTION_TIMEOUT, self.wait_for_liveness(node)).await;
         // Report the obstacles that --force cannot override first.
         if change != NodeChange::Drain {
-            self.inventory.local_chunks.packs.region.check_removal(node)?;
+            self.pack_region.check_removal(node)?;
         }
         if let Some(raft) = &self.inventory.raft
             && let Ok(Err(no_quorum)) =
@@ -334,7 +334,7 @@ impl DurabilitySurveyor {
         evicted: Option<RegionId>,
         option: &str,
     ) -> Result<(), RequestError> {
-        let list = self.inventory.peers.list();
+        let list = self.peers.list();
         for (name, surveyed) in self.survey_all(None).await {
             let placement = name.and_then(|name| list.placement(&name));
             if placement
@@ -343,7 +343,8 @@ impl DurabilitySurveyor {
             {
                 continue;
             }
-            let findings = &surveyed?.0.findings;
+            let (result, _) = surveyed?;
+            let findings = &result.findings;
             let regions = placement.map_or(list.linked().count(), |placement| {
                 placement.serving_regions().count()
             });

@@ -35,7 +35,7 @@ impl DurabilityVerifier {
             return Ok(());
         }
         let ids: Vec<ChunkId> = chunks.iter().map(|(id, _)| *id).collect();
-        let locations = inventory.local_chunks.packs.locate(&ids).await?;
+        let locations = inventory.packs.locate(&ids).await?;
         let mut reads = Vec::new();
         for ((id, data), location) in chunks.iter().zip(locations) {
             let nodes = check.nodes_to_verify(data);
@@ -46,8 +46,9 @@ impl DurabilityVerifier {
                 && let Some(stripe) = &pack.stripe
                 && data.subject == Subject::Shards
                 && !nodes.is_empty()
-                && self.packs.insert(pack.id)
+                && !self.packs.contains(&pack.id)
             {
+                self.packs.insert(pack.id);
                 for shard in stripe.shards.iter().filter(|shard| nodes.contains(&shard.node)) {
                     let request = VerifyStored::Shard(shard.id, stripe.shard_bytes);
                     reads.push((shard.node, data.subject, request));

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use crate::cdc::feed::json::CheckpointJson;
 use crate::cdc::feed::service::Feeds;
-use crate::cdc::region_log::RegionLogEnds;
+use crate::cdc::region_log::{RegionLog, RegionLogEnds};
 
 /// Time for which all regions must report that they do not have a change before it counts as lost.
 /// It exceeds the time that a restarted region needs to recover its Raft logs.
@@ -53,6 +53,7 @@ fn cursor_bytes(cursor: &Cursor) -> usize {
 /// A reader of the changes to one namespace.
 pub struct Feed {
     pub feeds: Arc<Feeds>,
+    log: Arc<RegionLog>,
     selector: Selector,
     cursor: Cursor,
     watch: Watch,
@@ -108,6 +109,7 @@ impl Feed {
         let frontier = Arc::new(log.frontier().await?);
         let mut feed = Self {
             feeds: Arc::clone(feeds),
+            log: Arc::clone(log),
             cursor: Cursor {
                 position: frontier.position.clone(),
                 generation: selector.namespace.generation(),
@@ -132,7 +134,7 @@ impl Feed {
             FeedStart::Time(time) => feed.seek(time).await?,
             FeedStart::Cursor(cursor) => feed.resume(cursor).await?,
         }
-        feed.feeds.iam.executor.confirm_restored().await?;
+        feed.feeds.executor.confirm_restored().await?;
         feed.check_namespace()?;
         Ok(feed)
     }
@@ -147,7 +149,7 @@ impl Feed {
     async fn resume(&mut self, cursor: Cursor) -> Result<(), RequestError> {
         self.cursor = cursor;
         let mut requests = Vec::new();
-        for (index, partition) in self.feeds.log.partitions.ids().enumerate() {
+        for (index, partition) in self.log.partitions.ids().enumerate() {
             let position = self.cursor.position[index].clone();
             let absent = position
                 .iter()
@@ -167,7 +169,7 @@ impl Feed {
 
     /// Moves the cursor to the results of `requests`, which has one element per partition.
     async fn reposition(&mut self, requests: Vec<LogRequest>) -> Result<(), RequestError> {
-        let requests: Vec<_> = self.feeds.log.partitions.ids().zip(requests).collect();
+        let requests: Vec<_> = self.log.partitions.ids().zip(requests).collect();
         for batch in requests.chunks(CONCURRENT_SEEKS_MAX) {
             let mut calls = Vec::new();
             for (partition, request) in batch {
@@ -191,7 +193,7 @@ impl Feed {
     }
 
     async fn request(&self, partition: PartitionId, request: LogRequest) -> Result<LogPage, RequestError> {
-        let page = self.feeds.log.request(partition, request).await?;
+        let page = self.log.request(partition, request).await?;
         let reason = if page.has_gap {
             "unread changes were removed from the log in this region, by an erasure or because they \
              exceeded the retention limits or the tenant's allowance"
@@ -225,7 +227,7 @@ impl Feed {
     /// Fails if this node may have stopped receiving changes. Called when the feed is idle, because
     /// the client could not distinguish further checkpoints from those of a quiet namespace.
     pub fn check_progress(&self) -> Result<(), RequestError> {
-        if let Some(reason) = self.feeds.log.groups.expelled() {
+        if let Some(reason) = self.log.groups.expelled() {
             return Err(RequestError::unavailable(reason));
         }
         if self.feeds.health.unhealthy_ms() < UNHEALTHY_MS_MAX {
@@ -251,9 +253,9 @@ impl Feed {
     /// Returns the next events of one partition, which may be none. The feed must not be used after
     /// an error or a cancellation.
     pub async fn read(&mut self) -> Result<Vec<Event>, RequestError> {
-        self.feeds.iam.executor.confirm_restored().await?;
+        self.feeds.executor.confirm_restored().await?;
         self.check_namespace()?;
-        let log = &self.feeds.log;
+        let log = &self.log;
         if let Some(partition) = self.cursor.snapshot_from {
             let page = self
                 .request(
@@ -282,11 +284,9 @@ impl Feed {
         if !page.is_last {
             self.watch.mark(partition);
         }
-        (
-            self.cursor.position[index],
-            self.read_locally[index],
-            self.last_read,
-        ) = (page.position, replica, partition);
+        self.cursor.position[index] = page.position;
+        self.read_locally[index] = replica;
+        self.last_read = partition;
         Ok(page.events)
     }
 
@@ -295,7 +295,7 @@ impl Feed {
         // An unconfirmed closure may only mean that this node lags behind its leader.
         let restore = &self.feeds.namespaces.restore;
         if restore.is_closure_confirmed.load(Relaxed) {
-            self.feeds.iam.executor.check_restored()?;
+            self.feeds.executor.check_restored()?;
         }
         self.check_namespace()?;
         self.skip_unrelated_changes();
@@ -320,7 +320,7 @@ impl Feed {
 
     /// Advances past the changes to other namespaces without reading them.
     fn skip_unrelated_changes(&mut self) {
-        let log = &self.feeds.log;
+        let log = &self.log;
         for (index, partition) in log.partitions.ids().enumerate() {
             let position = &mut self.cursor.position[index];
             let replica = self.read_locally[index];
@@ -345,7 +345,7 @@ impl Feed {
         } = &mut self.cursor;
         unconfirmed.retain(|(partition, dot)| !position[usize::from(partition.0)].covers(dot));
         let is_missing = |(partition, dot): &(PartitionId, Dot)| {
-            let mut reports = self.feeds.log.peers.applied_reports(*partition).into_iter();
+            let mut reports = self.log.peers.applied_reports(*partition).into_iter();
             !self.watch.is_marked(*partition)
                 && reports.all(|(_, applied)| applied.is_some_and(|applied| !applied.covers(dot)))
         };
@@ -354,9 +354,8 @@ impl Feed {
             return Ok(());
         };
         let region = lost.replica.region;
-        if self.missing_since.get_or_insert_with(Instant::now).elapsed() < LOSS_CONFIRMATION_TIME
-            && !self.feeds.log.peers.list().is_fenced(&region)
-        {
+        let missing_since = *self.missing_since.get_or_insert_with(Instant::now);
+        if missing_since.elapsed() < LOSS_CONFIRMATION_TIME && !self.log.peers.list().is_fenced(&region) {
             return Ok(());
         }
         Err(RequestError::CursorExpired(format!(
@@ -366,7 +365,7 @@ impl Feed {
 
     /// Encodes the cursor without the retired incarnations that every region can restore.
     fn encode_cursor(&self) -> String {
-        let log = &self.feeds.log;
+        let log = &self.log;
         let mut cursor = Cow::Borrowed(&self.cursor);
         for (index, partition) in log.partitions.ids().enumerate() {
             let lineage = log.partitions.read(partition, |view| view.lineage.clone());

@@ -11,8 +11,10 @@ use atoll_cluster::metadata::consumers::{ConsumerCatalog, ConsumerStatus};
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::scope::EngineScope;
 use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::tables::iam::{CONSUMERS, FEED_LEASE, FEED_USERS, UNSEALED_DEADLINE};
 use atoll_coordinator::iam::IamRecords;
+use atoll_coordinator::request::executor::Executor;
 use atoll_core::format::consumer::{self, ConsumerId, ConsumerRecord, FeedUser};
 use atoll_core::model::causality::vector::VersionVector;
 use atoll_core::model::cluster::feature_level::FeatureLevel;
@@ -21,7 +23,9 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{ConsumerName, Namespace};
 use atoll_core::model::services::feed::Cursor;
 use atoll_core::model::time::hlc::WallTime;
+use atoll_runtime::env::clock::ClusterClock;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
+use atoll_storage::Database;
 use parking_lot::Mutex;
 
 use crate::cdc::region_log::{RegionLog, RegionLogEnds};
@@ -45,6 +49,10 @@ const UNSEALED_EXTRA_ENTRIES_MAX: usize = 8;
 
 /// Opens change feeds and stores the cursors of named consumers.
 pub struct Feeds {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub database: Database,
+    pub executor: Arc<Executor>,
     pub access: Arc<AccessCatalog>,
     pub scope: EngineScope,
     pub placement: Option<PlacementId>,
@@ -81,7 +89,6 @@ impl Feeds {
     async fn unregister_dropped_tenants(&self) -> Result<(), RequestError> {
         let consumers = Arc::clone(&self.consumers);
         let users = self
-            .log
             .database
             .blocking
             .run(move || consumers.feed_users())
@@ -114,7 +121,7 @@ impl Feeds {
             let record = UNSEALED_DEADLINE.put(&(), &self.unsealed_deadline()?);
             Box::pin(self.iam.write(record)).await?;
         }
-        let needed = self.log.clock.latest_time().plus(self.retention);
+        let needed = self.clock.latest_time().plus(self.retention);
         if self.retention.is_zero() || self.consumers.feed_lease()? > needed {
             return Ok(());
         }
@@ -127,7 +134,7 @@ impl Feeds {
         let engine = self.placement.map(|id| format!(":{id}")).unwrap_or_default();
         format!(
             "{}:{}:{}{engine}",
-            self.log.identity.cluster,
+            self.identity.cluster,
             self.namespaces.restore.id(),
             namespace.plain_name()
         )
@@ -144,7 +151,7 @@ impl Feeds {
     fn unsealed_deadline(&self) -> Result<WallTime, RequestError> {
         // The lease is read first, because it is written last. Without retention, feeds take no lease.
         let had_feeds = self.retention.is_zero() || self.consumers.feed_lease()? > WallTime::default();
-        let proposed = had_feeds.then(|| self.log.clock.latest_time().plus(UNSEALED_GRACE_PERIOD));
+        let proposed = had_feeds.then(|| self.clock.latest_time().plus(UNSEALED_GRACE_PERIOD));
         Ok(self
             .consumers
             .unsealed_deadline()?
@@ -195,7 +202,7 @@ impl Feeds {
             return Ok(None);
         }
         let cursor = consumer::decode_cursor(text, scope).filter(|cursor| self.is_plausible(cursor));
-        if cursor.is_some() && deadline.is_some_and(|deadline| deadline < self.log.clock.passed_time()) {
+        if cursor.is_some() && deadline.is_some_and(|deadline| deadline < self.clock.passed_time()) {
             return Err(RequestError::CursorExpired(
                 "the cursor was issued before the cluster started to seal cursors".to_owned(),
             ));
@@ -204,7 +211,7 @@ impl Feeds {
     }
 
     pub fn decode_cursor(&self, namespace: &Namespace, text: &str) -> Result<Cursor, RequestError> {
-        let count = self.log.identity.partitions.get();
+        let count = self.identity.partitions.get();
         let cursor = self
             .open_cursor(&self.cursor_scope(namespace), text)?
             .filter(|cursor| {
@@ -266,7 +273,7 @@ impl Feeds {
             )));
         }
         self.iam
-            .store_consumer(id, cursor, self.log.clock.latest_time())
+            .store_consumer(id, cursor, self.clock.latest_time())
             .await
     }
 
@@ -275,13 +282,10 @@ impl Feeds {
         &self,
         filter: impl Fn(&ConsumerId) -> bool + Send + 'static,
     ) -> Result<Vec<ConsumerStatus>, RequestError> {
-        self.log
-            .replicas
-            .catch_up_with_configuration(&Namespace::iam())
-            .await?;
+        self.log.catch_up_with_system_records().await?;
         let catalog = Arc::clone(&self.consumers);
         let namespaces = Arc::clone(&self.namespaces);
-        let reading = self.log.database.blocking.run(move || {
+        let reading = self.database.blocking.run(move || {
             let all = catalog.all()?;
             all.iter()
                 .filter(|consumer| filter(&consumer.id) && !is_dropped(&namespaces, consumer))
@@ -353,7 +357,7 @@ impl LeaderWorker for ConsumerWorker {
 
     async fn prepare(&mut self, _: &Activity) -> Result<(), Failure> {
         let catalog = Arc::clone(&self.feeds.consumers);
-        let database = &self.feeds.log.database;
+        let database = &self.feeds.database;
         let refreshing = database
             .blocking
             .run(move || catalog.refresh_statuses().and_then(|()| catalog.all()));

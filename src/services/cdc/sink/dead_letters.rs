@@ -10,7 +10,7 @@ use atoll_cluster::tables::SystemTable;
 use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::log_requests::LogRequest;
 use atoll_core::model::errors::RequestError;
-use atoll_core::model::ids::{Namespace, PartitionId, RegionId, SinkName, Tenant};
+use atoll_core::model::ids::{PartitionId, RegionId, SinkName, Tenant};
 use atoll_core::model::partitions::partitioning::partition_of;
 use atoll_core::model::services::delivery::FailureKind;
 use atoll_core::model::services::feed::{Event, Selector};
@@ -126,7 +126,7 @@ impl LetterCounts {
         let mut after: Option<String> = None;
         loop {
             let page = sinks
-                .dead_letters(sink, (None, after.as_deref()), RECOUNT_PAGE_SIZE)
+                .dead_letters(sink, None, after.as_deref(), RECOUNT_PAGE_SIZE)
                 .await?;
             let Some(last) = page.last() else { break };
             after = Some(last.id.clone());
@@ -166,7 +166,8 @@ impl SinkService {
     pub async fn dead_letters(
         &self,
         sink: SinkName,
-        (only, after): (Option<&str>, Option<&str>),
+        only: Option<&str>,
+        after: Option<&str>,
         limit: usize,
     ) -> Result<Vec<DeadLetterRecord>, RequestError> {
         self.config(sink)?;
@@ -261,7 +262,7 @@ impl SinkService {
             }));
         }
         let record = &event.row.record;
-        let partition = partition_of(&record.namespace, &record.key, self.log.identity.partitions);
+        let partition = partition_of(&record.namespace, &record.key, self.identity.partitions);
         let selector = Selector {
             namespace: record.namespace.clone(),
             prefix: record.key.to_string(),
@@ -286,10 +287,7 @@ impl SinkService {
         &self,
         read: impl FnOnce(&dyn Store) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, RequestError> {
-        self.log
-            .replicas
-            .catch_up_with_configuration(&Namespace::iam())
-            .await?;
+        self.log.catch_up_with_system_records().await?;
         Ok(self.log.database.run(read).await??)
     }
 }

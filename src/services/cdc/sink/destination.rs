@@ -30,6 +30,14 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a webhook response that is read in order to reuse the connection.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
+/// Time for which the body of a webhook response is read.
+const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Limits the Kafka client's retries, because the pipeline also retries.
+const KAFKA_RETRY_TIME: Duration = Duration::from_millis(300);
+/// Port of a Kafka URL that has none.
+const KAFKA_PORT: u16 = 9092;
+/// Port of a NATS URL that has none.
+const NATS_PORT: u16 = 4222;
 /// JetStream's error code for a message that exceeds the stream's size limit.
 const NATS_MESSAGE_TOO_LARGE: &str = "10054";
 
@@ -145,15 +153,16 @@ impl Destination {
         let topic = url.path().trim_start_matches('/').to_owned();
         Ok(match config.protocol {
             SinkProtocol::Nats => {
-                let context = Box::new(self.connect_nats(servers(4222), tls, secret).await?);
+                let context = Box::new(self.connect_nats(servers(NATS_PORT), tls, secret).await?);
                 Client::Nats {
                     context,
                     subject: topic,
                 }
             }
-            SinkProtocol::Kafka => {
-                Client::Kafka(self.connect_kafka(servers(9092), &topic, tls, secret).await?)
-            }
+            SinkProtocol::Kafka => Client::Kafka(
+                self.connect_kafka(servers(KAFKA_PORT), &topic, tls, secret)
+                    .await?,
+            ),
             SinkProtocol::Webhook => Client::Webhook(Box::new(Webhook {
                 keys: secret
                     .unwrap_or_default()
@@ -226,7 +235,7 @@ impl Destination {
         secret: Option<String>,
     ) -> Result<Vec<PartitionClient>, SendError> {
         let backoff = rskafka::BackoffConfig {
-            deadline: Some(Duration::from_millis(300)),
+            deadline: Some(KAFKA_RETRY_TIME),
             ..Default::default()
         };
         let mut builder = ClientBuilder::new(brokers)
@@ -332,7 +341,7 @@ impl Webhook {
             .await?;
         let status = response.status();
         let _ = timeout(
-            Duration::from_secs(1),
+            RESPONSE_BODY_TIMEOUT,
             Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect(),
         )
         .await;

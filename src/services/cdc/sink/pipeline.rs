@@ -71,7 +71,7 @@ impl<'a> Pipeline<'a> {
         region: RegionId,
         activity: &'a Activity,
     ) -> Result<Self, RequestError> {
-        let partitions = &sinks.log.partitions;
+        let partitions = &sinks.partitions;
         let stored = sinks
             .consumers
             .get(&ConsumerId::Sink(config.name, region))?
@@ -129,7 +129,7 @@ impl<'a> Pipeline<'a> {
         self.read = advanced(&progress.read);
         for (tenant, cursor) in progress.behind {
             let mut backlog = Backlog::new(self.config.max_attempts);
-            for (partition, position) in self.sinks.log.partitions.ids().zip(advanced(&cursor)) {
+            for (partition, position) in self.sinks.partitions.ids().zip(advanced(&cursor)) {
                 if !position.covers_all(&self.read[usize::from(partition.0)]) {
                     backlog.unread.insert(partition, position);
                 }
@@ -149,8 +149,7 @@ impl<'a> Pipeline<'a> {
         let mut read_at = Instant::now();
         loop {
             for (&tenant, backlog) in &mut self.backlogs {
-                while let Some((number, message)) = backlog.take_due(sinks.log.clock.tick(), in_flight.len())
-                {
+                while let Some((number, message)) = backlog.take_due(sinks.clock.tick(), in_flight.len()) {
                     in_flight.push(async move { (tenant, number, sinks.send(destination, &message).await) });
                 }
             }
@@ -308,8 +307,7 @@ impl<'a> Pipeline<'a> {
         }
         if page.has_gap {
             tracing::error!(sink = %name, %partition, "events may have been lost, because the log no longer has the changes that follow the sink's position");
-            let notice =
-                DeadLetterRecord::for_gap(self.region, partition, self.sinks.log.clock.latest_time());
+            let notice = DeadLetterRecord::for_gap(self.region, partition, self.sinks.clock.latest_time());
             self.sinks.store_dead_letter(name, notice).await?;
         }
         Ok(page)
@@ -354,7 +352,7 @@ impl<'a> Pipeline<'a> {
             .unwrap_or_default();
         self.activity
             .record_error(&external(format!("failed to deliver an event{owner}: {reason}")));
-        let now = self.sinks.log.clock.tick();
+        let now = self.sinks.clock.tick();
         let message = self.backlog(tenant).on_failure(number, kind, now)?;
         if !self.letters.admit(tenant) {
             return None;
@@ -364,7 +362,7 @@ impl<'a> Pipeline<'a> {
             &message,
             self.region,
             reason,
-            self.sinks.log.clock.latest_time(),
+            self.sinks.clock.latest_time(),
         ))
     }
 
@@ -390,14 +388,15 @@ impl<'a> Pipeline<'a> {
         self.report_lag();
         let letters = self.letters.refresh(self.sinks, self.config.name).await?;
         self.counts.dead_letters.store(letters as u64, Ordering::Relaxed);
-        if std::mem::take(&mut self.has_advanced) {
+        if self.has_advanced {
+            self.has_advanced = false;
             self.store().await?;
         }
         Ok(())
     }
 
     fn report_lag(&self) {
-        let now = self.sinks.log.clock.now();
+        let now = self.sinks.clock.now();
         let oldest = self.backlogs.values().filter_map(Backlog::oldest);
         let ages_ms: Vec<u64> = oldest.map(|time| now.millis_since(time)).collect();
         let lagging = ages_ms.iter().filter(|age_ms| **age_ms > LAGGING_AGE_MS).count();
@@ -416,7 +415,7 @@ impl<'a> Pipeline<'a> {
         let mut consumer = ConsumerRecord {
             id: ConsumerId::Sink(self.config.name, self.region),
             cursor: read.clone(),
-            updated_at: self.sinks.log.clock.latest_time(),
+            updated_at: self.sinks.clock.latest_time(),
         };
         let mut behind = Vec::new();
         for (&tenant, backlog) in &self.backlogs {
@@ -430,7 +429,7 @@ impl<'a> Pipeline<'a> {
             behind.push((tenant, cursor));
         }
         let mut writes = vec![CONSUMERS.put(&consumer.id, &consumer)];
-        if self.sinks.log.peers.levels.active() >= FeatureLevel::V3 {
+        if self.sinks.log.active_level() >= FeatureLevel::V3 {
             let write = self.progress_record().put(&SinkProgress { read, behind });
             writes.push(write.expiring_at(Some(consumer.updated_at.plus(PROGRESS_RETENTION))));
         }

@@ -8,6 +8,8 @@ use std::time::Duration;
 use atoll_cluster::metadata::consumers::ConsumerCatalog;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::tables::iam::CONSUMERS;
 use atoll_coordinator::iam::IamRecords;
 use atoll_coordinator::request::admitter::Admitter;
@@ -18,6 +20,7 @@ use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{RegionId, SinkName};
 use atoll_objects::Objects;
+use atoll_runtime::env::clock::ClusterClock;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use atoll_runtime::telemetry::counts::NodeCounters;
 use futures_util::future::try_join_all;
@@ -32,6 +35,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The configured sinks.
 pub struct SinkService {
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub groups: Arc<GroupTable>,
+    pub partitions: Arc<PartitionTable>,
     pub placement: Option<PlacementId>,
     pub configs: Vec<SinkConfig>,
     pub consumers: Arc<ConsumerCatalog>,
@@ -70,7 +77,7 @@ impl SinkService {
     async fn deliver(&self, config: &SinkConfig, activity: &Activity) -> Result<(), Failure> {
         let regions = self.regions(config).map_err(external)?;
         let pipelines = regions.iter().map(|&region| async move {
-            let is_inherited = region != self.log.identity.region;
+            let is_inherited = region != self.identity.region;
             if !is_inherited || config.delivery == Delivery::Origin {
                 Pipeline::open(self, config, region, activity)
                     .await?
@@ -97,8 +104,8 @@ impl SinkService {
     /// events of removed regions.
     fn regions(&self, config: &SinkConfig) -> Result<BTreeSet<RegionId>, RequestError> {
         let list = self.log.peers.list();
-        let local = self.log.identity.region;
-        if !is_region_leader(&self.log.groups) || !list.is_voter(&local) {
+        let local = self.identity.region;
+        if !is_region_leader(&self.groups) || !list.is_voter(&local) {
             return Ok(BTreeSet::new());
         }
         let mut regions = BTreeSet::from([local]);
@@ -129,7 +136,7 @@ struct SinkWorker {
 
 impl LeaderWorker for SinkWorker {
     fn groups(&self) -> &GroupTable {
-        &self.sinks.log.groups
+        &self.sinks.groups
     }
 
     fn is_enabled(&self) -> bool {

@@ -72,7 +72,7 @@ pub(super) async fn load_regions(
     };
     let is_new = stored.is_none() || list.is_provisional();
     if is_new && !parts.is_placement && !parts.start_empty {
-        parts.levels.set_expects_activation(true);
+        parts.levels.expect_activation();
     }
     let table = RegionTable::new(list, parts);
     if stored.is_none() && can_serve {

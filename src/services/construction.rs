@@ -111,6 +111,7 @@ impl ServiceLayer {
         let replicas = Arc::clone(&coordinator.replicas);
         let writer = Arc::clone(&coordinator.writer);
         let global_quorum = Arc::clone(&coordinator.global_quorum);
+        let bindings = Arc::clone(&coordinator.bindings);
         let handovers = Arc::clone(&coordinator.handovers);
         let iam = Arc::clone(&coordinator.iam);
         let region_table = Arc::clone(&coordinator.region_table);
@@ -124,7 +125,7 @@ impl ServiceLayer {
         let usage_refresher = component!(UsageRefresher: node.{namespaces, quotas}, replicas, executor);
         let dropped_data = component!(DroppedData:
             node.{database, local_replica, peers, groups, partitions, namespaces, quotas},
-            handles, admitter, executor, iam, global_iam);
+            handles, admitter, executor, bindings, iam, global_iam);
         let inspector = component!(Inspector:
             node.{identity, status}, credentials, request_totals, executor, chunk_replicator);
         let inventory = component!(Inventory:
@@ -155,7 +156,7 @@ impl ServiceLayer {
         let retention = cluster.replication.feed_retention;
         let frontier = Arc::default();
         let feeds = component!(Feeds:
-            node.{access, scope, namespaces, consumers, health, identity, clock, database},
+            node.{access, scope, namespaces, consumers, health, identity, clock, database, groups},
             log, iam, retention, frontier, placement, executor);
         let configs = cluster.sinks.clone();
         let sinks = component!(SinkService:
@@ -314,6 +315,7 @@ fn erasure_service(
 ) -> Arc<ErasureService> {
     Arc::new(ErasureService {
         identity: node.identity,
+        database: node.database.clone(),
         peers: Arc::clone(&node.peers),
         namespaces: Arc::clone(&node.namespaces),
         records: erasure_records(node, coordinator, coordinator.raft.as_ref()),

@@ -54,7 +54,7 @@ fn conflict_log_entry_with_a_content_type_is_unchanged() {
 #[test]
 fn restore_state_is_unchanged() {
     assert_eq!(
-        RestoreState::write(7, true),
+        RestoreState::start(7),
         SystemTable::singleton("restore").put(&(), &[7_u8, 1])
     );
 }

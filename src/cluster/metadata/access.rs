@@ -460,6 +460,11 @@ impl AccessCatalog {
         }
         totals
     }
+
+    /// Returns the contents of `auth.key`, if this node has the file.
+    pub fn auth_key(&self) -> Option<&AuthKey> {
+        self.rules.auth_key.as_deref()
+    }
 }
 
 impl Catalog for AccessCatalog {

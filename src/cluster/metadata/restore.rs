@@ -36,9 +36,14 @@ pub struct RestoreState {
 }
 
 impl RestoreState {
-    /// Returns the write that changes the state in all regions.
-    pub fn write(id: u64, is_incomplete: bool) -> WriteRequest {
-        LAST_RESTORE.put(&(), &(id, is_incomplete))
+    /// Returns the write that closes all regions for the restore `id`.
+    pub fn start(id: u64) -> WriteRequest {
+        LAST_RESTORE.put(&(), &(id, true))
+    }
+
+    /// Returns the write that opens all regions after the restore `id`.
+    pub fn finish(id: u64) -> WriteRequest {
+        LAST_RESTORE.put(&(), &(id, false))
     }
 
     /// Returns the ID of the restore, or 0 if there was none. It is part of the cluster's identity, so
@@ -57,9 +62,14 @@ impl RestoreState {
         self.id() != 0 || self.has_data.load(Ordering::Acquire)
     }
 
-    /// Returns the write with which the global engine changes [`Self::expects_data`].
-    pub fn expect_data(placement: PlacementId, is_expected: bool) -> WriteRequest {
-        EXPECTS_DATA.put(&placement, &(placement, is_expected))
+    /// Returns the write with which the global engine sets [`Self::expects_data`].
+    pub fn expect_data(placement: PlacementId) -> WriteRequest {
+        EXPECTS_DATA.put(&placement, &(placement, true))
+    }
+
+    /// Returns the write with which the global engine clears [`Self::expects_data`].
+    pub fn stop_expecting_data(placement: PlacementId) -> WriteRequest {
+        EXPECTS_DATA.put(&placement, &(placement, false))
     }
 
     /// Returns whether a placement is closed unless its engine [has data](Self::has_data).

@@ -131,8 +131,13 @@ impl FeatureLevels {
         self.is_new_cluster.load(Ordering::Acquire)
     }
 
-    pub fn set_new_cluster(&self, is_new: bool) {
-        self.is_new_cluster.store(is_new, Ordering::Release);
+    pub fn mark_new_cluster(&self) {
+        self.is_new_cluster.store(true, Ordering::Release);
+        self.changed.notify();
+    }
+
+    pub fn clear_new_cluster(&self) {
+        self.is_new_cluster.store(false, Ordering::Release);
         self.changed.notify();
     }
 
@@ -142,9 +147,16 @@ impl FeatureLevels {
         self.expects_activation.load(Ordering::Acquire) && self.active() < self.supported
     }
 
-    pub fn set_expects_activation(&self, is_expected: bool) {
-        let was_expected = self.expects_activation.swap(is_expected, Ordering::AcqRel);
-        if was_expected != is_expected {
+    pub fn expect_activation(&self) {
+        let was_expected = self.expects_activation.swap(true, Ordering::AcqRel);
+        if !was_expected {
+            self.changed.notify();
+        }
+    }
+
+    pub fn stop_expecting_activation(&self) {
+        let was_expected = self.expects_activation.swap(false, Ordering::AcqRel);
+        if was_expected {
             self.changed.notify();
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use atoll_core::inject_bug;
 use atoll_core::model::causality::stability::MemberVector;
 use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::cluster::hubs::HubLayout;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::cluster::region_list::{Epoch, MemberState, RegionList, Secondary};
 use atoll_core::model::ids::{PartitionId, RegionId};
@@ -438,6 +439,11 @@ impl PeerRegions {
     pub fn connections(&self, region: &RegionId) -> Vec<Arc<dyn Connection>> {
         let peer_connections = |peer: &Arc<PeerRegion>| peer.connections(self.clock.tick(), self.timeout_ms);
         self.region(region).map(peer_connections).unwrap_or_default()
+    }
+
+    /// Returns the configured hubs of all regions.
+    pub fn hub_layout(&self) -> &HubLayout {
+        &self.routing.layout
     }
 }
 

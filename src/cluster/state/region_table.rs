@@ -105,7 +105,7 @@ impl RegionTable {
     /// `--start-empty`, the node may belong to an existing cluster, so nothing is requested.
     pub fn on_first_list(&self) {
         if !self.parts.is_placement && !self.parts.start_empty {
-            self.parts.levels.set_new_cluster(true);
+            self.parts.levels.mark_new_cluster();
         }
     }
 

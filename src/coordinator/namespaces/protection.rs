@@ -80,7 +80,7 @@ impl UnprotectedPlacement {
             .iter()
             .all(|peer| peer.watermark(SYSTEM_PARTITION).covers_all(&written));
         if is_replicated {
-            write(&self.global, RestoreState::expect_data(self.id, true)).await?;
+            write(&self.global, RestoreState::expect_data(self.id)).await?;
         }
         Ok(())
     }
@@ -102,7 +102,7 @@ impl UnprotectedPlacement {
                 self.id.name
             ))
         })?;
-        write(&self.global, RestoreState::expect_data(self.id, true)).await?;
+        write(&self.global, RestoreState::expect_data(self.id)).await?;
         // The expectation must survive the loss of this region.
         let regions = &self.global.confirmations;
         let deadline = execution.deadline - execution.remaining() / 2;

@@ -636,4 +636,9 @@ impl PackRegion {
         });
         calls.all().await
     }
+
+    /// Wakes the workers that repair and retire packs.
+    pub fn request_repair(&self) {
+        self.stats.repair_needed.notify_waiters();
+    }
 }

@@ -342,7 +342,7 @@ impl AccessKeyAdmin {
     /// Starts the workers that restore key records and fetch the keys of identity providers. Does
     /// nothing without `auth.key`.
     pub fn start(self: Arc<Self>, supervisor: &Supervisor) {
-        if self.access.rules.auth_key.is_some() {
+        if self.access.auth_key().is_some() {
             Arc::clone(&self.access.rules.providers).start(supervisor);
             let schedule = Schedule::every(RESTORE_POLL_INTERVAL);
             supervisor.spawn_worker(Spec::new("access-keys"), schedule, move || {
@@ -395,7 +395,7 @@ impl AccessKeyAdmin {
     }
 
     fn auth_key(&self) -> Result<&AuthKey, RequestError> {
-        self.access.rules.auth_key.as_deref().ok_or_else(|| {
+        self.access.auth_key().ok_or_else(|| {
             RequestError::Conflict(
                 "this cluster has no auth.key, which access keys require: run `atoll key init \
                  --dir DIR`, where DIR is the node's certificate directory, copy the resulting \

@@ -14,10 +14,9 @@ use atoll_coordinator::namespaces::confirmations::Confirmations;
 use atoll_coordinator::namespaces::settings::BEST_EFFORT_TIMEOUT;
 use atoll_coordinator::namespaces::settings_store::{SettingsStore, store_settings};
 use atoll_coordinator::request::executor::Executor;
-use atoll_coordinator::request::response::no_response_error;
 use atoll_coordinator::routing::regions::ClusterRegions;
 use atoll_core::format::kms::{self, KmsRecord};
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{KmsKeyName, Namespace, Tenant};
 use atoll_core::model::limits;
@@ -74,7 +73,10 @@ pub fn identity(tenant: Option<Tenant>, name: KmsKeyName, id: KmsKeyId) -> Strin
 async fn step<T>(work: impl Future<Output = Result<T, RequestError>>) -> Result<T, RequestError> {
     timeout(STEP_TIMEOUT, Box::pin(work)).await.map_err(|_| {
         let reason = "the operation on a KMS key timed out and may still be applied: repeat the request";
-        no_response_error(reason.to_owned(), true, true)
+        RequestError::TimedOut {
+            reason: reason.to_owned(),
+            committed: Committed::Unknown,
+        }
     })?
 }
 
@@ -181,7 +183,7 @@ impl KmsKeys {
     }
 
     fn auth_key(&self) -> Result<&AuthKey, RequestError> {
-        self.access.rules.auth_key.as_deref().ok_or_else(|| {
+        self.access.auth_key().ok_or_else(|| {
             let detail = "KMS keys require auth.key: run `atoll key init`, copy the file to all nodes, and \
                           restart them";
             RequestError::Invalid(detail.to_owned())
@@ -305,7 +307,7 @@ impl KmsKeys {
     /// Starts the worker that reports unreadable keys. Such keys do not prevent a start, because
     /// the node may have yet to receive their resealed versions.
     pub fn start(self: Arc<Self>, supervisor: &Supervisor) {
-        if self.access.rules.auth_key.is_some() {
+        if self.access.auth_key().is_some() {
             let schedule = Schedule::every(CHECK_INTERVAL).first_after(Duration::ZERO);
             supervisor.spawn_periodic(Spec::new("kms-keys"), schedule, self, Self::report_unreadable);
         }

@@ -26,7 +26,7 @@ impl AccessKeyAdmin {
         Ok(self.namespaces.is_retired(tenant))
     }
 
-    /// Invalidates all credentials of a tenant, including those that other regions still issue.
+    /// Invalidates all credentials of a tenant, including any that other regions still issue.
     pub async fn retire_name(&self, tenant: Tenant) -> Result<(), RequestError> {
         let record = TENANT_NAMES.record(&tenant);
         let row = self.iam.read(record.id()).await?;

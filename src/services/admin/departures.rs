@@ -100,7 +100,7 @@ impl Departures {
             .iter()
             .filter(|placement| placement.is_linked(&region))
         {
-            placement.check_transit(&self.peers.routing.layout)?;
+            placement.check_transit(self.peers.hub_layout())?;
         }
         if !self.membership.is_reachable(&region) {
             return Err(RequestError::unavailable(format!(
@@ -114,7 +114,7 @@ impl Departures {
     /// Rejects the removal of a region's last hub.
     fn check_spokes(&self, hub: RegionId) -> Result<(), RequestError> {
         let members: Vec<RegionId> = self.peers.list().linked().collect();
-        match self.peers.routing.layout.dependent_on(hub, &members) {
+        match self.peers.hub_layout().dependent_on(hub, &members) {
             None => Ok(()),
             Some(spoke) => Err(RequestError::Conflict(format!(
                 "region {hub} is the only hub of {spoke}, which would become unreachable: change the \

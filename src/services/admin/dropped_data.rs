@@ -20,6 +20,7 @@ use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_cluster::tables::settings::generation_start_record;
 use atoll_coordinator::consistency::proxied::cleanup::Cleanup;
 use atoll_coordinator::iam::IamRecords;
+use atoll_coordinator::namespaces::bindings::Bindings;
 use atoll_coordinator::namespaces::settings_store::store_settings;
 use atoll_coordinator::request::admitter::Admitter;
 use atoll_coordinator::request::executor::Executor;
@@ -71,6 +72,7 @@ pub struct DroppedData {
     pub handles: Arc<[PartitionHandle]>,
     pub admitter: Arc<Admitter>,
     pub executor: Arc<Executor>,
+    pub bindings: Arc<Bindings>,
     pub iam: Arc<IamRecords>,
     pub global_iam: Arc<IamRecords>,
 }
@@ -228,8 +230,11 @@ impl DroppedData {
             return Ok(());
         }
         let admission = self.admitter.admit_unlimited()?;
-        let bindings = &self.executor.settings.bindings;
-        Box::pin(bindings.roll_back_abandoned(self.executor.subrequests(&admission))).await
+        Box::pin(
+            self.bindings
+                .roll_back_abandoned(self.executor.subrequests(&admission)),
+        )
+        .await
     }
 
     async fn delete_settings(&self) -> Result<(), RequestError> {

@@ -206,7 +206,7 @@ impl PlacementAdmin {
 
     fn check_transit(&self, name: PlacementName, list: RegionList) -> Result<RegionList, RegionListError> {
         if let Some(placement) = list.placement(&name) {
-            placement.check_transit(&self.peers.routing.layout)?;
+            placement.check_transit(self.peers.hub_layout())?;
         }
         Ok(list)
     }

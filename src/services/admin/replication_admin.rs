@@ -49,7 +49,7 @@ impl ReplicationAdmin {
                     .to_owned(),
             ));
         }
-        if mbit.is_some() && !self.peers.routing.layout.are_neighbors(local, peer) {
+        if mbit.is_some() && !self.peers.hub_layout().are_neighbors(local, peer) {
             return Err(RequestError::Conflict(format!(
                 "{local} reaches {peer} only through a hub: cap the link to the hub that `atoll status` shows"
             )));

@@ -231,7 +231,7 @@ impl Upgrades {
         } else if survey.outdated().is_none() {
             return Ok(false);
         }
-        self.levels.set_new_cluster(false);
+        self.levels.clear_new_cluster();
         Ok(true)
     }
 
@@ -270,7 +270,7 @@ impl Worker for Finalizer {
         if self.is_activation_likely() {
             self.upgrades.membership.record_first_list();
         } else {
-            self.upgrades.levels.set_expects_activation(false);
+            self.upgrades.levels.stop_expecting_activation();
         }
         let failed = |error: LevelError| external(error_chain(&error));
         let is_done = self.upgrades.initialize().await.map_err(failed)?

@@ -85,7 +85,7 @@ impl StoredChunks {
     }
 
     /// Commits the chunks that are not stored yet. Returns the hashes of all referenced chunks,
-    /// including those that manifests list. Unavailable chunks are recorded in the header.
+    /// including the chunks that manifests list. Unavailable chunks are recorded in the header.
     pub(super) async fn store(
         &mut self,
         writer: &mut ManifestWriter,

@@ -166,7 +166,7 @@ impl Jobs {
 
     /// Returns a page of the data that a failed restore is missing. The list ends with an empty page.
     pub fn missing(&self, job: &BackupJobRecord, page: u64) -> Result<Vec<String>, RequestError> {
-        let entries = MISSING_DATA.get(self.log.database.store.as_ref(), &(job.id, page))?;
+        let entries = MISSING_DATA.get(self.log.local_store(), &(job.id, page))?;
         Ok(entries
             .filter(|_| job.state == JobState::Failed)
             .unwrap_or_default())
@@ -177,7 +177,7 @@ impl Jobs {
         self.queue().pending()
     }
 
-    /// Returns the unfinished jobs and those that finished recently, oldest first.
+    /// Returns the unfinished jobs and the jobs that finished recently, oldest first.
     pub async fn list(&self) -> Result<Vec<BackupJobRecord>, RequestError> {
         self.queue().list().await
     }

@@ -106,7 +106,7 @@ impl PlacementPlan {
     /// Fails if data would have to be restored to a region that the operator has not chosen.
     pub(super) async fn new(restore: &Restore<'_>) -> Result<Self, BackupError> {
         let backups = restore.backups;
-        if !restore.request.is_whole_cluster() || backups.scope.placement.is_some() {
+        if !restore.request.is_whole_cluster() || backups.is_placed() {
             return Ok(Self::default());
         }
         let mut definitions = restore.image.run(|image| definitions(&image.store)).await?;
@@ -176,7 +176,7 @@ impl PlacementPlan {
             .filter_map(|(_, assignment)| assignment.location())
             .collect();
         for name in used {
-            let expectation = RestoreState::expect_data(admin.get(name)?.id, true);
+            let expectation = RestoreState::expect_data(admin.get(name)?.id);
             backups.iam.write(expectation).await?;
         }
         for (name, assignment) in &self.bindings {

@@ -657,14 +657,12 @@ impl<'a> Reconciler<'a> {
                     );
                 }
             }
-            self.count(
-                if wanted.is_some() {
-                    RowOutcome::Written
-                } else {
-                    RowOutcome::Deleted
-                },
-                &counted,
-            );
+            let outcome = if wanted.is_some() {
+                RowOutcome::Written
+            } else {
+                RowOutcome::Deleted
+            };
+            self.count(outcome, &counted);
             return Ok(());
         }
     }

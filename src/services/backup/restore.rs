@@ -112,7 +112,7 @@ impl<'a> Restore<'a> {
     fn is_unexpectedly_empty(&self, is_own: bool) -> bool {
         let has_settings = !self.settings.bindings.all().is_empty()
             || self.settings.configured().iter().any(|name| !name.is_system());
-        let may_be_empty = !is_own && (has_settings || self.backups.scope.placement.is_some());
+        let may_be_empty = !is_own && (has_settings || self.backups.is_placed());
         !may_be_empty && !self.progress.has_missing() && self.image.namespaces.lock().is_empty()
     }
 
@@ -251,7 +251,7 @@ impl<'a> Restore<'a> {
         if closes_cluster {
             // Clients may have written since the request.
             self.request.check_destination(self.backups).await?;
-            iam.write(RestoreState::write(job.id.0, true)).await?;
+            iam.write(RestoreState::start(job.id.0)).await?;
             self.wait_for_replication().await?;
             self.restore_handlers().await?;
         }
@@ -281,7 +281,7 @@ impl<'a> Restore<'a> {
         self.wait_for_replication().await?;
         // An open cluster would report the missing data as nonexistent.
         if !self.progress.has_missing() || self.request.is_forced {
-            iam.write(RestoreState::write(job.id.0, false)).await?;
+            iam.write(RestoreState::finish(job.id.0)).await?;
             self.move_homes(reconcilers).await;
             self.wait_for_replication().await?;
         }

@@ -50,7 +50,7 @@ impl Restore<'_> {
         }
         let is_in_place = plan.source == *destination;
         if is_in_place
-            && self.backups.scope.placement.is_none()
+            && !self.backups.is_placed()
             && let Some(tenant) = destination.whole_tenant()
         {
             let live = &self.backups.namespaces;

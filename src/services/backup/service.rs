@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use atoll_auth::AuthKey;
 use atoll_cluster::health::conditions::Conditions;
 use atoll_cluster::metadata::access::AccessCatalog;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
@@ -314,8 +313,9 @@ impl BackupService {
         );
     }
 
-    pub(super) fn auth_key(&self) -> Option<&AuthKey> {
-        self.access.rules.auth_key.as_deref()
+    /// Returns whether this service belongs to the engine of a placement.
+    pub(super) fn is_placed(&self) -> bool {
+        self.scope.placement.is_some()
     }
 
     pub(super) fn is_leader(&self) -> bool {

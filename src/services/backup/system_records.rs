@@ -152,7 +152,7 @@ impl Restore<'_> {
             else {
                 continue;
             };
-            let auth_key = self.backups.auth_key();
+            let auth_key = self.backups.access.auth_key();
             if !auth_key.is_some_and(|auth_key| {
                 versions
                     .iter()
@@ -170,7 +170,7 @@ impl Restore<'_> {
     /// Returns whether an access key predates a drop of its tenant. Restoring the key would assign it
     /// to the tenant's successor.
     fn is_of_dropped_tenant(&self, event: &Event) -> bool {
-        if let Some(auth_key) = self.backups.auth_key()
+        if let Some(auth_key) = self.backups.access.auth_key()
             && let Some(id) = access_key::id_of(&event.row.record)
             && let Some(Value::Register(versions)) = &event.value
         {

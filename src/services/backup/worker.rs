@@ -89,7 +89,7 @@ impl LeaderWorker for ArchiveWorker {
 
     fn stand_by(&mut self, activity: &Activity) -> Next {
         self.close();
-        activity.set_retry_pending(false);
+        activity.clear_retry_pending();
         Next::Scheduled
     }
 

@@ -24,6 +24,7 @@ use atoll_replication::multiraft::{CallKind, Router};
 use atoll_replication::partition::events;
 use atoll_replication::partition::reading::LiveRowReader;
 use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::store::Store;
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use tokio::time::{Instant, timeout_at};
@@ -235,6 +236,10 @@ impl RegionLog {
             Ok(Ok(())) => led.iter().filter(|id| self.groups.leads(*id)).collect(),
             Ok(Err(_)) | Err(_) => leased,
         }
+    }
+
+    pub(crate) fn local_store(&self) -> &dyn Store {
+        self.database.store.as_ref()
     }
 }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use atoll_coordinator::iam::IamRecords;
 use atoll_core::model::errors::RequestError;
-use atoll_runtime::env::store::Store;
 use tokio::time::sleep;
 
 use crate::cdc::region_log::RegionLog;
@@ -59,7 +58,7 @@ impl<'a, J: QueuedJob> JobQueue<'a, J> {
 
     /// Returns the unfinished jobs of all regions from the local replica, oldest first.
     pub fn pending(&self) -> Result<Vec<J>, RequestError> {
-        let mut jobs = self.tables.pending.all(self.replica())?;
+        let mut jobs = self.tables.pending.all(self.log.local_store())?;
         jobs.retain(|job| self.is_unfinished(job.id()));
         Ok(jobs)
     }
@@ -76,8 +75,8 @@ impl<'a, J: QueuedJob> JobQueue<'a, J> {
     /// Returns the latest record of a job that this region has committed.
     pub async fn get(&self, id: JobId) -> Result<Option<J>, RequestError> {
         self.log.catch_up_with_system_records().await?;
-        let pending = self.tables.pending.get(self.replica(), &id)?;
-        Ok(self.tables.finished.get(self.replica(), &id)?.or(pending))
+        let pending = self.tables.pending.get(self.log.local_store(), &id)?;
+        Ok(self.tables.finished.get(self.log.local_store(), &id)?.or(pending))
     }
 
     /// Cancels a job unless it has finished. The node that runs the job stops within seconds.
@@ -123,10 +122,6 @@ impl<'a, J: QueuedJob> JobQueue<'a, J> {
     }
 
     fn is_unfinished(&self, id: JobId) -> bool {
-        matches!(self.tables.finished.get(self.replica(), &id), Ok(None))
-    }
-
-    fn replica(&self) -> &dyn Store {
-        self.log.database.store.as_ref()
+        matches!(self.tables.finished.get(self.log.local_store(), &id), Ok(None))
     }
 }

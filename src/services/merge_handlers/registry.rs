@@ -11,9 +11,8 @@ use atoll_coordinator::namespaces::confirmations::Confirmations;
 use atoll_coordinator::namespaces::settings::BEST_EFFORT_TIMEOUT;
 use atoll_coordinator::namespaces::settings_store::{SettingsStore, store_settings};
 use atoll_coordinator::request::executor::Executor;
-use atoll_coordinator::request::response::no_response_error;
 use atoll_core::format::merge_handler::CONTENT_TYPE_PREFIX;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::ids::{HandlerName, Namespace, Tenant};
 use atoll_core::model::limits;
 use atoll_core::model::namespaces::usage::allowance;
@@ -222,7 +221,10 @@ impl MergeHandlers {
             let reason = format!(
                 "the change to handler {name} timed out and may still be applied: repeat the request"
             );
-            no_response_error(reason, true, true)
+            RequestError::TimedOut {
+                reason,
+                committed: Committed::Unknown,
+            }
         })??;
         let deadline = Instant::now() + BEST_EFFORT_TIMEOUT;
         self.confirmations

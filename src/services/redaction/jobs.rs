@@ -27,7 +27,7 @@ use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::entropy::Entropy;
 use atoll_runtime::supervision::{Activity, Failure, Next, external};
 use atoll_runtime::telemetry::counts::NodeCounters;
-use atoll_storage::NodeChunks;
+use atoll_storage::{Database, NodeChunks};
 use tokio::sync::Notify;
 
 use crate::jobs::LeaderWorker;
@@ -69,6 +69,7 @@ impl From<(ErasureId, Receipt)> for ErasureView {
 /// Starts and lists erasures.
 pub struct ErasureService {
     pub identity: NodeIdentity,
+    pub database: Database,
     pub peers: Arc<PeerRegions>,
     pub namespaces: Arc<NamespaceCatalog>,
     pub records: Arc<ErasureRecords>,
@@ -208,7 +209,6 @@ impl ErasureService {
         let records = Arc::clone(&self.records);
         let grant = admin.clone();
         let receipts = self
-            .records
             .database
             .blocking
             .run(move || records.receipts(&grant, after, limit));

@@ -176,7 +176,7 @@ async fn open(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         ));
     }
     api.iam
-        .write_all(vec![RestoreState::expect_data(id, false)])
+        .write_all(vec![RestoreState::stop_expecting_data(id)])
         .await?;
     let admission = api.admitter.admit_unlimited()?;
     let confirmations = &api.iam.executor.settings.confirmations;
@@ -204,9 +204,7 @@ async fn add_region(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     // A placement that has lost its last copy restarts under a new ID, and needs a restore.
     let id = api.placement_admin.get(name)?.id;
     if id != previous && !api.namespaces.bindings.bound_to(name).is_empty() {
-        api.iam
-            .write_all(vec![RestoreState::expect_data(id, true)])
-            .await?;
+        api.iam.write_all(vec![RestoreState::expect_data(id)]).await?;
     }
     get(api, http).await
 }

@@ -112,7 +112,7 @@ impl DurabilitySurveyor {
         let needs_repair = shards.is_some_and(|tally| tally.rebuilding > 0 || is_node_leaving);
         let is_published = self.inventory.cache().publish(survey);
         if is_published && needs_repair {
-            self.pack_region.stats.repair_needed.notify_waiters();
+            self.pack_region.request_repair();
         }
     }
 

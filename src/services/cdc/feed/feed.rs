@@ -6,7 +6,6 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use atoll_cluster::state::log_watchers::Watch;
@@ -292,11 +291,7 @@ impl Feed {
 
     /// Returns the cursor after the events that were read so far.
     pub fn checkpoint(&mut self) -> Result<CheckpointJson, RequestError> {
-        // An unconfirmed closure may only mean that this node lags behind its leader.
-        let restore = &self.feeds.namespaces.restore;
-        if restore.is_closure_confirmed.load(Relaxed) {
-            self.feeds.executor.check_restored()?;
-        }
+        self.feeds.check_open()?;
         self.check_namespace()?;
         self.skip_unrelated_changes();
         self.check_unconfirmed()?;

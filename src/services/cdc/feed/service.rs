@@ -1,6 +1,7 @@
 //! The state that a node's change feeds share, and the durable consumers of feeds.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atoll_auth::AuthKey;
@@ -52,6 +53,7 @@ pub struct Feeds {
     pub identity: NodeIdentity,
     pub clock: Arc<ClusterClock>,
     pub database: Database,
+    pub groups: Arc<GroupTable>,
     pub executor: Arc<Executor>,
     pub access: Arc<AccessCatalog>,
     pub scope: EngineScope,
@@ -130,6 +132,16 @@ impl Feeds {
             .await
     }
 
+    /// Fails if the engine is confirmed to be closed for a restore. An unconfirmed closure may only
+    /// mean that this node lags behind its leader.
+    pub(super) fn check_open(&self) -> Result<(), RequestError> {
+        let restore = &self.namespaces.restore;
+        if restore.is_closure_confirmed.load(Ordering::Relaxed) {
+            self.executor.check_restored()?;
+        }
+        Ok(())
+    }
+
     fn cursor_scope(&self, namespace: &Namespace) -> String {
         let engine = self.placement.map(|id| format!(":{id}")).unwrap_or_default();
         format!(
@@ -144,7 +156,7 @@ impl Feeds {
     fn sealing_key(&self) -> Option<&AuthKey> {
         let levels = &self.scope.global_peers.levels;
         let is_supported = levels.expects_activation() || levels.active() >= FeatureLevel::V3;
-        self.access.rules.auth_key.as_deref().filter(|_| is_supported)
+        self.access.auth_key().filter(|_| is_supported)
     }
 
     /// Returns the time until which unsealed cursors are valid, or zero if none were ever issued.
@@ -184,7 +196,7 @@ impl Feeds {
 
     /// Returns `None` if the cursor was not issued for `scope`.
     fn open_cursor(&self, scope: &str, text: &str) -> Result<Option<Cursor>, RequestError> {
-        let Some(key) = self.access.rules.auth_key.as_deref() else {
+        let Some(key) = self.access.auth_key() else {
             return Ok(consumer::decode_cursor(text, scope));
         };
         match token::open(key, &format!("feed {scope}"), text) {
@@ -352,7 +364,7 @@ struct ConsumerWorker {
 
 impl LeaderWorker for ConsumerWorker {
     fn groups(&self) -> &GroupTable {
-        &self.feeds.log.groups
+        &self.feeds.groups
     }
 
     async fn prepare(&mut self, _: &Activity) -> Result<(), Failure> {

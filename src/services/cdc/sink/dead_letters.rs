@@ -200,7 +200,7 @@ impl SinkService {
             .await
     }
 
-    /// Sends dead letters again, in order, and deletes those that are accepted. Returns the results
+    /// Sends dead letters again, in order, and deletes the accepted letters. Returns the results
     /// of as many letters as fit in one request. Once the destination is unavailable for a tenant,
     /// that tenant's remaining letters fail without being sent.
     pub async fn replay(

@@ -83,7 +83,7 @@ impl<'a> Pipeline<'a> {
             config,
             region,
             activity,
-            counts: sinks.counters.sinks.get(config.name),
+            counts: sinks.counts(config.name),
             watch: partitions.watchers.watch(None),
             last_read: PartitionId(0),
             read: position,

@@ -22,7 +22,7 @@ use atoll_core::model::ids::{RegionId, SinkName};
 use atoll_objects::Objects;
 use atoll_runtime::env::clock::ClusterClock;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::telemetry::counts::{NodeCounters, SinkCounts};
 use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
@@ -71,6 +71,10 @@ impl SinkService {
                 "the regions.toml of this node has no sink {name}: see `atoll sink list`"
             ))
         })
+    }
+
+    pub(super) fn counts(&self, name: SinkName) -> Arc<SinkCounts> {
+        self.counters.sinks.get(name)
     }
 
     /// Delivers events until this node's responsibilities change.
@@ -150,7 +154,7 @@ impl LeaderWorker for SinkWorker {
     }
 
     fn stand_by(&mut self, _: &Activity) -> Next {
-        let counts = self.sinks.counters.sinks.get(self.config.name);
+        let counts = self.sinks.counts(self.config.name);
         counts.oldest_age_ms.store(0, Ordering::Relaxed);
         counts.lagging_tenants.store(0, Ordering::Relaxed);
         counts.dead_letters.store(0, Ordering::Relaxed);

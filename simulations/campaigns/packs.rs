@@ -158,7 +158,11 @@ impl Monitor {
     fn inject_fault(&self, world: &World, rng: &Rng) {
         let site = world.sites_of(self.region)[0];
         if let Some(cold) = world.machine(site).cold.as_ref().filter(|_| rng.percent(3)) {
-            cold.set_unreachable(rng.percent(25));
+            if rng.percent(25) {
+                cold.mark_unreachable();
+            } else {
+                cold.clear_unreachable();
+            }
         }
         let Some(shards) = self
             .victim
@@ -276,7 +280,7 @@ fn run_checked(
             .machine(site)
             .cold
             .iter()
-            .for_each(|cold| cold.set_unreachable(false));
+            .for_each(|cold| cold.clear_unreachable());
     }
     // Lets the clients finish their last requests.
     let finished = world.now() + 20 * SECOND;

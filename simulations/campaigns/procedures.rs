@@ -134,7 +134,7 @@ fn check_destroy(world: &mut World, site: Site) -> Result<(), String> {
 
 fn free_all_disks(world: &World) {
     for site in world.sites() {
-        world.machine(site).disk.set_full(false);
+        world.machine(site).disk.clear_full();
     }
 }
 
@@ -159,8 +159,8 @@ fn replace_node(world: &mut World, site: Site) -> Result<(), String> {
     world.crash(site, 0);
     world.replace_disk(site);
     let disk = &world.machine(site).disk;
-    disk.chunks().set_full(true);
-    disk.shards.set_full(true);
+    disk.chunks().mark_full();
+    disk.shards.mark_full();
 
     let remove = format!("nodes/{}/remove", site.node);
     retry(world, STEP_TIMEOUT, |world| command(world, Method::POST, &remove))?;
@@ -198,7 +198,7 @@ fn restore_majority(params: &RunParams, world: &mut World) -> Result<(), String>
 
     // The snapshots must contain all objects, but none of their stripes.
     for site in &sites {
-        world.machine(*site).disk.shards.set_full(true);
+        world.machine(*site).disk.shards.mark_full();
     }
     run_for(world, params.duration + SETTLE_TIME);
     let images: Vec<_> = restored

@@ -230,7 +230,7 @@ impl Chaos {
         }
         if self.should_inject(faults.disk_full) {
             recorder.event(format_args!("disk on {site} is full"));
-            disk.set_full(true);
+            disk.mark_full();
             self.schedule_remedy(world, Duration::from_secs(5), Remedy::FreeDisk(site));
         }
         if self.should_inject(faults.failed_write) {
@@ -304,7 +304,7 @@ impl Chaos {
                 world
                     .recorder()
                     .event(format_args!("disk on {site} has free space again"));
-                world.machine(site).disk.set_full(false);
+                world.machine(site).disk.clear_full();
             }
             Remedy::Resume(site, peer) => command(world, site, peer, "resume"),
             Remedy::Path(from, to, path) => world.fabric().set_path(from, to, path),
@@ -328,7 +328,7 @@ impl Chaos {
         for site in world.sites() {
             let machine = world.machine(site);
             let offset = self.rng.error(self.clock_error_ms);
-            machine.disk.set_full(false);
+            machine.disk.clear_full();
             machine.clock.set(offset.clamp(-100, 100), 0);
         }
         self.recover_nodes(world);

@@ -146,11 +146,17 @@ impl SimDisk {
         self.state.lock().unsynced.is_some()
     }
 
-    /// Sets whether the disk is out of space.
-    pub fn set_full(&self, is_full: bool) {
-        self.memory.set_full(is_full);
-        self.chunks.set_full(is_full);
-        self.shards.set_full(is_full);
+    /// Makes the disk run out of space.
+    pub fn mark_full(&self) {
+        self.memory.mark_full();
+        self.chunks.mark_full();
+        self.shards.mark_full();
+    }
+
+    pub fn clear_full(&self) {
+        self.memory.clear_full();
+        self.chunks.clear_full();
+        self.shards.clear_full();
     }
 
     /// Injects a stray row by copying an existing row to a new key. The node must be down.
@@ -300,7 +306,7 @@ impl SimDisk {
         match effect {
             Effect::CrashBefore | Effect::CrashAfter => self.state.lock().is_powered_off = true,
             Effect::Fail(outcome) => self.fail_next_write(outcome),
-            Effect::DiskFull => self.set_full(true),
+            Effect::DiskFull => self.mark_full(),
         }
         effect != Effect::CrashBefore
     }

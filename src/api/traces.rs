@@ -2,6 +2,7 @@
 
 use atoll_core::model::limits;
 use atoll_core::model::trace::{TraceContext, TraceId};
+use atoll_runtime::telemetry::tracer::SpanOutcome;
 use atoll_runtime::telemetry::tracer::{RequestTrace, Tracer};
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode, header};
@@ -44,7 +45,12 @@ pub fn end(tracer: &Tracer, trace: &RequestTrace, kind: RequestKind, status: Sta
         ("http.response.status_code", status.as_u16().into()),
         ("atoll.consistency", kind.level().to_owned().into()),
     ];
-    tracer.end(trace, name, status.is_server_error(), attributes);
+    let outcome = if status.is_server_error() {
+        SpanOutcome::Failed
+    } else {
+        SpanOutcome::Succeeded
+    };
+    tracer.end(trace, name, outcome, attributes);
 }
 
 /// Adds `trace_id` to a problem response so that the client can search for it. Applies to traced

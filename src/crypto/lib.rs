@@ -8,6 +8,31 @@
 //! | [`FrameSealer`] | frame index, under a key from a random salt | SSE-C and SSE-KMS objects |
 //! | [`SharedKey`] | counter with a random start | stored secrets, relayed requests |
 //! | [`Cipher`] | counter under a subkey, or hash of the message | encryption at rest |
+//!
+//! Within the workspace, this crate depends only on `atoll_core`. It stores no keys. `atoll_node`
+//! unwraps the data key for encryption at rest (decision 0087), and TLS belongs to `atoll_net`.
+//!
+//! # Modules
+//!
+//! - `gcm`: the private wrapper of `ring::aead`. Clippy rejects direct use of `ring::aead` keys in
+//!   any other file.
+//! - `cipher`: encryption of stored values and keys under a node's data key.
+//! - The crate root: key derivation, secure random bytes and the other key types.
+//!
+//! # Invariants
+//!
+//! - A key never encrypts two different messages under one nonce. No counter is persisted, so a
+//!   disk rollback cannot repeat a nonce.
+//! - Decryption returns either authenticated plaintext or `None`.
+//! - Derivation labels and nonce layouts are stored formats, and must never change.
+//!
+//! # Making changes
+//!
+//! - **A new kind of encrypted message:** prefer [`SingleUseKey`]. Derive the key from a unique
+//!   label and the whole salt, and store the salt with the message. Pass the message's identity as
+//!   the context, so that a ciphertext cannot replace another.
+//! - **A new nonce scheme:** add a type that generates its nonces internally, list it in the table,
+//!   and test the layout in `crypto_test.rs`.
 
 mod cipher;
 #[cfg(test)]
@@ -87,13 +112,15 @@ pub struct FrameSealer {
 impl FrameSealer {
     /// Encrypts a frame other than the last in place, and appends the tag.
     pub fn seal(&mut self, frame: &mut Vec<u8>) {
-        self.key.seal(frame_nonce(self.index, false), &[], frame, 0);
+        self.key
+            .seal(frame_nonce(self.index, FramePosition::Inner), &[], frame, 0);
         self.index += 1;
     }
 
     /// Encrypts the last frame in place, and appends the tag.
     pub fn seal_last(self, frame: &mut Vec<u8>) {
-        self.key.seal(frame_nonce(self.index, true), &[], frame, 0);
+        self.key
+            .seal(frame_nonce(self.index, FramePosition::Last), &[], frame, 0);
     }
 }
 
@@ -107,14 +134,26 @@ impl FrameOpener {
 
     /// Decrypts frame `index` of `count`. Returns `None` if authentication fails.
     pub fn open(&self, index: u64, count: u64, frame: Vec<u8>) -> Option<Vec<u8>> {
-        self.0.open(frame_nonce(index, index + 1 == count), &[], frame, 0)
+        let position = if index + 1 == count {
+            FramePosition::Last
+        } else {
+            FramePosition::Inner
+        };
+        self.0.open(frame_nonce(index, position), &[], frame, 0)
     }
 }
 
-fn frame_nonce(index: u64, is_last: bool) -> [u8; NONCE_BYTES] {
+/// The flag in a frame's nonce. The values are part of the stored format.
+#[derive(Clone, Copy)]
+enum FramePosition {
+    Inner = 0,
+    Last = 1,
+}
+
+fn frame_nonce(index: u64, position: FramePosition) -> [u8; NONCE_BYTES] {
     let mut nonce = [0; NONCE_BYTES];
     nonce[..8].copy_from_slice(&index.to_be_bytes());
-    nonce[8] = is_last.into();
+    nonce[8] = position as u8;
     nonce
 }
 

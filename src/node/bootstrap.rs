@@ -33,6 +33,7 @@ use atoll_replication::multiraft::peers::RegionPeers;
 use atoll_runtime::env::clock::ClusterClock;
 use atoll_runtime::env::link::DialTarget;
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet, commit};
+use atoll_storage::partition::InitialSync;
 use atoll_storage::partition::{ReadError, is_synced, set_all_synced};
 use atoll_storage::{IDENTITY_KEY, Identity};
 
@@ -178,7 +179,7 @@ async fn mark_for_resync(
     let is_first_start = marker.is_none() && ports.store.get(Family::Meta, &meta::region_list())?.is_none();
     let regions = seed.first_list.entries().len();
     if node_count > 1 || (is_first_start && regions > 1) {
-        let markers = set_all_synced(cluster.partitions, false);
+        let markers = set_all_synced(cluster.partitions, InitialSync::Pending);
         commit(ports.committer.as_ref(), markers, Durability::Synced).await?;
     }
     Ok(())

@@ -13,6 +13,37 @@
 //!
 //! The coordinator, objects and services crates create their components and start their workers in
 //! `construction.rs`. `wiring/` connects the remaining layers. See decision 0125.
+//!
+//! # Lifecycle
+//!
+//! [`Node::start`] opens the data directory and the listeners, and builds a [`NodeCore`]. Each
+//! engine joins its region, opens its partitions, and then starts Raft, replication and its
+//! workers. [`Node::reload`] replaces the core while the stores stay open and HTTP requests queue.
+//! [`Node::stop`] stops admission and lets in-flight requests finish before it stops the core.
+//!
+//! A node bootstraps its region before it starts any component that writes (decision 0018). A
+//! [`CommitGate`] prevents stopped components from writing concurrently with their replacements.
+//!
+//! # Modules
+//!
+//! - `start`, `open`, `encryption`, `cold`, `servers`, `reloadable_server`: process resources.
+//! - `options`, `configuration`, `access`, `open_files`: startup settings and reloads.
+//! - `node_core`, `ports`, `hooks`, `fence`: the part of a node that runs on abstract ports.
+//! - `engine`, `bootstrap`, `peers`, `wiring`, `placements`: the construction of engines.
+//! - `peer_requests`: authorization and dispatch of requests from other nodes.
+//! - `metrics`, `telemetry`, `otlp`: metrics, logs and traces.
+//! - `verify`: the offline check of a data directory.
+//!
+//! # Making changes
+//!
+//! - **A component or worker:** add it to the `construction.rs` of its crate. Components of
+//!   `atoll_replication` are built in `wiring/` instead.
+//! - **A request between nodes:** dispatch it in `peer_requests.rs`, and supply the component that
+//!   handles it in `wiring/peer_requests.rs`.
+//! - **A metric:** write it in the matching file of `metrics/`, and list it in
+//!   `docs/reference/metrics.md`.
+//! - **A port:** add it to `ports.rs`, and supply it in `start.rs`, `test_kit.rs` and
+//!   `simulations/world/boot.rs`.
 // Proving that a future is `Send` descends through every component that it references.
 #![recursion_limit = "256"]
 

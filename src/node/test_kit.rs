@@ -27,6 +27,7 @@ use atoll_runtime::env::store::{Committer, Completion, Durability, Store, WriteS
 use atoll_runtime::supervision::Supervisor;
 use atoll_runtime::telemetry::tracer::TraceOptions;
 use atoll_services::admin::configuration::FixedConfiguration;
+use atoll_storage::partition::InitialSync;
 use atoll_storage::partition::set_all_synced;
 use atoll_storage::{ExpectedIdentity, MemoryChunks, MemoryShards, MemoryStore, check_or_create, read};
 use tokio::time::Instant;
@@ -140,7 +141,7 @@ pub async fn start(cluster: &ClusterConfig, node: &str, ports: NodePorts, hooks:
     let identity = check_or_create(store.as_ref(), dir, &expected).expect("the store belongs to this node");
     if is_new {
         // Otherwise a single-node region would first query other regions for data to resync.
-        let resynced = set_all_synced(cluster.partitions, true);
+        let resynced = set_all_synced(cluster.partitions, InitialSync::Complete);
         // The writes of a finalization would race with the disk faults that tests inject.
         let finalized = identity.with_level(LevelState::finalized(ports.supported_level));
         let written = store.write(&[resynced, finalized.to_write_set()], Durability::Synced);

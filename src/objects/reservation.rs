@@ -309,7 +309,7 @@ impl Reservations {
                 .chunk_budget(owner)
                 .is_some_and(|budget| wanted > budget.wait_above)
             {
-                self.chunks.sweeps.request(owner, true);
+                self.chunks.sweeps.request_sweep(owner);
                 has_room = false;
             }
         }

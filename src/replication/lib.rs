@@ -48,7 +48,7 @@
 //!   `partition/space.rs` so that a full disk admits it. A new row type also needs a value for
 //!   change feeds in `partition/events.rs`.
 //! - **A maintenance operation** needs a `Maintenance` variant in `partition/maintenance.rs` and an
-//!   `EntryBuilder` method in `src/storage/partition/entry.rs`. Followers must be able to replay it.
+//!   `EntryBuilder` method in `src/storage/partition/entry/`. Followers must be able to replay it.
 //! - **A background worker** belongs in `maintenance`. Start it in `src/node/wiring/maintenance.rs`.
 //! - **A request between the nodes of a region** is a `GroupRequest` in `src/core/format/group.rs`.
 //!   Dispatch it in `multiraft/service.rs`, and list it among the rejected requests in

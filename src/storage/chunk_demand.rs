@@ -19,7 +19,8 @@ use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 
 use crate::chunk_references::{all_needed_by, reference_key};
-use crate::pack_catalog::{PackCatalog, continue_if};
+use crate::database::continue_if;
+use crate::pack_catalog::PackCatalog;
 use crate::partition::{ObjectRowReader, ReadError, StoredRows, read_value, scan};
 
 /// Maximum number of rows that are read for one chunk. A chunk with more references stays hot.

@@ -117,7 +117,10 @@ impl ReferenceStatus {
                     has_owner = referencing_row(store, &manifest).map(|row| row.is_some());
                 }
                 // Conservatively treat an undecodable key as a reference.
-                Some(Referrer::Row(_)) | None => (status.is_used, has_owner) = (true, Ok(true)),
+                Some(Referrer::Row(_)) | None => {
+                    status.is_used = true;
+                    has_owner = Ok(true);
+                }
             }
             match has_owner {
                 Ok(false) => ControlFlow::Continue(()),

@@ -79,9 +79,15 @@ impl ChunkSweeps {
     }
 
     /// Requests a check of a chunk owner's disk usage. A sweep runs if the usage exceeds the sweep
-    /// threshold or if `is_forced` is set.
-    pub fn request(&self, owner: ChunkOwner, is_forced: bool) {
-        *self.requested.lock().entry(owner).or_default() |= is_forced;
+    /// threshold.
+    pub fn request_check(&self, owner: ChunkOwner) {
+        self.requested.lock().entry(owner).or_default();
+        self.changed.notify_one();
+    }
+
+    /// Requests a sweep regardless of the threshold, because an upload is waiting for free space.
+    pub fn request_sweep(&self, owner: ChunkOwner) {
+        self.requested.lock().insert(owner, true);
         self.changed.notify_one();
     }
 

@@ -47,7 +47,8 @@ pub struct CommitQueue {
 
 impl std::fmt::Debug for CommitQueue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "CommitQueue({} sets)", self.waiting().0)
+        let (sets, _) = self.waiting();
+        write!(f, "CommitQueue({sets} sets)")
     }
 }
 

@@ -170,7 +170,7 @@ fn trim_retried_alone_keeps_its_durability() {
         trim.delete_range(Family::Rows, b"a", b"b");
         queue.submit(put("a"), Durability::Synced, completion(&sender, 0));
         write_batch(&queue, &store);
-        store.set_full(true);
+        store.mark_full();
         queue.submit(put("b"), Durability::Synced, completion(&sender, 1));
         queue.submit(trim, durability, completion(&sender, 2));
         write_batch(&queue, &store);

@@ -1,9 +1,10 @@
 //! A node's handle to its store of rows and logs.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use atoll_runtime::env::blocking::{BlockingTaskError, BlockingWork};
-use atoll_runtime::env::store::{Committer, Durability, Store, StoreError, WriteSet};
+use atoll_runtime::env::store::{Committer, Durability, Store, StoreError, WriteSet, commit};
 use tokio::sync::oneshot;
 
 /// A store, its single writer and the executor for slow reads. Cheap to clone. The store stays open
@@ -39,6 +40,11 @@ impl Database {
         written
     }
 
+    /// Queues a write set and waits for its result.
+    pub(crate) async fn commit(&self, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
+        commit(self.committer.as_ref(), set, durability).await
+    }
+
     /// Waits until every write previously submitted to the committer has either succeeded or
     /// definitely failed.
     ///
@@ -57,5 +63,14 @@ impl Database {
             Ok(recovered) => recovered.map(drop),
             Err(_) => Err(StoreError::Closed), // The runtime is shutting down.
         }
+    }
+}
+
+/// Returns the result with which a visitor continues or stops a scan.
+pub(crate) fn continue_if(should_continue: bool) -> ControlFlow<()> {
+    if should_continue {
+        ControlFlow::Continue(())
+    } else {
+        ControlFlow::Break(())
     }
 }

@@ -164,7 +164,7 @@ fn leftovers_of_an_abandoned_split_are_discarded() {
 #[test]
 fn split_on_a_full_disk_uses_the_reserve() {
     let store = LARGE.store(0);
-    store.set_full(true);
+    store.mark_full();
     assert!(split(&store, 1, usize::MAX));
     assert!(dump(&store) == dump(&LARGE.store(1)));
 }

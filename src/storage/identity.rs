@@ -22,6 +22,9 @@ pub const FORMAT_VERSION: u32 = FeatureLevel::LATEST.directory_format();
 /// The oldest readable format, which is also the format of a new directory.
 const FORMAT_VERSION_MIN: u32 = FeatureLevel::OLDEST.directory_format();
 
+/// Length of the excerpt of an unreadable identity in an error message.
+const EXCERPT_BYTES_MAX: usize = 200;
+
 /// Key of the identity in the `meta` family. All other keys start with a different byte.
 pub const IDENTITY_KEY: &[u8] = b"\x01identity";
 
@@ -271,7 +274,7 @@ pub fn decode(dir: &Path, bytes: &[u8]) -> Result<Identity, IdentityError> {
         format_version: u64,
     }
     let unreadable = |source| {
-        let text = String::from_utf8_lossy(&bytes[..bytes.len().min(200)]).into_owned();
+        let text = String::from_utf8_lossy(&bytes[..bytes.len().min(EXCERPT_BYTES_MAX)]).into_owned();
         IdentityError::Unreadable {
             dir: dir.to_owned(),
             text,

@@ -1,10 +1,58 @@
-//! Durable storage: the RocksDB store, an in-memory store with crash semantics for simulation, the
-//! committer, disks, object chunks and shards, and the data directory identity.
+//! Durable storage on one node: partitions in a key-value store, and object data in files.
 //!
-//! Implements the ports in [`atoll_runtime::env::store`] and [`atoll_runtime::env::chunks`]. Keys and values
-//! are opaque here; `wire` and `model` define their meaning. The exceptions are [`partition`],
-//! [`group_split`], [`group_rebuild`], [`pack_catalog`], and [`NodeChunks`], [`chunk_demand`] and
-//! [`verify_chunks`](fn@verify_chunks), which track chunk references.
+//! This crate implements the storage ports of `atoll_runtime`, with the encodings of `atoll_core`
+//! and the cipher of `atoll_crypto`. It never uses the network. `atoll_replication` decides which
+//! entries to write, and `atoll_objects` decides where object data belongs.
+//!
+//! # Design
+//!
+//! A partition changes one entry at a time. `EntryBuilder` stages commits on top of the stored
+//! rows, and produces one write set with the log, the rows and all derived indexes (decision 0003).
+//! The committer thread writes the queued sets of all partitions with one fsync.
+//!
+//! Object data bypasses the log. New chunks are appended to segment files (decision 0036), and may
+//! later move into erasure-coded shards (decision 0092). A reference index, which is written with
+//! the rows, determines which chunks are missing and which are garbage (decision 0039). Data
+//! without evidence of its deletion is quarantined first (decision 0096).
+//!
+//! Most synchronous functions block on disk I/O. Run scans through [`Database::run`].
+//!
+//! # Modules
+//!
+//! - `rocks`, `memory`: the RocksDB store, and a store that simulates crashes. They require the
+//!   `rocksdb` and `testing` features, respectively.
+//! - `database`, `committer`, `commit_queue`: the handle to a store, and group commit.
+//! - `disk_reserve`, `wal_tail`, `torn_tail`: protection against full disks and torn writes.
+//! - `identity`, `fingerprint`, `permissions`: checks of the data directory.
+//! - `partition`: entries, logs, snapshots, resyncs, scrubbing and indexes.
+//! - `group_split`, `group_rebuild`: rewrites of the stored state of Raft groups.
+//! - `disks`, `chunks`, `shards`, `compression`, `pack_catalog`: object data and its location.
+//! - `node_chunks`, `chunk_*`, `new_references`, `missing_manifests`, `quarantine`,
+//!   `verify_chunks`: reference tracking and garbage collection.
+//!
+//! # Invariants
+//!
+//! The numbers refer to `docs/internals/architecture.md`.
+//!
+//! - An entry is atomic (2), and writes the same bytes on every replica (18).
+//! - Write sets take effect in order, and a crash preserves a prefix of them (11). Operations with
+//!   several writes, such as a snapshot installation (19), rely on that order to resume.
+//! - A write that is rejected on a full disk has no effect (12). After a write with an unknown
+//!   outcome, the store must be reopened (14).
+//! - Pinned or referenced chunks are never removed as garbage (23).
+//!
+//! # Making changes
+//!
+//! - **An index derived from rows:** follow `partition/purge_index.rs`. In `partition/`, update the
+//!   index in `row_writer.rs`, rebuild it in `snapshot_install.rs`, and delete it in `dropping.rs`.
+//! - **Replicated partition data:** append a snapshot `Section` in `atoll_core`, and handle it in
+//!   `partition/snapshot_stream.rs`. If a resync carries the data, also extend `snapshot_source.rs`
+//!   and `joining.rs`.
+//! - **A maintenance step:** stage it in `partition/entry/maintenance.rs`, and replay it on
+//!   followers in `EntryBuilder::apply_entry`.
+//! - **A column family:** extend `Family` in `atoll_runtime`, tune it in `rocks/options.rs`, and
+//!   declare in `rocks/codec.rs` whether its keys contain user data.
+//! - **A file in the data directory:** list it in `permissions.rs`.
 
 pub mod chunk_demand;
 mod chunk_markers;
@@ -56,7 +104,8 @@ pub use committer::NoopCommitObserver;
 pub use committer::{CommitObserver, CommitReport, CommitterThread};
 pub use database::Database;
 pub use disks::{
-    DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner, Disks, PLACEMENTS_DIRECTORY, permit_adoption,
+    AdoptionMode, DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner, Disks, PLACEMENTS_DIRECTORY,
+    permit_adoption,
 };
 pub use fingerprint::DirectoryFingerprint;
 pub use identity::{

@@ -151,8 +151,12 @@ impl MemoryStore {
 
     /// Simulates a full disk. Writes fail with [`StoreError::DiskFull`] unless they are essential
     /// or free space.
-    pub fn set_full(&self, full: bool) {
-        self.state.lock().full = full;
+    pub fn mark_full(&self) {
+        self.state.lock().full = true;
+    }
+
+    pub fn clear_full(&self) {
+        self.state.lock().full = false;
     }
 
     /// Makes the next `count` writes fail with [`StoreError::OutcomeUnknown`]. The store then
@@ -352,7 +356,7 @@ mod tests {
     fn full_store_allows_reads_and_trims_and_recovers() {
         let store = MemoryStore::new();
         store.write(&put(b"a"), Durability::Synced).unwrap();
-        store.set_full(true);
+        store.mark_full();
         assert!(matches!(
             store.write(&put(b"b"), Durability::Synced),
             Err(StoreError::DiskFull { .. })
@@ -361,7 +365,7 @@ mod tests {
         let mut trim = WriteSet::new();
         trim.delete_range(Family::Rows, b"a", b"b");
         store.write(&[trim], Durability::Synced).unwrap();
-        store.set_full(false);
+        store.clear_full();
         store.write(&put(b"b"), Durability::Synced).unwrap();
         assert_eq!(keys(&store), [&b"b"[..]]);
     }

@@ -10,6 +10,8 @@
 //! without coordinating with garbage collection (decision 0039). A chunk that no committed change
 //! has released is also quarantined, because its rows may return (decision 0096).
 
+mod garbage;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -23,19 +25,17 @@ use atoll_core::model::limits;
 use atoll_core::model::objects::chunk::{Chunk, ChunkOwner};
 use atoll_core::model::objects::missing_chunks::MissingChunks;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::objects::quarantine::{ChunkRelease, Evidence};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::chunks::{ChunkError, ChunkPage, ChunkStore, IsUsed};
+use atoll_runtime::env::chunks::{ChunkError, ChunkPage, ChunkStore};
 use atoll_runtime::env::clock::Clock;
-use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet, commit};
+use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::RwLock;
 
 use crate::chunk_demand::{DemandReader, is_expanded, partitions_that_had, unexpanded_manifests};
-use crate::chunk_markers::{Garbage, GarbageScan, MarkerUpdate, marker, read_releases, release_unknown};
+use crate::chunk_markers::MarkerUpdate;
 use crate::chunk_references::{
-    PART_MARKER, ReferenceStatus, Referrers, manifest_references, needed_by, reference_key, referenced_after,
+    ReferenceStatus, Referrers, manifest_references, needed_by, reference_key, referenced_after,
 };
 use crate::chunk_sweeps::ChunkSweeps;
 use crate::database::Database;
@@ -149,7 +149,7 @@ impl NodeChunks {
         };
         let guard = self.manifests.read().await;
         // Synced, because the manifest survives a crash and its references must too.
-        self.write(references, Durability::Synced).await?;
+        self.database.commit(references, Durability::Synced).await?;
         let put = self.chunks.put(chunk).await;
         drop(guard);
         if put.is_err() {
@@ -177,12 +177,7 @@ impl NodeChunks {
         chunks: Vec<ChunkId>,
     ) -> Result<BTreeMap<PartitionId, Vec<ChunkId>>, ChunkError> {
         let present = self.chunks.has(&chunks).await?;
-        let absent: BTreeSet<ChunkId> = chunks
-            .into_iter()
-            .zip(present)
-            .filter(|(_, present)| !present)
-            .map(|(chunk, _)| chunk)
-            .collect();
+        let absent = absent_among(chunks, present);
         let mut missing: BTreeMap<PartitionId, Vec<ChunkId>> = BTreeMap::new();
         if absent.is_empty() {
             return Ok(missing);
@@ -320,42 +315,9 @@ impl NodeChunks {
             let mut set = WriteSet::new();
             keys.iter().for_each(|key| set.delete(Family::Chunks, key));
             // An obsolete marker is harmless, and the next call tries again.
-            let _ = self.write(set, Durability::Deferred).await;
+            let _ = self.database.commit(set, Durability::Deferred).await;
         }
         Ok(self.manifest_ages.lock().observe(unexpanded, &self.quarantine))
-    }
-
-    /// Returns the release record of each chunk that has one and is unreferenced on this node.
-    /// Starts the grace period of newly released chunks.
-    ///
-    /// # Errors
-    /// [`ChunkError::Store`].
-    pub async fn releases(
-        &self,
-        ids: Vec<ChunkId>,
-        now: WallTime,
-    ) -> Result<Vec<Option<ChunkRelease>>, ChunkError> {
-        let read = move |store: &dyn Store| read_releases(store, ids, now);
-        let (changes, releases) = self.read_index(read).await?;
-        self.apply_changes(changes).await?;
-        Ok(releases)
-    }
-
-    /// Removes the replicas among `ids` that are unpinned, are covered by a pack, and were last put
-    /// at least `idle` ago. Returns their number.
-    ///
-    /// # Errors
-    /// [`ChunkError::Store`]. Some replicas may already have been removed.
-    pub async fn release(&self, ids: &[ChunkId], idle: Duration) -> Result<u64, ChunkError> {
-        let store = Arc::clone(&self.database.store);
-        let now = self.clock.now();
-        let is_used = move |chunk: &ChunkId| {
-            let store = store.as_ref();
-            Ok(!DemandReader { store, now }
-                .is_covered(chunk)
-                .map_err(store_error)?)
-        };
-        self.chunks.remove(ids, idle, Arc::new(is_used)).await
     }
 
     /// Returns the subset of `chunks` that rows on this node reference, directly or through a
@@ -390,12 +352,7 @@ impl NodeChunks {
         let listed: BTreeSet<ChunkId> = referenced.keys().chain(manifests).copied().collect();
         let listed: Vec<ChunkId> = listed.into_iter().collect();
         let present = self.chunks.has(&listed).await?;
-        let absent: BTreeSet<ChunkId> = listed
-            .into_iter()
-            .zip(present)
-            .filter(|(_, present)| !present)
-            .map(|(chunk, _)| chunk)
-            .collect();
+        let absent = absent_among(listed, present);
         let is_lost = |manifest: &&ChunkId| absent.contains(*manifest);
         let lost: BTreeSet<ChunkId> = referenced
             .values()
@@ -444,12 +401,7 @@ impl NodeChunks {
         };
         let unused = self.read_index(read).await?;
         let present = self.chunks.has(&unused).await?;
-        let gone: BTreeSet<ChunkId> = unused
-            .into_iter()
-            .zip(present)
-            .filter(|(_, present)| !present)
-            .map(|(manifest, _)| manifest)
-            .collect();
+        let gone = absent_among(unused, present);
         let mut changes = Vec::new();
         for (chunk, referrers) in referenced {
             let manifests = referrers
@@ -465,55 +417,6 @@ impl NodeChunks {
         Ok(gone)
     }
 
-    /// Scans one page of stored chunks, starting past the cursor `after`. Returns the candidates
-    /// for garbage collection and the cursor for the next page.
-    ///
-    /// # Errors
-    /// [`ChunkError::Store`].
-    pub async fn garbage_after(
-        &self,
-        after: Option<ChunkId>,
-        grace: Duration,
-        now: WallTime,
-    ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
-        let (mut garbage, next) = self.unreferenced_after(after, grace, now).await?;
-        garbage.retain(|chunk| !self.is_quarantined(chunk));
-        Ok((garbage, next))
-    }
-
-    /// Like [`Self::garbage_after`], but includes the chunks in quarantine.
-    ///
-    /// # Errors
-    /// [`ChunkError::Store`].
-    pub async fn unreferenced_after(
-        &self,
-        after: Option<ChunkId>,
-        grace: Duration,
-        now: WallTime,
-    ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
-        let page = self.chunks.list(after).await?;
-        Ok((self.garbage_in(page.ids, grace, now).await?, page.next))
-    }
-
-    #[must_use]
-    pub fn is_quarantined(&self, chunk: &Garbage) -> bool {
-        chunk.may_be_listed
-            || chunk
-                .held_since
-                .is_some_and(|since| !self.quarantine.has_expired(since))
-    }
-
-    /// Releases the chunks among `ids` that have been unknown for at most `age`. The caller must have
-    /// evidence that their upload failed or that their object was deleted.
-    ///
-    /// # Errors
-    /// [`ChunkError::Store`].
-    pub async fn release_unknown(&self, ids: Vec<ChunkId>, age: Duration) -> Result<(), ChunkError> {
-        let uptime = self.quarantine.now();
-        let read = move |store: &dyn Store| release_unknown(store, ids, age, uptime);
-        Ok(self.apply_changes(self.read_index(read).await?).await?)
-    }
-
     /// Returns the size of the chunks that count against an owner's chunk budget. Quarantined chunks
     /// do not count, because the owner cannot remove them.
     ///
@@ -522,192 +425,6 @@ impl NodeChunks {
     pub fn charged_bytes(&self, owner: ChunkOwner) -> Result<u64, ChunkError> {
         let stored = self.chunks.owner_bytes(owner)?;
         Ok(stored.saturating_sub(self.sweeps.quarantined_bytes(owner)))
-    }
-
-    /// Returns this node's evidence for each chunk.
-    ///
-    /// # Errors
-    /// [`ChunkError::Store`].
-    pub async fn evidence(&self, ids: Vec<ChunkId>) -> Result<Vec<Evidence>, ChunkError> {
-        let present = self.chunks.has(&ids).await?;
-        let read = move |store: &dyn Store| {
-            let mut evidence = Vec::new();
-            for (id, has_replica) in ids.iter().zip(present) {
-                let status = ReferenceStatus::read(store, id)?;
-                evidence.push(Evidence {
-                    is_referenced: status.has_owner,
-                    has_replica,
-                    is_released: status.is_released && !status.has_owner,
-                });
-            }
-            Ok(evidence)
-        };
-        Ok(self.read_index(read).await?)
-    }
-
-    /// Deletes the markers of all chunks that are referenced, or neither on this node nor in a pack.
-    ///
-    /// # Errors
-    /// [`ChunkError::Store`].
-    pub async fn purge_markers(&self) -> Result<(), ChunkError> {
-        let mut after = None;
-        loop {
-            let (page, has_more) = self
-                .read_index(move |store| referenced_after(store, after))
-                .await?;
-            after = page.last_key_value().map(|(chunk, _)| *chunk);
-            let marked = page
-                .into_iter()
-                .filter(|(_, referrers)| referrers.has_marker)
-                .map(|(chunk, _)| chunk)
-                .collect();
-            self.purge_markers_of(marked).await?;
-            if !has_more {
-                return Ok(());
-            }
-        }
-    }
-
-    async fn purge_markers_of(&self, chunks: Vec<ChunkId>) -> Result<(), ChunkError> {
-        if chunks.is_empty() {
-            return Ok(());
-        }
-        let infos = self.chunks.describe(&chunks).await?;
-        let read = move |store: &dyn Store| {
-            let mut changes = Vec::new();
-            for (chunk, info) in chunks.into_iter().zip(infos) {
-                let is_gone = info.is_none() && !is_packed(store, &chunk)?;
-                if is_gone || ReferenceStatus::read(store, &chunk)?.has_owner {
-                    changes.push(marker(chunk, None));
-                }
-            }
-            Ok(changes)
-        };
-        Ok(self.apply_changes(self.read_index(read).await?).await?)
-    }
-
-    /// Copies the release record of a manifest to its packed chunks, which outlive the manifest.
-    async fn release_listed(&self, listed: Vec<ChunkId>) -> Result<(), StoreError> {
-        let read = move |store: &dyn Store| {
-            let mut changes = Vec::new();
-            for chunk in listed {
-                let status = ReferenceStatus::read(store, &chunk)?;
-                let is_recorded = status.unused_since.is_some() && status.held_since.is_none();
-                if status.is_released && !is_recorded && is_packed(store, &chunk)? {
-                    let value = if status.is_deleted { &[][..] } else { PART_MARKER };
-                    changes.push(marker(chunk, Some(value.to_vec())));
-                }
-            }
-            Ok(changes)
-        };
-        self.apply_changes(self.read_index(read).await?).await
-    }
-
-    /// Like [`Self::unreferenced_after`], but considers only chunks that belong to `owner`.
-    ///
-    /// # Errors
-    /// [`ChunkError::Store`].
-    pub async fn garbage_of_owner(
-        &self,
-        after: Option<ChunkId>,
-        owner: ChunkOwner,
-        grace: Duration,
-        now: WallTime,
-    ) -> Result<(Vec<Garbage>, Option<ChunkId>), ChunkError> {
-        let mut page = self.chunks.list(after).await?;
-        page.ids.retain(|id| id.owner() == owner);
-        Ok((self.garbage_in(page.ids, grace, now).await?, page.next))
-    }
-
-    /// Returns the chunks among `ids` that an earlier scan found unreferenced at least `grace` ago.
-    ///
-    /// # Errors
-    /// [`ChunkError::Store`].
-    pub async fn garbage_in(
-        &self,
-        ids: Vec<ChunkId>,
-        grace: Duration,
-        now: WallTime,
-    ) -> Result<Vec<Garbage>, ChunkError> {
-        let uptime = self.quarantine.now();
-        let read = move |store: &dyn Store| GarbageScan::run(store, ids, grace, now, uptime);
-        let GarbageScan { changes, mut garbage } = self.read_index(read).await?;
-        if !garbage.is_empty() || !changes.is_empty() {
-            let missing = self.missing_manifests().await?;
-            for chunk in &mut garbage {
-                let owner = chunk.id.owner();
-                chunk.may_be_listed = if chunk.is_deleted {
-                    missing.quarantined_owners.contains(&owner) && !self.sweeps.is_erased(owner)
-                } else {
-                    missing.owners.contains(&owner)
-                };
-            }
-        }
-        if !changes.is_empty() {
-            self.quarantine.save_uptime().await;
-        }
-        self.apply_changes(changes).await?;
-        Ok(garbage)
-    }
-
-    /// Rechecks the candidates in `garbage` and removes the chunks that are still unused. Returns
-    /// the number of chunks removed.
-    ///
-    /// # Errors
-    /// [`ChunkError::Store`]. Some chunks may already have been removed.
-    pub async fn remove(&self, garbage: Vec<Garbage>, grace: Duration) -> Result<u64, ChunkError> {
-        let mut removed = 0;
-        let mut chunks = Vec::new();
-        // Remove manifests first, so that the chunks they list can be removed in the same pass.
-        for Garbage { id, is_manifest, .. } in garbage {
-            if is_manifest {
-                removed += self.remove_manifest(id, grace).await?;
-            } else {
-                chunks.push(id)
-            }
-        }
-        if !chunks.is_empty() {
-            removed += self.chunks.remove(&chunks, grace, self.is_used()).await?;
-            self.on_removed(chunks).await?;
-        }
-        Ok(removed)
-    }
-
-    /// Purges the markers of removed chunks, unless an erasure needs them to identify other copies.
-    async fn on_removed(&self, chunks: Vec<ChunkId>) -> Result<(), ChunkError> {
-        if self.sweeps.is_erasing() {
-            return Ok(());
-        }
-        self.purge_markers_of(chunks).await
-    }
-
-    async fn remove_manifest(&self, id: ChunkId, grace: Duration) -> Result<u64, ChunkError> {
-        let _guard = self.manifests.write().await;
-        let listed = match self.chunks.get(id).await {
-            Ok(bytes) => bytes
-                .and_then(|bytes| manifest::decode(&bytes))
-                .unwrap_or_default(),
-            // The scan after the next restart cleans up its references.
-            Err(ChunkError::Corrupt { .. }) => Vec::new(),
-            Err(error) => return Err(error),
-        };
-        let removed = self.chunks.remove(&[id], grace, self.is_used()).await?;
-        if removed > 0 {
-            self.release_listed(listed.iter().map(|chunk| chunk.id).collect())
-                .await?;
-            let listed = listed.iter().map(|chunk| chunk.id).chain([id]);
-            let references = listed.map(|chunk| (reference_key(chunk, Referrer::Manifest(id)), None));
-            self.apply_changes(references.collect()).await?;
-            self.on_removed(vec![id]).await?;
-        }
-        Ok(removed)
-    }
-
-    /// Returns a callback that checks whether a chunk is still in use. The chunk store calls it
-    /// just before removing the chunk.
-    fn is_used(&self) -> IsUsed {
-        let store = Arc::clone(&self.database.store);
-        Arc::new(move |chunk: &ChunkId| Ok(ReferenceStatus::read(store.as_ref(), chunk)?.is_used))
     }
 
     /// Runs an index read as blocking work, because it may wait for the disk.
@@ -729,18 +446,20 @@ impl NodeChunks {
                     None => set.delete(Family::References, key),
                 }
             }
-            self.write(set, Durability::Deferred).await?;
+            self.database.commit(set, Durability::Deferred).await?;
         }
         Ok(())
     }
-
-    async fn write(&self, set: WriteSet, durability: Durability) -> Result<(), StoreError> {
-        commit(self.database.committer.as_ref(), set, durability).await
-    }
 }
 
-fn is_packed(store: &dyn Store, chunk: &ChunkId) -> Result<bool, StoreError> {
-    Ok(PackCatalog(store).locate(chunk).map_err(store_error)?.is_some())
+/// Returns the chunks whose entry in `present`, a result of [`ChunkStore::has`], is `false`.
+fn absent_among(chunks: Vec<ChunkId>, present: Vec<bool>) -> BTreeSet<ChunkId> {
+    chunks
+        .into_iter()
+        .zip(present)
+        .filter(|(_, is_present)| !is_present)
+        .map(|(chunk, _)| chunk)
+        .collect()
 }
 
 fn store_error(error: ReadError) -> StoreError {

@@ -93,25 +93,32 @@ impl Fixture {
         id
     }
 
-    /// Adds or removes a row's references to `chunks`.
-    fn set_referenced(&self, row: usize, chunks: &[ChunkId], is_referenced: bool) {
+    fn row_key(row: usize) -> Vec<u8> {
         let key = Key::new(&format!("k{row}")).unwrap();
         let record = RecordId::new("photos".parse().unwrap(), RecordType::Object, key);
-        let row = RowKey::encode(P, &record.sub_row(null_version()));
+        RowKey::encode(P, &record.sub_row(null_version()))
+    }
+
+    fn add_references(&self, row: usize, chunks: &[ChunkId]) {
+        let row = Self::row_key(row);
         let mut set = WriteSet::new();
         for chunk in chunks {
-            let key = ReferenceKey::for_row(chunk, &row);
-            if is_referenced {
-                set.put(Family::References, &key, &[])
-            } else {
-                // Mirrors the row writer, which also records the release.
-                set.delete(Family::References, &key);
-                set.put(
-                    Family::References,
-                    &reference_key(*chunk, Referrer::Unreferenced),
-                    &[],
-                );
-            }
+            set.put(Family::References, &ReferenceKey::for_row(chunk, &row), &[]);
+        }
+        self.store.write(&[set], Durability::Deferred).unwrap();
+    }
+
+    /// Mirrors the row writer, which also records the release.
+    fn remove_references(&self, row: usize, chunks: &[ChunkId]) {
+        let row = Self::row_key(row);
+        let mut set = WriteSet::new();
+        for chunk in chunks {
+            set.delete(Family::References, &ReferenceKey::for_row(chunk, &row));
+            set.put(
+                Family::References,
+                &reference_key(*chunk, Referrer::Unreferenced),
+                &[],
+            );
         }
         self.store.write(&[set], Durability::Deferred).unwrap();
     }
@@ -166,10 +173,10 @@ async fn unreferenced_chunk_is_removed_after_grace_period() {
         "the first pass only marks the chunk as unused"
     );
     fixture.clock.advance(GRACE / 2);
-    fixture.set_referenced(1, &[chunk], true);
+    fixture.add_references(1, &[chunk]);
     fixture.clock.advance(GRACE);
     assert_eq!(fixture.collect().await, 0);
-    fixture.set_referenced(1, &[chunk], false);
+    fixture.remove_references(1, &[chunk]);
     assert_eq!(fixture.collect().await, 0, "the grace period should restart");
     fixture.clock.advance(GRACE / 2);
     assert_eq!(fixture.collect().await, 0);
@@ -186,7 +193,7 @@ async fn chunk_without_a_deletion_is_quarantined_regardless_of_the_wall_clock() 
     let unknown = fixture.put(b"unknown").await;
     let listed = fixture.put(b"listed").await;
     let manifest = fixture.put_manifest(&[listed]).await;
-    fixture.set_referenced(1, &[manifest], false);
+    fixture.remove_references(1, &[manifest]);
     fixture.collect().await;
     fixture.clock.advance(6 * GRACE);
     fixture.collect().await;
@@ -229,7 +236,7 @@ async fn unknown_manifest_overrides_the_release_of_a_shared_chunk() {
     let fixture = Fixture::new();
     let shared = fixture.put(b"shared").await;
     fixture.put_manifest(&[shared]).await;
-    fixture.set_referenced(1, &[shared], false);
+    fixture.remove_references(1, &[shared]);
     assert!(!fixture.chunks.evidence(vec![shared]).await.unwrap()[0].is_released);
 }
 
@@ -248,7 +255,7 @@ async fn manifest_on_an_adopted_disk_protects_its_chunks() {
         .unwrap();
     let fixture = Fixture::new();
     drop(open(&fixture));
-    fixture.set_referenced(1, &[manifest], true);
+    fixture.add_references(1, &[manifest]);
     assert_eq!(fixture.chunks.referenced(vec![listed]).await.unwrap(), [listed]);
 }
 
@@ -276,12 +283,12 @@ async fn manifest_retains_its_chunks_until_collected() {
     let b = fixture.put(b"b").await;
     let manifest = fixture.put_manifest(&[a, b]).await;
     let all = [a, b, manifest];
-    fixture.set_referenced(1, &[manifest], true);
+    fixture.add_references(1, &[manifest]);
     for _ in 0..4 {
         fixture.clock.advance(GRACE);
         assert_eq!(fixture.collect().await, 0);
     }
-    fixture.set_referenced(1, &[manifest], false);
+    fixture.remove_references(1, &[manifest]);
     fixture.collect().await;
     fixture.clock.advance(GRACE);
     let pin = fixture.chunks.stored().pin(manifest);
@@ -295,11 +302,11 @@ async fn manifest_retains_its_chunks_until_collected() {
     assert_eq!((fixture.put(b"a").await, fixture.put(b"b").await), (a, b));
     // Uploading the same content brings the manifest back into use.
     assert_eq!(fixture.put_manifest(&[a, b]).await, manifest);
-    fixture.set_referenced(1, &[manifest], true);
+    fixture.add_references(1, &[manifest]);
     fixture.clock.advance(GRACE * 2);
     fixture.collect().await;
     assert_eq!(fixture.has(&all).await, [true; 3]);
-    fixture.set_referenced(1, &[manifest], false);
+    fixture.remove_references(1, &[manifest]);
     for _ in 0..4 {
         fixture.collect().await;
         fixture.clock.advance(GRACE);
@@ -330,8 +337,8 @@ async fn manifest_reference_between_passes_restarts_grace_period() {
     let manifest = fixture.put_manifest(&[chunk]).await;
     fixture.collect().await;
     fixture.clock.advance(GRACE);
-    fixture.set_referenced(1, &[manifest], true);
-    fixture.set_referenced(1, &[manifest], false);
+    fixture.add_references(1, &[manifest]);
+    fixture.remove_references(1, &[manifest]);
     for removed in [0, 0, 2] {
         assert_eq!(fixture.collect().await, removed);
         fixture.clock.advance(GRACE / 2);
@@ -342,7 +349,7 @@ async fn manifest_reference_between_passes_restarts_grace_period() {
 async fn rejected_manifest_leaves_no_references() {
     let fixture = Fixture::new();
     let chunk = fixture.put(b"a").await;
-    fixture.memory.set_full(true);
+    fixture.memory.mark_full();
     assert!(
         fixture
             .chunks
@@ -351,7 +358,7 @@ async fn rejected_manifest_leaves_no_references() {
             .is_err()
     );
     assert_eq!(fixture.references(), 0);
-    fixture.memory.set_full(false);
+    fixture.memory.clear_full();
     fixture.put_manifest(&[chunk]).await;
     assert_eq!(fixture.references(), 2);
 }
@@ -400,11 +407,11 @@ async fn absent_referenced_chunks_are_reported_missing() {
             .unwrap()
             .is_empty()
     );
-    fixture.set_referenced(1, &[manifest], true);
+    fixture.add_references(1, &[manifest]);
     let missing_by_partition = fixture.chunks.missing(vec![present, absent]).await.unwrap();
     assert_eq!(missing_by_partition, BTreeMap::from([(P, vec![absent])]));
     let other = ChunkId::in_default_scope(b"other");
-    fixture.set_referenced(2, &[other], true);
+    fixture.add_references(2, &[other]);
     let mut expected = [absent, other];
     expected.sort();
     assert_eq!(missing().await, expected);
@@ -424,7 +431,7 @@ async fn one_referenced_manifest_makes_chunk_required() {
     }
     manifests.sort();
     assert!(fixture.chunks.missing(vec![absent]).await.unwrap().is_empty());
-    fixture.set_referenced(1, &manifests[199..], true);
+    fixture.add_references(1, &manifests[199..]);
     let missing_by_partition = fixture.chunks.missing(vec![absent]).await.unwrap();
     assert_eq!(missing_by_partition, BTreeMap::from([(P, vec![absent])]));
 }
@@ -449,7 +456,7 @@ async fn orphaned_manifest_references_are_removed() {
     let missing = async || fixture.chunks.missing_after(None).await.unwrap().ids;
     assert_eq!((missing().await, fixture.references()), (Vec::new(), 0));
     write_orphaned_references();
-    fixture.set_referenced(1, &[lost], true);
+    fixture.add_references(1, &[lost]);
     assert_eq!((missing().await, fixture.references()), (vec![lost], 3));
 }
 
@@ -469,7 +476,7 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
     );
     let fixture = Fixture { chunks, ..fixture };
     let unused = fixture.put(b"unused").await;
-    fixture.set_referenced(9, &[unused], false);
+    fixture.remove_references(9, &[unused]);
     fixture.clock.advance(GRACE);
     assert_eq!(
         fixture.collect().await,
@@ -493,7 +500,7 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
         3,
         "both marked and unmarked chunks count"
     );
-    fixture.set_referenced(1, &[manifest], true);
+    fixture.add_references(1, &[manifest]);
     let (chunks, findings) = verify();
     assert_eq!(
         (chunks.stored, chunks.corrupt.count, findings),
@@ -517,8 +524,8 @@ async fn verify_reports_missing_corrupt_and_unused_chunks() {
     let (chunks, _) = verify();
     assert_eq!((chunks.corrupt.count, chunks.missing.count), (3, 1));
     // Every object that shares a missing or corrupt chunk is named.
-    fixture.set_referenced(2, &[absent], true);
-    fixture.set_referenced(3, &[present], true);
+    fixture.add_references(2, &[absent]);
+    fixture.add_references(3, &[present]);
     let incomplete = verify().0.incomplete;
     let keys = incomplete.iter().map(|row| row.record.key.as_str());
     assert!(keys.eq(["k1", "k2", "k3"]), "{incomplete:?}");
@@ -555,7 +562,7 @@ impl GcRace {
                 0 => vec![fixture.put_manifest(&stored).await],
                 _ => stored.clone(),
             };
-            fixture.set_referenced(client, &needed, true);
+            fixture.add_references(client, &needed);
             drop(now);
             for _ in 0..round % 5 {
                 tokio::task::yield_now().await;
@@ -568,7 +575,7 @@ impl GcRace {
                 );
             }
             assert_eq!(fixture.has(&needed).await, vec![true; needed.len()]);
-            fixture.set_referenced(client, &needed, false);
+            fixture.remove_references(client, &needed);
             if self.removed.load(Ordering::SeqCst) >= REMOVALS {
                 return;
             }

@@ -12,6 +12,7 @@ use atoll_core::model::objects::pack::{CatalogTotals, Extent, Pack, PackChange, 
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 use serde::de::DeserializeOwned;
 
+use crate::database::continue_if;
 use crate::partition::{ReadError, read_value, scan};
 
 /// Number of deletion records per key. The catalog thus keeps about the latest million records, in
@@ -90,7 +91,7 @@ impl PackCatalog<'_> {
         Ok(ids)
     }
 
-    /// Returns all chunks in a pack, including those that a later pack has taken over.
+    /// Returns all chunks in a pack, including chunks that a later pack has taken over.
     pub fn contents(self, id: PackId) -> Result<PackContents, ReadError> {
         Ok(self.get(&keys::contents(id))?.unwrap_or_default())
     }
@@ -98,9 +99,9 @@ impl PackCatalog<'_> {
     /// Returns the chunks in `contents` whose index entries point to the pack.
     pub fn indexed(self, id: PackId, contents: &PackContents) -> Result<PackContents, ReadError> {
         let mut indexed = Vec::new();
-        for entry in contents {
-            if self.get::<IndexEntry>(&keys::chunk(&entry.0))? == Some((id, entry.1)) {
-                indexed.push(*entry);
+        for &(chunk, extent) in contents {
+            if self.get::<IndexEntry>(&keys::chunk(&chunk))? == Some((id, extent)) {
+                indexed.push((chunk, extent));
             }
         }
         Ok(indexed)
@@ -117,9 +118,9 @@ impl PackCatalog<'_> {
     /// Returns the chunks in `contents` that the index assigns to no listed pack.
     pub fn unlocated(self, contents: &PackContents) -> Result<PackContents, ReadError> {
         let mut unlocated = Vec::new();
-        for entry in contents {
-            if self.locate(&entry.0)?.is_none() {
-                unlocated.push(*entry);
+        for &(chunk, extent) in contents {
+            if self.locate(&chunk)?.is_none() {
+                unlocated.push((chunk, extent));
             }
         }
         Ok(unlocated)
@@ -244,14 +245,6 @@ impl PackCatalog<'_> {
         set.delete(Family::Packs, &keys::contents(id));
         set.delete(Family::Packs, &keys::pack(id));
         Ok(Some(indexed))
-    }
-}
-
-pub(super) fn continue_if(has_room: bool) -> ControlFlow<()> {
-    if has_room {
-        ControlFlow::Continue(())
-    } else {
-        ControlFlow::Break(())
     }
 }
 

@@ -16,7 +16,7 @@ use atoll_core::model::objects::pack::PackId;
 use atoll_core::model::objects::quarantine::{Amount, HeldPack, UnknownKind, Uptime};
 use atoll_core::model::time::tick::Tick;
 use atoll_runtime::env::clock::Clock;
-use atoll_runtime::env::store::{Durability, Family, Store, WriteSet, commit};
+use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 use parking_lot::Mutex;
 
 use crate::database::Database;
@@ -156,7 +156,7 @@ impl QuarantineStore {
             Some(value) => set.put(Family::Chunks, key, value),
             None => set.delete(Family::Chunks, key),
         }
-        if let Err(error) = commit(self.database.committer.as_ref(), set, Durability::Deferred).await {
+        if let Err(error) = self.database.commit(set, Durability::Deferred).await {
             tracing::debug!(%error, "failed to update the quarantine");
         }
     }

@@ -25,6 +25,8 @@ use crc_fast::CrcAlgorithm;
 const BLOCK_SIZE: usize = 32 * 1024;
 const HEADER_SIZE: usize = 7;
 const RECYCLABLE_HEADER_SIZE: usize = 11;
+/// Position of the record type in a header.
+const TYPE_OFFSET: usize = 6;
 
 /// An incomplete final WAL record that was discarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -245,7 +247,7 @@ impl Log {
             let block = self.block_from(offset)?;
             for skip in 0..block.len() {
                 let starts_record = block
-                    .get(skip + 6)
+                    .get(skip + TYPE_OFFSET)
                     .is_some_and(|kind| matches!(kind, 1 | 2 | 5 | 6))
                     && matches!(parse(&block[skip..], Checksums::Verify), Parsed::Record(_));
                 if starts_record && self.walk(offset + skip as u64, Checksums::Verify)? == Stop::Clean {
@@ -316,7 +318,7 @@ fn parse(bytes: &[u8], checksums: Checksums) -> Parsed {
         _ => return Parsed::Invalid,
     };
     // The checksum covers the type, the log number if any, and the payload.
-    if checksums == Checksums::Verify && stored != masked_checksum(&bytes[6..size]) {
+    if checksums == Checksums::Verify && stored != masked_checksum(&bytes[TYPE_OFFSET..size]) {
         return Parsed::Invalid;
     }
     Parsed::Record(Record { part, size })

@@ -379,7 +379,7 @@ impl NodeOperator {
         }
         let machine = world.machine(site);
         machine.clock.set(0, 0);
-        machine.disk.set_full(false);
+        machine.disk.clear_full();
         // A disk's incarnation is its creation time in seconds and must not be reused. A lower
         // value is fine, since the previous disk may have been created under a clock that was
         // minutes ahead. Also check the next second, in which the process may start.

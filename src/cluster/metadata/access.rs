@@ -582,7 +582,11 @@ mod tests {
         catalog.keys.write().insert(id, known);
         catalog.pending.lock().accepted.insert(id);
         for is_full in [true, false] {
-            disk.0.set_full(is_full);
+            if is_full {
+                disk.0.mark_full();
+            } else {
+                disk.0.clear_full();
+            }
             catalog.flush_pending(&disk);
             assert_eq!(load().is_revoked(id), !is_full);
         }

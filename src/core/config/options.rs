@@ -1,7 +1,7 @@
 //! The optional tables of `regions.toml`, with the meaning, range and default of each option.
 //!
 //! All regions of a cluster should use the same options. However, no option affects conflict
-//! resolution, so regions with different options still converge (design rule 8).
+//! resolution, so regions with different options still converge.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! PURE: the encodings of all persisted and transmitted data. Formats are versioned and pinned by
+//! The encodings of all persisted and transmitted data. Formats are versioned and pinned by
 //! the fuzz corpus (`tests/fuzz`).
 //!
 //! - [`keys`]: typed storage keys, one module per key family.

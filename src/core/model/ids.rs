@@ -60,7 +60,7 @@ pub enum NameError {
 }
 
 /// A generation number that changes when a region is created, restored from a backup or
-/// re-admitted, so that dots are never reused (lesson 5).
+/// re-admitted, so that dots are never reused.
 ///
 /// The value is the time of that event in seconds since the Unix epoch. This makes it unique
 /// without coordination, even if the data directory was lost or rolled back.

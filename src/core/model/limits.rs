@@ -1,5 +1,5 @@
-//! All limits of the store, each with the rationale for its value (design rule 11: nothing is
-//! unbounded). This file defines the data and cluster limits, and re-exports the rest from its
+//! All limits of the store, each with the rationale for its value. Nothing is
+//! unbounded. This file defines the data and cluster limits, and re-exports the rest from its
 //! submodules.
 
 mod access;
@@ -127,7 +127,7 @@ pub const IDEMPOTENCY_SWEEP_MAX: usize = COMMIT_CHANGES_MAX;
 /// probably given in milliseconds by mistake.
 pub const TTL_SECONDS_MAX: u64 = 10 * 365 * 24 * 60 * 60;
 
-/// Maximum number of versions in one register row under the `siblings` policy (lesson 4).
+/// Maximum number of versions in one register row under the `siblings` policy.
 /// Accommodates 32 regions writing concurrently.
 pub const SIBLINGS_MAX: usize = 64;
 

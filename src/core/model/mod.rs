@@ -1,4 +1,4 @@
-//! PURE: the store's decision logic, with no I/O, clocks or randomness.
+//! The store's decision logic, with no I/O, clocks or randomness.
 
 pub mod causality;
 pub mod cluster;

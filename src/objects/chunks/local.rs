@@ -191,7 +191,7 @@ impl LocalChunks {
         if let Some(budget) = self.quotas.chunk_budget(owner) {
             let stored = self.chunks.charged_bytes(owner);
             if stored.map_err(|error| unavailable(&error))? > budget.reject_above {
-                self.chunks.sweeps.request(owner, false);
+                self.chunks.sweeps.request_check(owner);
                 return Err(RequestError::no_room_for_upload());
             }
         }
@@ -211,7 +211,7 @@ impl LocalChunks {
             this.chunks.sweeps.protect(this.chunks.stored(), &[id]);
             let (id, referenced) = this.chunks.put(chunk).await?;
             if this.quotas.chunk_budget(id.owner()).is_some() {
-                this.chunks.sweeps.request(id.owner(), false);
+                this.chunks.sweeps.request_check(id.owner());
             }
             this.chunks.new_references.push(referenced);
             Ok::<_, ChunkError>(id)

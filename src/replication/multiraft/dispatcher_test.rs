@@ -252,9 +252,9 @@ async fn checkpoint_passes_idle_partition_on_full_disk_and_never_decreases() {
     let mut follower = Follower::start().await;
     follower.write(&[P], 1, 0);
     settle().await;
-    follower.disk.store.set_full(true);
+    follower.disk.store.mark_full();
     assert_eq!(follower.progress().await, ([1, 0], Some(0)));
-    follower.disk.store.set_full(false);
+    follower.disk.store.clear_full();
     let mut snapshot = follower.applied.clone();
     snapshot.last.as_mut().unwrap().index = RaftIndex(9);
     follower.dispatcher.finish_snapshot(&snapshot).await.unwrap();

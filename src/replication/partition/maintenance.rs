@@ -16,6 +16,7 @@ use atoll_core::model::replication::retention::LogTruncation;
 use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::Store;
+use atoll_storage::partition::SearchIndexGoal;
 use atoll_storage::partition::{
     EntryBuilder, EntryError, PurgeBatch, check_join_space, marks_from, rows_changed,
 };
@@ -86,7 +87,12 @@ impl Maintenance {
             // The replica may have been dropped while the step was queued.
             Self::SearchIndex { .. } if !engine.is_complete => {}
             Self::SearchIndex { bucket, is_enabled } => {
-                builder.advance_search_index(&bucket, is_enabled, now)?;
+                let goal = if is_enabled {
+                    SearchIndexGoal::Built
+                } else {
+                    SearchIndexGoal::Removed
+                };
+                builder.advance_search_index(&bucket, goal, now)?;
             }
         }
         Ok(())

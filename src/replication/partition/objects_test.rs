@@ -17,6 +17,7 @@ use atoll_core::model::time::hlc::{Hlc, WallTime};
 use atoll_runtime::env::store::Durability;
 use atoll_storage::MemoryStore;
 use atoll_storage::partition::EntryBuilder;
+use atoll_storage::partition::SearchIndexGoal;
 use proptest::prelude::*;
 
 use super::*;
@@ -88,7 +89,12 @@ impl Node {
             let now = WallTime::default();
             let rows = StoredRows { store, partition };
             let mut builder = EntryBuilder::new(state.clone(), &rows);
-            builder.advance_search_index(&bucket(), is_enabled, now).unwrap();
+            let goal = if is_enabled {
+                SearchIndexGoal::Built
+            } else {
+                SearchIndexGoal::Removed
+            };
+            builder.advance_search_index(&bucket(), goal, now).unwrap();
             let built = builder
                 .finish(digest, &RowHasher::default(), now, &NamespaceUsage::new())
                 .unwrap();

@@ -229,14 +229,14 @@ async fn full_disk_allows_only_purge_and_truncate() {
     let machine = Machine::in_memory(&memory);
     let mut log = machine.log(GROUP);
     log.blocking_append(entries(1, 0..10)).await.unwrap();
-    memory.set_full(true);
+    memory.mark_full();
     let error = log.blocking_append(entries(1, 10..11)).await.unwrap_err();
     assert!(error_text(&error).contains("disk full"), "{}", error_text(&error));
     assert!(log.save_vote(&OpenraftVote::new(1, node("n1"))).await.is_err());
     log.purge(id(1, 4)).await.unwrap();
     log.truncate(id(1, 8)).await.unwrap();
     assert_eq!(all_entries(&mut log).await, entries(1, 5..8));
-    memory.set_full(false);
+    memory.clear_full();
     log.blocking_append(entries(1, 8..9)).await.unwrap();
     assert_eq!(all_entries(&mut log).await, entries(1, 5..9));
 }

@@ -83,20 +83,27 @@ impl AdmissionState {
         amount: usize,
         held: usize,
     ) -> Result<(), RequestError> {
-        if let Some(client) = client.filter(|client| !client.take(budget, amount, held)) {
-            return Err(self.exhausted(budget, client.kind()));
+        if let Some(client) = client {
+            let is_reserved = client.take(budget, amount, held);
+            if !is_reserved {
+                return Err(self.exhausted(budget, client.kind()));
+            }
         }
         if self.node.take(budget, amount, held) {
             #[cfg(any(test, feature = "testing"))]
             self.record_peak();
             return Ok(());
         }
-        client.inspect(|client| client.release(budget, amount));
+        if let Some(client) = client {
+            client.release(budget, amount);
+        }
         Err(self.exhausted(budget, ShareKind::Node))
     }
 
     fn release(&self, client: Option<&PoolShare>, budget: Budget, amount: usize) {
-        client.inspect(|client| client.release(budget, amount));
+        if let Some(client) = client {
+            client.release(budget, amount);
+        }
         self.node.release(budget, amount);
     }
 
@@ -141,6 +148,12 @@ struct RequestSlot {
     share: Option<Arc<PoolShare>>,
 }
 
+impl RequestSlot {
+    fn node_share(&self) -> &PoolShare {
+        &self.state.node
+    }
+}
+
 impl Drop for RequestSlot {
     fn drop(&mut self) {
         let share = self.share.as_deref();
@@ -183,7 +196,7 @@ impl Admission {
         };
         Permit {
             _client: client,
-            _node: self.slot.state.node.acquire(queue, count).await,
+            _node: self.slot.node_share().acquire(queue, count).await,
         }
     }
 
@@ -195,7 +208,7 @@ impl Admission {
         };
         Some(Permit {
             _client: client,
-            _node: self.slot.state.node.try_acquire(queue)?,
+            _node: self.slot.node_share().try_acquire(queue)?,
         })
     }
 
@@ -208,7 +221,7 @@ impl Admission {
             .share
             .as_deref()
             .into_iter()
-            .chain([&self.slot.state.node]);
+            .chain([self.slot.node_share()]);
         shares.all(|share| share.is_half_free(queue)).then_some(permit)
     }
 
@@ -359,7 +372,7 @@ impl Admissions {
         let budgets = Budget::ALL.map(|budget| (budget.definition(), node.used(budget)));
         let queues = Queue::ALL.map(|queue| (queue.definition(), node.permits_used(queue)));
         let pools = budgets.into_iter().chain(queues);
-        pools.map(|((name, capacity), used)| (name, used as f64 / capacity as f64))
+        pools.map(|(pool, used)| (pool.name, used as f64 / pool.capacity as f64))
     }
 
     /// Counts a request that was rejected before reaching admission.

@@ -12,6 +12,15 @@ use atoll_core::model::limits;
 use atoll_core::model::time::tick::Tick;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+/// The name and size of a [`Budget`] or [`Queue`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PoolDefinition {
+    /// The name in metrics and documentation.
+    pub name: &'static str,
+    /// The number of bytes, requests or permits per node.
+    pub capacity: usize,
+}
+
 /// A resource pool without a wait queue. Requests are rejected while the pool is exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Budget {
@@ -30,14 +39,14 @@ impl Budget {
         Self::FeedBytes,
     ];
 
-    /// Returns the pool's name, as used in metrics and documentation, and its capacity per node.
-    pub const fn definition(self) -> (&'static str, usize) {
-        match self {
+    pub const fn definition(self) -> PoolDefinition {
+        let (name, capacity) = match self {
             Self::Requests => ("requests", limits::ADMITTED_REQUESTS_MAX),
             Self::BodyBytes => ("body_bytes", limits::ADMITTED_BYTES_MAX),
             Self::ResponseBytes => ("response_bytes", limits::RESPONSE_BYTES_MAX),
             Self::FeedBytes => ("feed_bytes", limits::FEED_BYTES_MAX),
-        }
+        };
+        PoolDefinition { name, capacity }
     }
 }
 
@@ -103,10 +112,8 @@ impl Queue {
         Self::ProxyWindows,
     ];
 
-    /// Returns the queue's name, as used in metrics and documentation, and its number of permits
-    /// per node.
-    pub const fn definition(self) -> (&'static str, usize) {
-        match self {
+    pub const fn definition(self) -> PoolDefinition {
+        let (name, capacity) = match self {
             Self::Uploads => ("uploads", limits::UPLOADS_MAX),
             Self::StoredChunks => ("stored_chunks", limits::STORED_CHUNKS_MAX),
             Self::ReadChunks => ("read_chunks", limits::READ_CHUNKS_MAX),
@@ -123,12 +130,13 @@ impl Queue {
             Self::Merges => ("merges", limits::MERGES_MAX),
             Self::ProxiedRequests => ("proxied_requests", limits::PROXIED_REQUESTS_MAX),
             Self::ProxyWindows => ("proxy_windows", limits::PROXY_WINDOW_STEPS_MAX),
-        }
+        };
+        PoolDefinition { name, capacity }
     }
 
     /// Returns the error for a request that timed out waiting for a permit.
     pub fn exhausted(self) -> RequestError {
-        let name = self.definition().0.replace('_', " ");
+        let name = self.definition().name.replace('_', " ");
         RequestError::Overloaded(format!(
             "this node has reached its limit of concurrent {name}, in total or for your tenant; \
              retry in a second"
@@ -202,7 +210,7 @@ impl PoolShare {
         Self {
             kind,
             budgets: Default::default(),
-            queues: Queue::ALL.map(|queue| Arc::new(Semaphore::new(kind.of(queue.definition().1)))),
+            queues: Queue::ALL.map(|queue| Arc::new(Semaphore::new(kind.of(queue.definition().capacity)))),
             throttle: Semaphore::new(1),
             policy_debt: Debt::default(),
             read_debt: Debt::default(),
@@ -220,7 +228,7 @@ impl PoolShare {
     /// exceed its client's share if no other request is using the share, so that even the largest
     /// valid request can succeed.
     pub(super) fn take(&self, budget: Budget, amount: usize, held: usize) -> bool {
-        let size = self.kind.of(budget.definition().1);
+        let size = self.kind.of(budget.definition().capacity);
         let is_large = match budget {
             Budget::Requests => false,
             Budget::BodyBytes => held + amount > limits::SMALL_BODY_BYTES_MAX,
@@ -247,18 +255,18 @@ impl PoolShare {
     }
 
     pub fn is_exhausted(&self, budget: Budget) -> bool {
-        self.used(budget) >= self.kind.of(budget.definition().1)
+        self.used(budget) >= self.kind.of(budget.definition().capacity)
     }
 
     /// Returns the number of permits of a queue that are in use.
     pub fn permits_used(&self, queue: Queue) -> usize {
-        self.kind.of(queue.definition().1) - self.queues[queue as usize].available_permits()
+        self.kind.of(queue.definition().capacity) - self.queues[queue as usize].available_permits()
     }
 
     /// Waits for `count` permits from `queue`. The count is capped at the total number of permits
     /// in this share.
     pub(super) async fn acquire(&self, queue: Queue, count: usize) -> OwnedSemaphorePermit {
-        let count = count.min(self.kind.of(queue.definition().1));
+        let count = count.min(self.kind.of(queue.definition().capacity));
         let count = u32::try_from(count).expect("queue capacities fit in 32 bits");
         let permit = Arc::clone(&self.queues[queue as usize]).acquire_many_owned(count);
         permit.await.expect("the semaphore is never closed")
@@ -270,7 +278,7 @@ impl PoolShare {
 
     /// Returns whether at most half of the permits are in use.
     pub(super) fn is_half_free(&self, queue: Queue) -> bool {
-        self.permits_used(queue) <= self.kind.of(queue.definition().1) / 2
+        self.permits_used(queue) <= self.kind.of(queue.definition().capacity) / 2
     }
 
     /// Yields to other runnable tasks. Call this before a computation that takes a millisecond or

@@ -76,14 +76,14 @@ fn every_pool_has_the_documented_shares() {
                 admission.count_response(response.clone()).ok()
             }),
         };
-        found.insert(budget.definition().0, sizes);
+        found.insert(budget.definition().name, sizes);
     }
     for queue in Queue::ALL {
         let sizes = exhaust(1, |node, share| {
             let admission = node.admit_to_share(share, 0, None).ok()?;
             admission.acquire(queue).now_or_never()
         });
-        found.insert(queue.definition().0, sizes);
+        found.insert(queue.definition().name, sizes);
     }
     assert_eq!(found, documented());
 }

@@ -1,8 +1,8 @@
 //! Link port: authenticated connections between nodes, carrying ordered streams of frames.
 //!
 //! A frame is an opaque byte string of at most [`atoll_core::model::limits::FRAME_BYTES_MAX`] bytes,
-//! whose encoding is defined in `wire`. Implemented over QUIC by `transport`, and over a simulated
-//! network in simulation.
+//! whose encoding is defined in `atoll_core::format`. Implemented over QUIC by `atoll_net`, and
+//! over a simulated network in simulation.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;

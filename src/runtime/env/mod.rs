@@ -1,7 +1,7 @@
 //! Interfaces to the environment: clock, entropy, store, chunks, links and blocking work.
 //!
-//! Each port has one conformance suite that all its implementations pass. This module performs no
-//! I/O.
+//! Higher crates implement the storage and network ports. All implementations of the store, chunk,
+//! shard and link ports pass the same tests.
 
 pub mod back_reference;
 pub mod blocking;

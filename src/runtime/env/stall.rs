@@ -50,7 +50,8 @@ impl FrameReceiver for StallDetector {
             }
             let bytes = self.completed_bytes + self.receiver.partial_bytes();
             if bytes >= self.target_bytes {
-                (self.remaining, self.target_bytes) = (self.period, bytes + limits::PROGRESS_BYTES_MIN);
+                self.remaining = self.period;
+                self.target_bytes = bytes + limits::PROGRESS_BYTES_MIN;
             } else if received.is_err() {
                 return Err(LinkError::Stalled(self.period));
             }

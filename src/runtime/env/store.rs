@@ -23,7 +23,7 @@ pub enum Family {
     Log,
     /// Maps a replica's sequence numbers to log positions.
     LogSeqs,
-    /// The rows, by partition; see `wire/keys`.
+    /// The rows, by partition; see `core/format/keys`.
     Rows,
     /// Ordered listing index, by namespace.
     Names,

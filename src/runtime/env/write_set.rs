@@ -4,6 +4,10 @@ use atoll_core::model::limits;
 
 use crate::env::store::Family;
 
+/// Initial capacities, which fit a typical write without reallocation.
+const INITIAL_OPERATIONS: usize = 8;
+const INITIAL_BUFFER_BYTES: usize = 2048;
+
 /// One change to one family, as a view into a [`WriteSet`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Update<'a> {
@@ -119,7 +123,7 @@ impl WriteSet {
         self.is_essential = true;
     }
 
-    /// Records that the updates shrink or delete rows by `bytes`. The store cannot tell the size of
+    /// Records that the updates shrink or delete rows by `bytes`. The store has no size for
     /// a deleted value, and uses this hint to schedule compactions.
     pub fn add_freed_row_bytes(&mut self, bytes: u64) {
         self.freed_row_bytes += bytes;
@@ -149,9 +153,9 @@ impl WriteSet {
 
     fn push(&mut self, family: Family, kind: Kind, first: &[u8], second: &[u8]) {
         if self.operations.is_empty() {
-            // Preallocate for a typical write to avoid repeated reallocation.
-            self.operations.reserve(8);
-            self.buffer.reserve((first.len() + second.len()).max(2048));
+            self.operations.reserve(INITIAL_OPERATIONS);
+            self.buffer
+                .reserve((first.len() + second.len()).max(INITIAL_BUFFER_BYTES));
         }
         let start = self.buffer.len();
         self.buffer.extend_from_slice(first);
@@ -302,26 +306,23 @@ mod tests {
 
     #[test]
     fn urgent_sets_get_less_reserve_than_trims() {
-        let share = |bytes, is_urgent, removes_range| {
+        let plain = |bytes| {
             let mut set = WriteSet::new();
             set.put(Family::Rows, b"k", &vec![0; bytes]);
-            if is_urgent {
-                set.mark_urgent();
-            }
-            if removes_range {
-                set.delete_range(Family::Log, b"a", b"b");
-            }
-            set.reserve_share()
+            set
         };
-        assert_eq!(
-            [share(9, false, false), share(9, true, false)],
-            [ReserveShare::None, ReserveShare::Essential]
-        );
-        assert_eq!(
-            [share(9, false, true), share(9, true, true)],
-            [ReserveShare::Trim; 2]
-        );
-        assert_eq!(share(limits::TRIM_BYTES_MAX, true, false), ReserveShare::None);
+        let urgent = |bytes| {
+            let mut set = plain(bytes);
+            set.mark_urgent();
+            set
+        };
+        assert_eq!(plain(9).reserve_share(), ReserveShare::None);
+        assert_eq!(urgent(9).reserve_share(), ReserveShare::Essential);
+        for mut set in [plain(9), urgent(9)] {
+            set.delete_range(Family::Log, b"a", b"b");
+            assert_eq!(set.reserve_share(), ReserveShare::Trim);
+        }
+        assert_eq!(urgent(limits::TRIM_BYTES_MAX).reserve_share(), ReserveShare::None);
     }
 
     #[test]

@@ -6,16 +6,17 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use ractor::ActorCell;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::{TaskTracker, TaskTrackerToken};
 
 use crate::env::error_chain;
 use crate::supervision::policy::{Failure, Spec, panic_text};
 use crate::supervision::record::Record;
-use crate::supervision::status::Progress;
+use crate::supervision::status::{ActivityState, Progress};
 
 /// A part of the tree that can be stopped and awaited: a subtree or an instance.
 #[derive(Debug, Clone, Default)]
@@ -72,6 +73,12 @@ pub(super) struct Leaf {
     pub(super) fault: crate::supervision::faults::Fault,
 }
 
+impl Leaf {
+    pub(super) fn record(&self) -> MutexGuard<'_, Record> {
+        self.record.lock()
+    }
+}
+
 /// The lifetime of one instance, shared with its restarter and its subtasks.
 #[derive(Debug, Default)]
 pub(super) struct Attempt {
@@ -99,19 +106,33 @@ impl Activity {
 
     /// Publishes the progress of the current pass.
     pub fn set_progress(&self, done: u64, total: Option<u64>) {
-        self.leaf.record.lock().progress = Some(Progress { done, total });
+        self.leaf.record().progress = Some(Progress { done, total });
     }
 
     /// Sets whether failed work still awaits a successful retry. Until then, successful runs do not
     /// clear earlier errors. Required if a worker performs other runs between two attempts.
     pub fn set_retry_pending(&self, is_pending: bool) {
-        self.leaf.record.lock().is_retry_pending = is_pending;
+        self.leaf.record().is_retry_pending = is_pending;
+    }
+
+    /// Lets the next successful run clear earlier errors again.
+    pub fn clear_retry_pending(&self) {
+        self.leaf.record().is_retry_pending = false;
+    }
+
+    pub(super) fn enter(&self, state: ActivityState) {
+        self.leaf.record().enter(state);
+    }
+
+    /// Records that the current run was woken, so that it does not count as stuck.
+    pub(super) fn on_polled(&self) {
+        self.leaf.record().polled_at = Some(Instant::now());
     }
 
     /// Records a successful unit of work in a task or actor. Worker runs are recorded
     /// automatically.
     pub fn record_success(&self) {
-        self.leaf.record.lock().on_run_succeeded();
+        self.leaf.record().on_run_succeeded();
     }
 
     /// Records an error that the activity retries without restarting, and logs it unless it repeats

@@ -49,6 +49,10 @@ impl<M> Clone for Address<M> {
 }
 
 impl<M: Message> Address<M> {
+    fn bind(&self, instance: ActorRef<M>) {
+        *self.0.write() = Some(instance);
+    }
+
     /// Queues a message for the current instance. Between instances, drops the message and returns
     /// `false`. A failure also drops all queued messages, so a poison message is never redelivered.
     pub fn send(&self, message: M) -> bool {
@@ -87,7 +91,7 @@ impl<A: Supervised> Actor for Instance<A> {
     type Arguments = ();
 
     async fn pre_start(&self, myself: ActorRef<A::Msg>, (): ()) -> Result<Self::State, Failure> {
-        *self.address.0.write() = Some(myself.clone());
+        self.address.bind(myself.clone());
         let activity = Activity {
             leaf: Arc::clone(&self.leaf),
             attempt: Arc::clone(&self.attempt),
@@ -100,30 +104,34 @@ impl<A: Supervised> Actor for Instance<A> {
             activity.spawn(async move { leaf.fault.wake_when_armed(actor).await });
         }
         let state = self.call(self.actor.pre_start(myself, activity)).await?;
-        self.leaf.record.lock().on_started();
+        self.leaf.record().on_started();
         Ok((state, self.attempt.scope.guard()))
     }
 
-    async fn post_start(&self, myself: ActorRef<A::Msg>, state: &mut Self::State) -> Result<(), Failure> {
-        self.call(self.actor.post_start(myself, &mut state.0)).await
+    async fn post_start(
+        &self,
+        myself: ActorRef<A::Msg>,
+        (state, _): &mut Self::State,
+    ) -> Result<(), Failure> {
+        self.call(self.actor.post_start(myself, state)).await
     }
 
     fn handle(
         &self,
         myself: ActorRef<A::Msg>,
         message: A::Msg,
-        state: &mut Self::State,
+        (state, _): &mut Self::State,
     ) -> impl Future<Output = Result<(), Failure>> + Send {
-        self.call(self.actor.handle(myself, message, &mut state.0))
+        self.call(self.actor.handle(myself, message, state))
     }
 
     async fn handle_supervisor_evt(
         &self,
         myself: ActorRef<A::Msg>,
         event: SupervisionEvent,
-        state: &mut Self::State,
+        (state, _): &mut Self::State,
     ) -> Result<(), Failure> {
-        self.call(self.actor.handle_supervisor_evt(myself, event, &mut state.0))
+        self.call(self.actor.handle_supervisor_evt(myself, event, state))
             .await
     }
 }

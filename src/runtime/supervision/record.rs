@@ -74,14 +74,16 @@ impl Record {
     }
 
     pub(super) fn enter(&mut self, state: ActivityState) {
-        (self.state, self.state_since) = (state, Instant::now());
+        self.state = state;
+        self.state_since = Instant::now();
         self.polled_at = None;
     }
 
     pub(super) fn on_started(&mut self) {
         self.restarts += u64::from(self.state == ActivityState::Restarting);
         self.enter(ActivityState::Running);
-        (self.started_at, self.has_run) = (Some(self.state_since), false);
+        self.started_at = Some(self.state_since);
+        self.has_run = false;
     }
 
     pub(super) fn on_run_succeeded(&mut self) {
@@ -110,11 +112,13 @@ impl Record {
     /// Records a crash and returns the number of crashes since the last stable instance.
     pub(super) fn on_crashed(&mut self, failure: &Failure) -> u32 {
         if self.is_stable(Instant::now()) {
-            (self.crashes, self.local_crashes) = (0, 0);
+            self.crashes = 0;
+            self.local_crashes = 0;
         }
         self.crashes = self.crashes.saturating_add(1);
         self.local_crashes = self.local_crashes.saturating_add(weight(failure));
-        (self.started_at, self.progress) = (None, None);
+        self.started_at = None;
+        self.progress = None;
         self.on_error(failure);
         self.enter(ActivityState::Restarting);
         self.crashes
@@ -122,10 +126,10 @@ impl Record {
 
     fn on_error(&mut self, failure: &Failure) -> &str {
         self.errors += 1;
-        &self
+        let (message, _) = self
             .last_error
-            .insert((error_chain(failure.as_ref()), Instant::now()))
-            .0
+            .insert((error_chain(failure.as_ref()), Instant::now()));
+        message
     }
 
     /// Returns whether the current instance has recovered from earlier crashes. A worker must also

@@ -26,12 +26,12 @@ pub struct Registry(Arc<Mutex<Vec<Entry>>>);
 impl Registry {
     /// Returns the status of every activity, in the order in which they were added.
     pub fn snapshot(&self) -> Vec<ActivityStatus> {
-        self.select(|_, _| true)
+        self.statuses_where(|_, _| true)
     }
 
     /// Returns the activities that affect the node's health. Allocates only if there are any.
     pub fn failing(&self) -> Vec<ActivityStatus> {
-        self.select(Record::is_failing)
+        self.statuses_where(Record::is_failing)
     }
 
     /// Returns counters by activity name. The number of names does not depend on the number of
@@ -72,11 +72,11 @@ impl Registry {
         self.0.lock().iter().filter_map(crash).collect()
     }
 
-    fn select(&self, is_selected: fn(&Record, Instant) -> bool) -> Vec<ActivityStatus> {
+    fn statuses_where(&self, is_selected: fn(&Record, Instant) -> bool) -> Vec<ActivityStatus> {
         let now = Instant::now();
         let status = |entry: &Entry| {
             let leaf = entry.leaf.as_ref()?;
-            let record = leaf.record.lock();
+            let record = leaf.record();
             is_selected(&record, now).then(|| record.status(&leaf.path, &leaf.name, &leaf.spec, now))
         };
         self.0.lock().iter().filter_map(status).collect()

@@ -34,7 +34,7 @@ impl<A: Supervised> Actor for Restarter<A> {
     type Arguments = ();
 
     async fn pre_start(&self, _: ActorRef<Start>, (): ()) -> Result<Arc<Attempt>, Failure> {
-        Ok(self.new_attempt(false))
+        Ok(Arc::new(self.new_attempt()))
     }
 
     async fn handle(
@@ -61,7 +61,7 @@ impl<A: Supervised> Actor for Restarter<A> {
             _ => return Ok(()),
         };
         let Some(failure) = failure else {
-            self.leaf.record.lock().enter(ActivityState::Finished);
+            self.leaf.record().enter(ActivityState::Finished);
             myself.stop(None);
             return Ok(());
         };
@@ -71,12 +71,11 @@ impl<A: Supervised> Actor for Restarter<A> {
 }
 
 impl<A: Supervised> Restarter<A> {
-    fn new_attempt(&self, is_restart: bool) -> Arc<Attempt> {
-        Arc::new(Attempt {
-            is_restart,
+    fn new_attempt(&self) -> Attempt {
+        Attempt {
             scope: self.scope.child(),
             ..Attempt::default()
-        })
+        }
     }
 
     /// Starts an instance, retrying until it succeeds or its supervisor stops.
@@ -145,6 +144,9 @@ impl<A: Supervised> Restarter<A> {
         tracing::error!(%node, worker = %path, %error, ?delay, "worker failed; restarting it");
         failed.scope.wait().await;
         tokio::time::sleep(delay).await;
-        Ok(self.new_attempt(true))
+        Ok(Arc::new(Attempt {
+            is_restart: true,
+            ..self.new_attempt()
+        }))
     }
 }

@@ -102,7 +102,10 @@ impl Supervisor {
         T: Clone + Send + Sync + 'static,
         F: Future<Output = Result<(), Failure>> + Send + 'static,
     {
-        self.spawn_worker(spec, schedule, move || Periodic(argument.clone(), run));
+        self.spawn_worker(spec, schedule, move || Periodic {
+            argument: argument.clone(),
+            run,
+        });
     }
 
     /// Runs an event loop or a one-shot job until it returns `Ok`. After an error or panic, `run`
@@ -206,7 +209,8 @@ fn spawn(actor: impl Actor<Arguments = ()>, parent: Option<&ActorCell>) -> Actor
         Some(parent) => ActorRuntime::spawn_linked_instant(None, actor, (), parent.clone()),
         None => ActorRuntime::spawn_instant(None, actor, ()),
     };
-    spawned.expect("only a duplicate name fails").0.get_cell()
+    let (actor, _) = spawned.expect("only a duplicate name fails");
+    actor.get_cell()
 }
 
 /// Handles the failures that restarters escalate. Runs no activity code, so it cannot be blocked.
@@ -230,7 +234,7 @@ impl Actor for SupervisorActor {
         if let SupervisionEvent::ActorFailed(restarter, failure) = event
             && let Some(leaf) = self.0.leaf_of(&restarter)
         {
-            leaf.record.lock().enter(ActivityState::Failed);
+            leaf.record().enter(ActivityState::Failed);
             let node = &leaf.node;
             let error = error_chain(failure.as_ref());
             tracing::error!(%node, worker = %leaf.path, %error, "worker failed permanently; restart the node");

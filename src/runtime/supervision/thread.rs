@@ -69,10 +69,11 @@ impl Actor for ThreadWatcher {
     }
 
     async fn post_start(&self, myself: ActorRef<()>, (): &mut ()) -> Result<(), Failure> {
+        let Self(thread) = self;
         tokio::select! {
             biased;
-            () = self.0.panicked.notified() => return Err(self.0.last_panic.lock().as_str().into()),
-            () = self.0.exited.cancelled() => myself.stop(None),
+            () = thread.panicked.notified() => return Err(thread.last_panic.lock().as_str().into()),
+            () = thread.exited.cancelled() => myself.stop(None),
         }
         Ok(())
     }

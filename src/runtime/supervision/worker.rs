@@ -124,7 +124,7 @@ impl Schedule {
         });
         let mut errors = 0_u32;
         loop {
-            activity.leaf.record.lock().enter(ActivityState::Idle);
+            activity.enter(ActivityState::Idle);
             if let Some(backoff) = self.retry.filter(|_| errors > 0) {
                 due = after(backoff.delay(errors));
                 sleep_until(due).await;
@@ -132,12 +132,12 @@ impl Schedule {
             let _ = timeout_at(due, worker.notified_boxed()).await;
             // Yield eventually, even if the worker is always ready.
             consume_budget().await;
-            activity.leaf.record.lock().enter(ActivityState::Running);
+            activity.enter(ActivityState::Running);
             let started = Instant::now();
             let result = {
                 let mut run = worker.run_boxed(&activity);
                 let watched = poll_fn(|context| {
-                    activity.leaf.record.lock().polled_at = Some(Instant::now());
+                    activity.on_polled();
                     run.as_mut().poll(context)
                 });
                 watched.await
@@ -165,7 +165,10 @@ fn after(delay: Duration) -> Instant {
 }
 
 /// A stateless worker that calls a function with a clone of its argument.
-pub(super) struct Periodic<T, F>(pub(super) T, pub(super) fn(T, Activity) -> F);
+pub(super) struct Periodic<T, F> {
+    pub(super) argument: T,
+    pub(super) run: fn(T, Activity) -> F,
+}
 
 impl<T, F> Worker for Periodic<T, F>
 where
@@ -173,7 +176,7 @@ where
     F: Future<Output = Result<(), Failure>> + Send + 'static,
 {
     async fn run(&mut self, activity: &Activity) -> Result<Next, Failure> {
-        self.1(self.0.clone(), activity.clone()).await?;
+        (self.run)(self.argument.clone(), activity.clone()).await?;
         Ok(Next::Scheduled)
     }
 }

@@ -32,6 +32,13 @@ pub struct TraceOptions {
     pub sampled_per_million: u64,
 }
 
+/// The result of a traced request. Only server-side errors count as failures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SpanOutcome {
+    Succeeded,
+    Failed,
+}
+
 /// Trace state of a sampled request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestTrace {
@@ -165,7 +172,7 @@ impl Tracer {
         &self,
         request: &RequestTrace,
         name: String,
-        is_failed: bool,
+        outcome: SpanOutcome,
         attributes: Vec<(&'static str, SpanValue)>,
     ) {
         self.emit(FinishedSpan {
@@ -175,7 +182,7 @@ impl Tracer {
             name,
             started: request.started_at,
             ended: self.clock.now(),
-            is_failed,
+            is_failed: outcome == SpanOutcome::Failed,
             attributes,
         });
     }

@@ -27,11 +27,11 @@ fn tracer(sampled_per_million: u64) -> (Tracer, Arc<RecordingSink>) {
     (Tracer::new(options, local, clock, entropy), recorded)
 }
 
-fn incoming_context(is_sampled: bool) -> TraceContext {
+fn sampled_context() -> TraceContext {
     TraceContext {
         trace: TraceId(7),
         span: SpanId(8),
-        is_sampled,
+        is_sampled: true,
     }
 }
 
@@ -46,11 +46,15 @@ fn dot(seq: u64) -> Dot {
 #[test]
 fn incoming_sampling_decision_is_honored() {
     let (tracer, _) = tracer(1_000_000);
-    let request = tracer.start(Some(incoming_context(true))).unwrap();
+    let request = tracer.start(Some(sampled_context())).unwrap();
     assert_eq!(request.context.trace, TraceId(7));
     assert_eq!(request.parent, Some(SpanId(8)));
     assert_ne!(request.context.span, SpanId(8));
-    assert_eq!(tracer.start(Some(incoming_context(false))), None);
+    let unsampled = TraceContext {
+        is_sampled: false,
+        ..sampled_context()
+    };
+    assert_eq!(tracer.start(Some(unsampled)), None);
     assert_eq!(tracer.start(None).unwrap().parent, None);
 }
 
@@ -73,7 +77,7 @@ fn new_traces_follow_sampling_rate() {
 #[test]
 fn write_emits_linked_spans_across_regions() {
     let (tracer, recorded) = tracer(0);
-    let request = tracer.start(Some(incoming_context(true))).unwrap();
+    let request = tracer.start(Some(sampled_context())).unwrap();
     let mut write = WriteTrace::new(request.context, tracer.now());
     write.start(tracer.now());
     let partition = PartitionId(3);
@@ -82,7 +86,7 @@ fn write_emits_linked_spans_across_regions() {
     let traces = tracer.traces_for_commit(partition, dot(5)).unwrap();
     assert_eq!(tracer.traces_for_commit(partition, dot(6)), None);
     tracer.on_applied(partition, dot(5), traces[0], tracer.now());
-    tracer.end(&request, "PUT".to_owned(), false, Vec::new());
+    tracer.end(&request, "PUT".to_owned(), SpanOutcome::Succeeded, Vec::new());
     let spans = recorded.0.lock();
     let names: Vec<_> = spans.iter().map(|span| span.name.as_str()).collect();
     assert_eq!(
@@ -104,7 +108,7 @@ fn write_emits_linked_spans_across_regions() {
 #[test]
 fn traced_commits_are_bounded() {
     let (tracer, _) = tracer(0);
-    let write = WriteTrace::new(incoming_context(true), tracer.now());
+    let write = WriteTrace::new(sampled_context(), tracer.now());
     let count = limits::TRACED_COMMITS_MAX as u64 + 1;
     for seq in 1..=count {
         tracer.committed(PartitionId(0), Some(dot(seq)), &write);

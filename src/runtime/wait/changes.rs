@@ -19,12 +19,16 @@ struct ChangeCounter {
 }
 
 impl ChangeCounter {
+    fn current(&self) -> u64 {
+        self.count.load(Ordering::SeqCst)
+    }
+
     async fn changed_since(&self, seen: u64) {
         loop {
             // Register before checking, so that no notification is missed.
             let notified = self.notify.notified();
             self.has_waiters.store(true, Ordering::SeqCst);
-            if self.count.load(Ordering::SeqCst) != seen {
+            if self.current() != seen {
                 return;
             }
             notified.await;
@@ -51,7 +55,7 @@ impl ChangeNotifier {
     /// Waits until `find`, which has no other input, returns a value. Does not allocate. Cancel safe.
     pub async fn wait_for<T>(&self, mut find: impl FnMut() -> Option<T>) -> T {
         loop {
-            let seen = self.0.count.load(Ordering::SeqCst);
+            let seen = self.0.current();
             if let Some(found) = find() {
                 return found;
             }
@@ -66,7 +70,7 @@ impl ChangeNotifier {
 
     pub fn subscribe(&self) -> Subscription {
         let source = SubscribedCounter {
-            seen: self.0.count.load(Ordering::SeqCst),
+            seen: self.0.current(),
             counter: Arc::clone(&self.0),
         };
         Subscription {
@@ -126,7 +130,7 @@ impl Subscription {
             self.notified().await;
         }
         for source in &mut self.sources {
-            source.seen = source.counter.count.load(Ordering::SeqCst);
+            source.seen = source.counter.current();
         }
     }
 

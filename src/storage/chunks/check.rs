@@ -15,6 +15,12 @@ use super::reader::SegmentReader;
 use super::recovery;
 use crate::disks::Disks;
 
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct SegmentTally {
+    chunks: u64,
+    bytes: u64,
+}
+
 /// Reads every chunk in a data directory and calls `visit` with the chunk's ID, the time of its
 /// last `put`, and its data. Returns a description of each segment whose usage counters are wrong.
 ///
@@ -26,12 +32,12 @@ pub fn check_chunks(
     cipher: Option<Arc<Cipher>>,
     mut visit: impl FnMut(ChunkId, WallTime, Result<Option<Bytes>, ChunkError>) -> Result<(), StoreError>,
 ) -> Result<Vec<String>, StoreError> {
-    let reader = SegmentReader::new(recovery::open(disks, store, cipher)?.index);
-    // Chunk count and total bytes per segment.
-    let mut found: BTreeMap<SegmentNumber, (u64, u64)> = BTreeMap::new();
+    let index = Arc::new(recovery::open(disks, store, cipher)?.index);
+    let reader = SegmentReader::new(Arc::clone(&index));
+    let mut found: BTreeMap<SegmentNumber, SegmentTally> = BTreeMap::new();
     let mut after = None;
     loop {
-        let page = reader.index.page(after.as_ref())?;
+        let page = index.page(after.as_ref())?;
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
         for (id, location) in page {
@@ -39,28 +45,35 @@ pub fn check_chunks(
                 Err(ChunkError::Store(error)) => return Err(error),
                 read => visit(id, location.put_at, read)?,
             }
-            let (chunks, bytes) = found.entry(location.segment).or_default();
-            *chunks += 1;
-            *bytes += u64::from(location.size.stored_len);
+            let tally = found.entry(location.segment).or_default();
+            tally.chunks += 1;
+            tally.bytes += u64::from(location.size.stored_len);
         }
     }
-    let recorded: BTreeMap<_, _> = reader
-        .index
+    let recorded: BTreeMap<_, _> = index
         .segments()
         .into_iter()
-        .map(|(number, used)| (number, (used.chunks, used.bytes)))
+        .map(|(number, used)| {
+            (
+                number,
+                SegmentTally {
+                    chunks: used.chunks,
+                    bytes: used.bytes,
+                },
+            )
+        })
         .collect();
     let numbers: BTreeSet<_> = found.keys().chain(recorded.keys()).collect();
     let mut findings = Vec::new();
     for number in numbers {
         let counts_in =
-            |counts: &BTreeMap<SegmentNumber, (u64, u64)>| counts.get(number).copied().unwrap_or_default();
+            |counts: &BTreeMap<SegmentNumber, SegmentTally>| counts.get(number).copied().unwrap_or_default();
         let found = counts_in(&found);
         let recorded = counts_in(&recorded);
         if found != recorded {
             findings.push(format!(
                 "segment {}: found {} chunks of {} bytes, but {} chunks of {} bytes are recorded",
-                number.0, found.0, found.1, recorded.0, recorded.1
+                number.0, found.chunks, found.bytes, recorded.chunks, recorded.bytes
             ));
         }
     }

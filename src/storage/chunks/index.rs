@@ -6,7 +6,6 @@
 //! from the stored offset (`recovery.rs`). Only the writer thread modifies the index.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -26,6 +25,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::segment;
+use crate::database::continue_if;
 use crate::disks::{CHUNKS_DIRECTORY, DataDisk, Disks};
 
 pub(super) struct Index {
@@ -66,6 +66,15 @@ impl Index {
         }
         *self.segments.lock() = segments;
         Ok(())
+    }
+
+    pub(super) fn data_root(&self) -> PathBuf {
+        self.disks.data_root()
+    }
+
+    /// Returns the cipher for new segments.
+    pub(super) fn cipher(&self) -> Option<&Cipher> {
+        self.cipher.as_deref()
     }
 
     pub(super) fn store(&self) -> &dyn Store {
@@ -232,11 +241,7 @@ impl Index {
         let mut entries = Vec::new();
         let mut visit = |key: &[u8], value: &[u8]| {
             entries.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            if entries.len() < count {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
+            continue_if(entries.len() < count)
         };
         self.store
             .scan(Family::Chunks, &range.from, &range.to, &mut visit)?;

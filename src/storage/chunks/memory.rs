@@ -70,12 +70,16 @@ pub struct ChunkMemory(Mutex<State>);
 
 impl ChunkMemory {
     /// Simulates a full disk, on which all puts fail.
-    pub fn set_full(&self, is_full: bool) {
-        self.set_put_error(is_full.then(|| StoreError::DiskFull {
+    pub fn mark_full(&self) {
+        self.set_put_error(Some(StoreError::DiskFull {
             free_bytes: 0,
             reserve_bytes: 0,
             path: PathBuf::from("memory"),
         }));
+    }
+
+    pub fn clear_full(&self) {
+        self.set_put_error(None);
     }
 
     /// Makes all puts fail with `error`. Pass `None` to clear the fault.
@@ -315,14 +319,14 @@ mod tests {
     #[tokio::test]
     async fn put_fails_while_disk_is_full() {
         let fixture = MemoryFixture::open(Arc::default(), Arc::default());
-        fixture.memory.set_full(true);
+        fixture.memory.mark_full();
         let error = fixture
             .chunks
             .put(Bytes::from_static(b"a").into())
             .await
             .unwrap_err();
         assert!(matches!(error, ChunkError::Store(StoreError::DiskFull { .. })));
-        fixture.memory.set_full(false);
+        fixture.memory.clear_full();
         fixture.chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
     }
 }

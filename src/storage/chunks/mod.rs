@@ -48,6 +48,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
+use self::index::Index;
 use self::put_clock::PutClock;
 use self::queue::{ChunkWriteQueue, Put};
 use self::reader::SegmentReader;
@@ -75,6 +76,7 @@ type Located = (ChunkId, ChunkLocation);
 
 /// File-backed chunk store of one engine. Flushes queued writes on drop.
 pub struct FileChunks {
+    index: Arc<Index>,
     reader: Arc<SegmentReader>,
     queue: Arc<ChunkWriteQueue>,
     pins: Arc<ChunkPins>,
@@ -116,12 +118,14 @@ impl FileChunks {
         // Read the generation before the index, so that any later reopen is detected.
         let generation = store.generation();
         let opened = recovery::open(disks, store, cipher)?;
-        let reader = Arc::new(SegmentReader::new(opened.index));
+        let index = Arc::new(opened.index);
+        let reader = Arc::new(SegmentReader::new(Arc::clone(&index)));
         let queue = Arc::new(ChunkWriteQueue::new());
         let pins = Arc::<ChunkPins>::default();
         let operations = Arc::<DiskOperations>::default();
         let mut writer = SegmentWriter {
             operations: Arc::clone(&operations),
+            index: Arc::clone(&index),
             reader: Arc::clone(&reader),
             pins: Arc::clone(&pins),
             queue: Arc::clone(&queue),
@@ -132,12 +136,13 @@ impl FileChunks {
             generation: Some(generation),
             has_started: false,
             removing: Vec::new(),
-            lost: reader.index.lost_segments(),
+            lost: index.lost_segments(),
             scanned: Vec::new(),
         };
         let spawned = spawn_thread("chunks", move || writer.run());
         let (thread, exit) = spawned.map_err(|error| store_error(&dir, &error))?;
         Ok(Self {
+            index,
             reader,
             queue,
             pins,
@@ -165,8 +170,7 @@ impl FileChunks {
 
     /// Returns the size of the segments that were written before encryption was enabled.
     pub fn unencrypted_bytes(&self) -> u64 {
-        self.reader
-            .index
+        self.index
             .awaiting_encryption()
             .iter()
             .map(|(_, bytes)| bytes)
@@ -180,7 +184,6 @@ impl FileChunks {
     /// Returns [`ChunkError::Store`] if a read or write fails.
     pub async fn encrypt_some(&self) -> Result<(), ChunkError> {
         let segments = self
-            .reader
             .index
             .awaiting_encryption()
             .into_iter()
@@ -202,12 +205,12 @@ impl FileChunks {
 
     /// Moves some segments off the draining disks. Returns whether any segment was moved.
     async fn drain_some(&self) -> Result<bool, ChunkError> {
-        let draining = self.reader.index.draining_segments();
+        let draining = self.index.draining_segments();
         if !draining.is_empty() && self.rewrite_some(draining, DRAINED_SEGMENTS_MAX).await? > 0 {
             return Ok(true);
         }
         // Rewriting leaves the segments that have a corrupt chunk or cannot be decoded.
-        for (number, path) in self.reader.index.draining_files() {
+        for (number, path) in self.index.draining_files() {
             // A file with bad sectors must not occupy the writer thread on every attempt.
             let is_readable = self.read(move |_| {
                 let copied = File::open(path).and_then(|mut file| io::copy(&mut file, &mut io::sink()));
@@ -262,7 +265,7 @@ impl FileChunks {
         let done = reading.await.flatten();
         done.unwrap_or_else(|error| {
             Err(ChunkError::Store(StoreError::Engine {
-                path: self.reader.index.disks.data_root(),
+                path: self.index.data_root(),
                 detail: error.to_string(),
             }))
         })
@@ -321,14 +324,15 @@ impl FileChunks {
     ) -> Result<BTreeMap<SegmentNumber, Vec<Located>>, ChunkError> {
         let mut after = None;
         let mut moves = BTreeMap::<_, Vec<_>>::new();
-        let usage = self.reader.index.segments();
+        let usage = self.index.segments();
         let mut has_more = segments
             .iter()
             .any(|number| usage.get(number).is_some_and(|used| used.chunks > 0));
         // The scan reads the whole index, so it is skipped if there is nothing to move.
         while has_more {
-            let page = self.read(move |reader| Ok(reader.index.page(after.as_ref())?));
-            let page = page.await?;
+            let page = self
+                .read(move |reader| Ok(reader.index().page(after.as_ref())?))
+                .await?;
             after = page.last().map(|(last, _)| *last);
             has_more = after.is_some();
             for (id, location) in page {
@@ -346,7 +350,7 @@ impl FileChunks {
     /// Moves the live chunks out of sealed segments and deletes the files. Returns the bytes freed.
     /// A segment that fails does not keep the remaining segments from being compacted.
     async fn compact_segments(&self, segments: Vec<SegmentNumber>) -> Result<u64, ChunkError> {
-        let generation = self.reader.index.store().generation();
+        let generation = self.index.store().generation();
         let mut live = self.live_chunks(&segments).await?;
         let mut result = Ok(0);
         for number in segments {
@@ -367,7 +371,7 @@ impl FileChunks {
     ) -> Result<u64, ChunkError> {
         let size = |(_, location): &Located| u64::from(location.size.stored_len);
         let bytes = chunks.iter().map(size).sum();
-        let disk = self.reader.index.disk_of(number);
+        let disk = self.index.disk_of(number);
         let mut truncates = disk.is_some_and(|disk| disk.is_writable() && disk.check_space(bytes).is_err());
         while truncates && !chunks.is_empty() {
             let mut step_bytes = 0;
@@ -388,8 +392,10 @@ impl FileChunks {
     /// Moves chunks to the newest segment.
     async fn move_chunks(&self, chunks: &[Located]) -> Result<(), ChunkError> {
         for batch in chunks.chunks(limits::CHUNK_MOVES_MAX) {
-            let batch = batch.iter();
-            let moving: Vec<_> = batch.map(|(id, from)| self.move_chunk(*id, *from)).collect();
+            let moving: Vec<_> = batch
+                .iter()
+                .map(|(id, from)| self.move_chunk(*id, *from))
+                .collect();
             for moved in join_all(moving).await {
                 moved?;
             }
@@ -456,12 +462,12 @@ impl ChunkStore for FileChunks {
     }
 
     fn owner_bytes(&self, owner: ChunkOwner) -> Result<u64, ChunkError> {
-        Ok(self.reader.index.owner_bytes(owner)?)
+        Ok(self.index.owner_bytes(owner)?)
     }
 
     async fn list(&self, after: Option<ChunkId>) -> Result<ChunkPage, ChunkError> {
         self.read(move |reader| {
-            let page = reader.index.page(after.as_ref())?;
+            let page = reader.index().page(after.as_ref())?;
             Ok(ChunkPage {
                 ids: page.iter().map(|(id, _)| *id).collect(),
                 next: page.last().map(|(id, _)| *id),
@@ -484,11 +490,11 @@ impl ChunkStore for FileChunks {
 
     async fn compact(&self) -> Result<u64, ChunkError> {
         let corrupt = self.reader.corrupt_segments();
-        let mut segments = self.reader.index.mostly_unused(&corrupt);
+        let mut segments = self.index.mostly_unused(&corrupt);
         // Compact the open segment last, because on a full disk that needs the space freed from the
         // other segments.
         if segments.is_empty() && self.run(SegmentWriter::seal_segment_if_mostly_unused).await? {
-            segments = self.reader.index.mostly_unused(&corrupt);
+            segments = self.index.mostly_unused(&corrupt);
         }
         self.compact_segments(segments).await
     }
@@ -499,7 +505,7 @@ impl ChunkStore for FileChunks {
             return Ok(freed);
         }
         let corrupt = self.reader.corrupt_segments();
-        let segments = self.reader.index.segments().into_iter();
+        let segments = self.index.segments().into_iter();
         let candidates = segments.filter_map(|(number, used)| {
             let unused = used.end.saturating_sub(used.record_bytes());
             let threshold =
@@ -534,7 +540,7 @@ impl ChunkStore for FileChunks {
         let clock = self.clock.clone();
         self.read(move |reader| {
             let describe = |id| {
-                Ok(reader.index.location(id)?.map(|location| ChunkInfo {
+                Ok(reader.index().location(id)?.map(|location| ChunkInfo {
                     size: location.size,
                     age: clock.age(location.put_at),
                 }))
@@ -559,11 +565,11 @@ impl ChunkStore for FileChunks {
     }
 
     fn usage(&self) -> ChunkUsage {
-        let segments = self.reader.index.segments();
+        let segments = self.index.segments();
         let mut usage = ChunkUsage::default();
         for (_, used) in segments
             .iter()
-            .filter(|(number, _)| self.reader.index.disk_of(**number).is_some())
+            .filter(|(number, _)| self.index.disk_of(**number).is_some())
         {
             usage.chunks += used.chunks;
             usage.bytes += used.bytes;

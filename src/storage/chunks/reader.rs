@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use atoll_core::format::chunks::{ChunkLocation, SegmentNumber};
 use atoll_core::model::limits;
@@ -20,17 +21,21 @@ use super::segment;
 use crate::disks::store_error;
 
 pub(super) struct SegmentReader {
-    pub(super) index: Index,
+    index: Arc<Index>,
     /// Segment and offset of each record found to be corrupt.
     corrupt: Mutex<BTreeSet<(SegmentNumber, u64)>>,
 }
 
 impl SegmentReader {
-    pub(super) fn new(index: Index) -> Self {
+    pub(super) fn new(index: Arc<Index>) -> Self {
         Self {
             index,
             corrupt: Mutex::default(),
         }
+    }
+
+    pub(super) fn index(&self) -> &Index {
+        &self.index
     }
 
     /// Returns whether the record at `location` is known to be corrupt or lost.

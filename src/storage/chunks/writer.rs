@@ -20,7 +20,7 @@ use atoll_runtime::env::chunks::{ChunkPins, IsUsed};
 use atoll_runtime::env::store::{Durability, Store, StoreError};
 use bytes::Bytes;
 
-use super::index::IndexBatch;
+use super::index::{Index, IndexBatch};
 use super::put_clock::PutClock;
 use super::queue::{ChunkWriteQueue, Put, WorkItem};
 use super::reader::SegmentReader;
@@ -37,6 +37,7 @@ const EARLY_SEAL_DIVISOR: u64 = 16;
 const NEARLY_EMPTY_BYTES_MIN: u64 = 1024 * 1024;
 
 pub(super) struct SegmentWriter {
+    pub(super) index: Arc<Index>,
     pub(super) reader: Arc<SegmentReader>,
     pub(super) pins: Arc<ChunkPins>,
     pub(super) queue: Arc<ChunkWriteQueue>,
@@ -71,11 +72,12 @@ impl SegmentWriter {
     /// Runs until the queue is closed. After a panic, reloads the index, scans the disks and starts a
     /// new segment.
     pub(super) fn run(&mut self) {
-        if std::mem::replace(&mut self.has_started, true) {
+        if self.has_started {
             self.generation = None;
             self.segment = None;
             self.scanned.clear();
         }
+        self.has_started = true;
         let operations = Arc::clone(&self.operations);
         while let Some(work) = self.queue.wait() {
             let _in_flight = operations.start();
@@ -87,7 +89,7 @@ impl SegmentWriter {
     }
 
     fn store(&self) -> &dyn Store {
-        self.reader.index.store()
+        self.index.store()
     }
 
     fn put(&mut self, puts: Vec<Put>) {
@@ -120,7 +122,7 @@ impl SegmentWriter {
 
     /// Checks that some disk has room for `bytes`, and closes the open segment if its disk has not.
     fn check_space(&mut self, bytes: u64) -> Result<(), StoreError> {
-        let disks = &self.reader.index.disks;
+        let disks = &self.index.disks;
         if disks.is_data_directory() {
             return self.store().check_writable(bytes);
         }
@@ -145,10 +147,10 @@ impl SegmentWriter {
         self.start_segment_if_full()?;
         let now = self.clock.now();
         let segment = self.segment.as_mut().expect("a segment was opened above");
-        let mut changes = self.reader.index.batch();
+        let mut changes = self.index.batch();
         let mut records = Vec::new();
         let mut end = segment.end();
-        let cipher = self.reader.index.cipher.as_deref();
+        let cipher = self.index.cipher();
         for put in puts {
             let Some(header) = header_for(put, &changes, &self.reader, now)? else {
                 continue;
@@ -181,7 +183,7 @@ impl SegmentWriter {
     fn recover(&mut self) -> Result<(), StoreError> {
         let generation = Some(self.store().recover()?);
         if generation != self.generation {
-            self.reader.index.reload()?;
+            self.index.reload()?;
             self.generation = generation;
         }
         self.pins.end_removal(&std::mem::take(&mut self.removing));
@@ -205,7 +207,7 @@ impl SegmentWriter {
     /// reclaim the unused space in that segment.
     pub(super) fn seal_segment_if_mostly_unused(&mut self) -> Result<bool, StoreError> {
         self.recover()?;
-        let used = self.reader.index.segments().get(&self.newest).copied();
+        let used = self.index.segments().get(&self.newest).copied();
         let should_seal = used.is_some_and(|used| {
             let unused = used.end.saturating_sub(used.record_bytes());
             let threshold = self.segment_bytes / EARLY_SEAL_DIVISOR;
@@ -225,9 +227,9 @@ impl SegmentWriter {
     pub(super) fn seal_segments_with_garbage(&mut self) -> Result<Vec<SegmentNumber>, StoreError> {
         self.recover()?;
         let mut segments = Vec::new();
-        for (number, used) in self.reader.index.segments() {
+        for (number, used) in self.index.segments() {
             // The file size includes the remains of a failed append, which the index omits.
-            let Some(path) = self.reader.index.path(number) else {
+            let Some(path) = self.index.path(number) else {
                 continue;
             };
             let bytes = fs::metadata(&path)
@@ -252,8 +254,7 @@ impl SegmentWriter {
     /// Locates the segments again if a directory or the set of disks has changed. Returns whether
     /// any segment has been lost since the last scan.
     pub(super) fn rescan(&mut self) -> Result<bool, StoreError> {
-        let reader = Arc::clone(&self.reader);
-        let index = &reader.index;
+        let index = Arc::clone(&self.index);
         let directories: Vec<_> = index
             .disks
             .readable()
@@ -268,7 +269,7 @@ impl SegmentWriter {
             return Ok(false);
         }
         self.recover()?;
-        self.newest = self.newest.max(recovery::scan(index)?);
+        self.newest = self.newest.max(recovery::scan(&index)?);
         self.scanned = directories;
         let lost = index.lost_segments();
         self.segment
@@ -279,7 +280,7 @@ impl SegmentWriter {
     }
 
     fn start_segment(&mut self) -> Result<(), StoreError> {
-        let index = &self.reader.index;
+        let index = &self.index;
         let mut number = SegmentNumber(self.newest.0 + 1);
         let selected = index
             .disks
@@ -294,7 +295,7 @@ impl SegmentWriter {
         let segment = OpenSegment::create(Arc::clone(&disk), &index.directory(&disk), number)
             .map_err(|error| disk.on_write_error(&error))?;
         index.set_disk(number, disk);
-        let mut changes = self.reader.index.batch();
+        let mut changes = self.index.batch();
         changes.segment(number).end = segment.end();
         // Synced, so that crash recovery has to scan at most one segment.
         changes.write(Durability::Synced)?;
@@ -318,7 +319,7 @@ impl SegmentWriter {
     }
 
     fn remove_candidates(&self, idle: Duration, is_used: &IsUsed) -> Result<u64, StoreError> {
-        let mut changes = self.reader.index.batch();
+        let mut changes = self.index.batch();
         let mut removed = 0;
         for id in &self.removing {
             let Some(location) = changes.location(id)? else {
@@ -336,7 +337,7 @@ impl SegmentWriter {
     /// Makes all index updates durable, so that no crash revives an entry for a record that is
     /// about to be destroyed.
     fn sync_index(&self, number: SegmentNumber) -> Result<(), StoreError> {
-        let mut changes = self.reader.index.batch();
+        let mut changes = self.index.batch();
         changes.segment(number);
         changes.write(Durability::Synced)
     }
@@ -345,7 +346,7 @@ impl SegmentWriter {
     /// Returns `false` and keeps the file if any of them has not been moved.
     pub(super) fn truncate_segment(&mut self, tail: &[Located], generation: u64) -> Result<bool, StoreError> {
         self.recover()?;
-        let index = &self.reader.index;
+        let index = &self.index;
         let Some(&(_, ChunkLocation { segment, offset, .. })) = tail.first() else {
             return Ok(false);
         };
@@ -389,7 +390,7 @@ impl SegmentWriter {
     /// lists those chunks in disk order.
     pub(super) fn wipe_segment(&mut self, number: SegmentNumber, live: &[Located]) -> Result<(), StoreError> {
         self.recover()?;
-        let index = &self.reader.index;
+        let index = &self.index;
         let Some((path, used)) = index.path(number).zip(index.segments().get(&number).copied()) else {
             return Ok(());
         };
@@ -438,7 +439,7 @@ impl SegmentWriter {
     /// Moves a sealed segment off a draining disk unchanged. After a crash, recovery adopts the
     /// second copy under a new number.
     pub(super) fn evacuate_segment(&self, number: SegmentNumber) -> Result<bool, StoreError> {
-        let index = &self.reader.index;
+        let index = &self.index;
         let is_open = self.segment.as_ref().is_some_and(|open| open.number == number);
         let Some(source) = index
             .disk_of(number)
@@ -459,19 +460,19 @@ impl SegmentWriter {
     /// Deletes a sealed segment if it has no live chunks. Returns the number of bytes freed.
     pub(super) fn remove_segment(&mut self, number: SegmentNumber) -> Result<u64, StoreError> {
         self.recover()?;
-        let used = self.reader.index.segments().get(&number).copied();
+        let used = self.index.segments().get(&number).copied();
         if number == self.newest || used.is_none_or(|used| used.chunks > 0) {
             return Ok(0);
         }
-        let path = self.reader.index.path(number);
+        let path = self.index.path(number);
         let metadata = path.as_ref().and_then(|path| fs::metadata(path).ok());
         let bytes = metadata.map_or(used.unwrap_or_default().end, |metadata| metadata.len());
-        self.reader.index.remove_segment(number, bytes)?;
+        self.index.remove_segment(number, bytes)?;
         self.reader.on_segment_removed(number);
         let Some(path) = path else { return Ok(0) };
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(store_error(&path, &error)),
-            _ => self.reader.index.on_file_deleted(number, bytes).map(|()| bytes),
+            _ => self.index.on_file_deleted(number, bytes).map(|()| bytes),
         }
     }
 }

@@ -48,7 +48,7 @@ async fn empty_mount_point_is_not_used_until_it_is_adopted() {
         assert!((0..20).all(|key| disks.select(Tier::Hot, 1, key).unwrap().path != path));
     }
     assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
-    permit_adoption(&path, false).unwrap();
+    permit_adoption(&path, AdoptionMode::IfEmpty).unwrap();
     disks.check().await;
     assert_eq!(states(&disks), [DiskState::Healthy; 2]);
 }
@@ -136,13 +136,13 @@ async fn replicas_follow_added_drained_and_lost_disks() {
 #[test]
 fn empty_data_directory_adopts_only_the_readable_disks_of_its_node() {
     let disk = TempDir::new().unwrap();
-    let start = |node: &str, data_key: &str, has_peers| {
+    let start = |node: &str, data_key: &str, peers: &[&str]| {
         let data = TempDir::new().unwrap();
         fs::write(data.path().join(DATA_KEY_FILE), "{}").unwrap();
         let owner = DiskOwner {
             node: node.to_owned(),
             data_key: Some(data_key.to_owned()),
-            has_peers,
+            has_peers: !peers.is_empty(),
         };
         let disks = Disks::new(data.path(), 0).owned_by(owner);
         disks
@@ -150,24 +150,28 @@ fn empty_data_directory_adopts_only_the_readable_disks_of_its_node() {
             .map(|()| disks.all().pop().unwrap().status.lock().locked.clone())
             .map_err(|error| error.to_string())
     };
-    let running = start("n1", "key", true).unwrap();
+    let running = start("n1", "key", &["n3"]).unwrap();
     let marker = fs::read(disk.path().join("atoll-disk")).unwrap();
-    assert!(start("n1", "key", true).unwrap_err().contains("a running node"));
-    assert!(permit_adoption(disk.path(), true).is_err());
+    assert!(
+        start("n1", "key", &["n3"])
+            .unwrap_err()
+            .contains("a running node")
+    );
+    assert!(permit_adoption(disk.path(), AdoptionMode::Forced).is_err());
     assert_eq!(fs::read(disk.path().join("atoll-disk")).unwrap(), marker);
     drop(running);
     fs::create_dir_all(disk.path().join("shards/00/shard")).unwrap();
-    assert!(start("n2", "key", true).unwrap_err().contains("storage adopt"));
-    assert!(start("n1", "key", false).unwrap_err().contains("storage adopt"));
+    assert!(start("n2", "key", &["n3"]).unwrap_err().contains("storage adopt"));
+    assert!(start("n1", "key", &[]).unwrap_err().contains("storage adopt"));
     assert!(
-        start("n1", "other", true)
+        start("n1", "other", &["n3"])
             .unwrap_err()
             .contains("another data key")
     );
-    start("n1", "key", true).unwrap();
-    assert!(permit_adoption(disk.path(), false).is_err());
-    permit_adoption(disk.path(), true).unwrap();
-    start("n2", "key", true).unwrap();
+    start("n1", "key", &["n3"]).unwrap();
+    assert!(permit_adoption(disk.path(), AdoptionMode::IfEmpty).is_err());
+    permit_adoption(disk.path(), AdoptionMode::Forced).unwrap();
+    start("n2", "key", &["n3"]).unwrap();
 }
 
 #[tokio::test]

@@ -38,11 +38,18 @@ pub struct DiskOwner {
     pub has_peers: bool,
 }
 
-/// Returns a line of a disk's owner file: the node (0), its data key (1) or its data directory (2).
-fn owner_line(disk: &Path, line: usize) -> Option<String> {
+/// The lines of a disk's owner file, in their stored order.
+#[derive(Clone, Copy)]
+enum OwnerLine {
+    Node,
+    DataKey,
+    DataDirectory,
+}
+
+fn owner_line(disk: &Path, line: OwnerLine) -> Option<String> {
     let text = fs::read_to_string(disk.join(OWNER_FILE)).ok()?;
     text.lines()
-        .nth(line)
+        .nth(line as usize)
         .filter(|line| !line.is_empty())
         .map(str::to_owned)
 }
@@ -71,18 +78,27 @@ pub(super) fn lock(disk: &Path) -> Result<Option<File>, String> {
     }
 }
 
+/// The disks that [`permit_adoption`] accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AdoptionMode {
+    /// Only a disk without object data.
+    IfEmpty,
+    /// Any disk that no node is using.
+    Forced,
+}
+
 /// Lets the next node that lists `disk` adopt the disk with its data.
 ///
 /// # Errors
-/// Fails if a node is using the disk, or if the disk has object data and `is_forced` is not set.
-pub fn permit_adoption(disk: &Path, is_forced: bool) -> Result<(), DiskError> {
+/// Fails if a node is using the disk, or if the disk has object data and adoption is not forced.
+pub fn permit_adoption(disk: &Path, mode: AdoptionMode) -> Result<(), DiskError> {
     let unusable = |reason: String| DiskError::Unusable {
         path: disk.to_owned(),
         reason,
     };
     let _lock = lock(disk).map_err(unusable)?;
-    if !is_forced && has_object_data(disk) {
-        let node = owner_line(disk, 0).unwrap_or_else(|| "an unknown node".to_owned());
+    if mode == AdoptionMode::IfEmpty && has_object_data(disk) {
+        let node = owner_line(disk, OwnerLine::Node).unwrap_or_else(|| "an unknown node".to_owned());
         return Err(unusable(format!(
             "it has object data of {node}: pass --force if that node's data directory is lost"
         )));
@@ -134,7 +150,8 @@ impl Marker {
         match fs::read_to_string(&file) {
             Ok(owner) if owner.trim() == self.owner => Ok(()),
             Ok(owner) if !owner.trim().is_empty() => {
-                let node = owner_line(disk, 0).unwrap_or_else(|| "another node, or of this node".to_owned());
+                let node = owner_line(disk, OwnerLine::Node)
+                    .unwrap_or_else(|| "another node, or of this node".to_owned());
                 Err(format!(
                     "it belongs to a different data directory of {node}: {}",
                     adoption_advice(disk)
@@ -173,7 +190,7 @@ impl Marker {
         let Err(reason) = self.verify(disk) else {
             return Ok(());
         };
-        let is_former = |owner: &DiskOwner| owner_line(disk, 0).as_ref() == Some(&owner.node);
+        let is_former = |owner: &DiskOwner| owner_line(disk, OwnerLine::Node).as_ref() == Some(&owner.node);
         if !self.node.as_ref().is_some_and(is_former) {
             return Err(reason);
         }
@@ -205,7 +222,7 @@ impl Marker {
     /// this node runs on a copy of that directory.
     fn original_directory(&self, disk: &Path) -> Option<PathBuf> {
         self.verify(disk).ok()?;
-        let previous = PathBuf::from(owner_line(disk, 2)?);
+        let previous = PathBuf::from(owner_line(disk, OwnerLine::DataDirectory)?);
         let registry = DiskRegistry::load(&previous).ok()?;
         let is_copy = registry.id == self.owner && !is_same_directory(&previous, &self.data);
         let markers = registry.markers();
@@ -215,7 +232,7 @@ impl Marker {
 
     /// Rejects a disk whose data this node cannot decrypt.
     pub(super) fn check_key(&self, disk: &Path) -> Result<(), String> {
-        let stored = owner_line(disk, 1);
+        let stored = owner_line(disk, OwnerLine::DataKey);
         let differs = |owner: &DiskOwner| stored.is_some() && stored != owner.data_key;
         if self.node.as_ref().is_some_and(differs) && has_object_data(disk) {
             return Err(
@@ -259,7 +276,8 @@ fn write_atomically(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()
 /// Returns the topmost directory above `path` that is on the same device.
 fn mount_point(path: &Path) -> Option<PathBuf> {
     let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
-    let (path, expected) = (path.canonicalize().ok()?, device(path)?);
+    let expected = device(path)?;
+    let path = path.canonicalize().ok()?;
     let ancestors = path
         .ancestors()
         .take_while(|ancestor| device(ancestor) == Some(expected));

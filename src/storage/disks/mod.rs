@@ -20,7 +20,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-pub use self::marker::{DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner, permit_adoption};
+pub use self::marker::{AdoptionMode, DATA_KEY_COPY, DATA_KEY_FILE, DiskError, DiskOwner, permit_adoption};
 use atoll_core::config::DiskConfig;
 use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::limits;
@@ -146,8 +146,11 @@ impl DataDisk {
     /// Excludes the disk from further writes until it passes a check, and converts the error.
     pub(super) fn on_write_error(&self, error: &io::Error) -> StoreError {
         let reason = format!("a write failed: {error}");
-        if self.marker.is_some() && self.status.lock().write_error.replace(reason).is_none() {
-            tracing::error!(disk = %self.path.display(), %error, "a write to the disk failed");
+        if self.marker.is_some() {
+            let previous = self.status.lock().write_error.replace(reason);
+            if previous.is_none() {
+                tracing::error!(disk = %self.path.display(), %error, "a write to the disk failed");
+            }
         }
         store_error(&self.path, error)
     }
@@ -234,20 +237,25 @@ impl DataDisk {
         let status = self.status.lock();
         let space = status.space.filter(|_| status.failure.is_none());
         let available_bytes = space.map_or(0, |space| space.available_bytes);
+        // Shards stop arriving first, which leaves some room for uploads.
+        let is_full = available_bytes < 2 * self.reserve_bytes + limits::SHARD_BYTES_MAX as u64;
+        let state = if status.failure.is_some() {
+            DiskState::Failed
+        } else if status.is_draining && status.is_empty {
+            DiskState::Drained
+        } else if status.is_draining {
+            DiskState::Draining
+        } else if is_full {
+            DiskState::Full
+        } else if status.write_error.is_some() {
+            DiskState::ReadOnly
+        } else {
+            DiskState::Healthy
+        };
         DiskReport {
             path: self.path.display().to_string(),
             class: status.class,
-            state: match () {
-                () if status.failure.is_some() => DiskState::Failed,
-                () if status.is_draining && status.is_empty => DiskState::Drained,
-                () if status.is_draining => DiskState::Draining,
-                // Shards stop arriving first, which leaves some room for uploads.
-                () if available_bytes < 2 * self.reserve_bytes + limits::SHARD_BYTES_MAX as u64 => {
-                    DiskState::Full
-                }
-                () if status.write_error.is_some() => DiskState::ReadOnly,
-                () => DiskState::Healthy,
-            },
+            state,
             total_bytes: space.map_or(0, |space| space.total_bytes),
             available_bytes,
             error: status.failure.clone().or_else(|| status.write_error.clone()),
@@ -353,7 +361,8 @@ impl Disks {
                 Arc::clone,
             );
             let mut status = disk.status.lock();
-            (status.class, status.is_draining) = (config.class, config.is_draining);
+            status.class = config.class;
+            status.is_draining = config.is_draining;
             drop(status);
             disks.push(disk);
         }

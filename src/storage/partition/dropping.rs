@@ -29,6 +29,7 @@ use atoll_core::model::ids::{PartitionCount, PartitionId};
 use atoll_core::model::records::rows::chunks_of;
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 
+use crate::partition::InitialSync;
 use crate::partition::metadata::{read_checkpoint, set_synced};
 use crate::partition::references::{decode_if_has_chunks, release, update_references};
 use crate::partition::rows::{Pages, ReadError, StoredRows, read_value};
@@ -117,9 +118,10 @@ impl Removal {
                 return Ok(Some(set));
             }
         }
-        if std::mem::replace(&mut self.is_done, true) {
+        if self.is_done {
             return Ok(None);
         }
+        self.is_done = true;
         Ok(Some(self.last_step()))
     }
 
@@ -216,7 +218,7 @@ impl ReplicaDrop {
         };
         set.put(Family::Raft, &raft::dropped(partition), &encode_drop(&marker));
         // A future replica gets this flag from the data it receives.
-        set_synced(&mut set, partition, false);
+        set_synced(&mut set, partition, InitialSync::Pending);
         Ok(Some((set, Durability::Synced)))
     }
 }

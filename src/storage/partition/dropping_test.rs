@@ -34,11 +34,11 @@ fn id(term: u64, index: u64) -> StoredLogId {
     }
 }
 
-fn vote(term: u64, leader: &str, is_committed: bool) -> StoredVote {
+fn committed_vote(term: u64, leader: &str) -> StoredVote {
     StoredVote {
         term: Term(term),
         leader: node(leader),
-        is_committed,
+        is_committed: true,
     }
 }
 
@@ -122,7 +122,7 @@ const SURVIVING_WRITES: [fn(usize) -> usize; 3] = [|_| 0, |all| all / 2, |all| a
 #[test]
 fn drop_is_atomic_across_crashes() {
     let old = sample_replica();
-    let leader = vote(4, "n2", true);
+    let leader = committed_vote(4, "n2");
     let before = dump_store(old.as_ref());
     let unrelated_before = unrelated_keys(old.as_ref());
     let mut writes = 0;
@@ -150,7 +150,7 @@ fn drop_is_atomic_across_crashes() {
 #[test]
 fn replica_being_dropped_loads_as_empty() {
     let store = sample_replica();
-    let (_, first) = ReplicaDrop::start(store.as_ref(), GROUP, vote(4, "n2", true)).unwrap();
+    let (_, first) = ReplicaDrop::start(store.as_ref(), GROUP, committed_vote(4, "n2")).unwrap();
     store.write(&[first], Durability::Synced).unwrap();
     let before = dump_store(store.as_ref());
     let loaded = load(
@@ -169,21 +169,24 @@ fn drop_preserves_highest_vote_and_log_id() {
     let store = sample_replica();
     let mut set = WriteSet::new();
     // A vote for a candidate that was not elected.
-    let later = vote(9, "n3", false);
+    let later = StoredVote {
+        is_committed: false,
+        ..committed_vote(9, "n3")
+    };
     set.put(Family::Raft, &raft::vote(GROUP), &encode_vote(&later));
     store.write(&[set], Durability::Synced).unwrap();
-    drop_replica(store.as_ref(), vote(4, "n2", true)).unwrap();
+    drop_replica(store.as_ref(), committed_vote(4, "n2")).unwrap();
     assert_eq!(stored_vote(store.as_ref()), later);
     // The second replica's log ends earlier than the first replica's did.
     let mut set = WriteSet::new();
     set.put(Family::Raft, &raft::purged(GROUP), &encode_log_id(&id(3, 5)));
     store.write(&[set], Durability::Synced).unwrap();
-    drop_replica(store.as_ref(), vote(12, "n2", true)).unwrap();
+    drop_replica(store.as_ref(), committed_vote(12, "n2")).unwrap();
     assert_eq!(
         read_drop(store.as_ref(), PARTITION).unwrap().unwrap().last,
         Some(id(3, 29))
     );
-    assert_eq!(stored_vote(store.as_ref()), vote(12, "n2", true));
+    assert_eq!(stored_vote(store.as_ref()), committed_vote(12, "n2"));
 }
 
 #[test]
@@ -196,7 +199,7 @@ fn first_write_drops_every_partition_of_the_group() {
     let mut set = WriteSet::new();
     set.put(Family::Raft, &raft::purged(group), &encode_log_id(&id(3, 5)));
     store.write(&[set], Durability::Synced).unwrap();
-    let (_, set) = ReplicaDrop::start(store.as_ref(), group, vote(4, "n2", true)).unwrap();
+    let (_, set) = ReplicaDrop::start(store.as_ref(), group, committed_vote(4, "n2")).unwrap();
     assert!(set.is_trim());
     store.write(&[set], Durability::Synced).unwrap();
     finish_drops(store.as_ref(), count).unwrap();
@@ -211,8 +214,8 @@ fn first_write_drops_every_partition_of_the_group() {
 fn drop_finishes_on_a_full_disk() {
     let store = clone_store(sample_replica().as_ref());
     let unrelated_before = unrelated_keys(&store);
-    store.set_full(true);
-    let (_, first) = ReplicaDrop::start(&store, GROUP, vote(4, "n2", true)).unwrap();
+    store.mark_full();
+    let (_, first) = ReplicaDrop::start(&store, GROUP, committed_vote(4, "n2")).unwrap();
     store.write(&[first], Durability::Synced).unwrap();
     finish_drops(&store, test_partition().count).unwrap();
     assert_dropped(&store, &unrelated_before);
@@ -229,8 +232,8 @@ fn drop_of_the_largest_group_starts_on_a_full_disk() {
     purged.leader = node(&"n".repeat(limits::LABEL_BYTES_MAX));
     set.put(Family::Raft, &raft::purged(group), &encode_log_id(&purged));
     store.write(&[set], Durability::Synced).unwrap();
-    store.set_full(true);
-    let (_, set) = ReplicaDrop::start(&store, group, vote(4, "n2", true)).unwrap();
+    store.mark_full();
+    let (_, set) = ReplicaDrop::start(&store, group, committed_vote(4, "n2")).unwrap();
     assert!(!set.is_trim());
     store.write(&[set], Durability::Synced).unwrap();
 }

@@ -7,20 +7,26 @@ use atoll_core::format::group::{decode_entry, encode_entry};
 use atoll_core::format::idempotency::encode_tally;
 use atoll_core::format::keys::idempotency::tally;
 use atoll_core::format::keys::references::{ReferenceKey, Referrer};
+use atoll_core::model::ids::ReplicaId;
 use atoll_core::model::ids::{Incarnation, Key, LogIndex, PartitionId, RegionId, SubKey};
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::{
     ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_version, version_id,
 };
 use atoll_core::model::records::change::{ConflictPolicy, Content};
+use atoll_core::model::records::idempotency::Idempotency;
 use atoll_core::model::records::idempotency::{
     Fingerprint, IdempotencyKey, IdempotencyScope, IdempotencyTally,
 };
 use atoll_core::model::records::record::Version;
+use atoll_core::model::replication::retention::LogTruncation;
 use atoll_core::model::replication::retention::TruncationPlanner;
+use atoll_core::model::request::Transaction;
 use atoll_core::model::request::{Operation, Precondition, WriteRequest};
 use atoll_core::model::security::access::AccessKeyId;
+use atoll_core::model::time::hlc::Hlc;
 use atoll_runtime::env::store::{Durability, ReserveShare, Store as _, Update};
+use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;

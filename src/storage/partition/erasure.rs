@@ -24,6 +24,7 @@ use atoll_core::model::services::redaction::ErasureScope;
 use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 
+use crate::database::continue_if;
 use crate::partition::rows::{ReadError, scan};
 use crate::partition::staged::{SnapshotError, read_progress, remove_staged};
 
@@ -129,11 +130,7 @@ pub fn erasable_outcomes(
                     found.push((record.at, scope));
                 }
             }
-            Ok(if found.len() < limits::IDEMPOTENCY_SWEEP_MAX {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            })
+            Ok(continue_if(found.len() < limits::IDEMPOTENCY_SWEEP_MAX))
         },
     )?;
     Ok(found)

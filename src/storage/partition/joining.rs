@@ -37,6 +37,7 @@ use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 use bytes::Bytes;
 
+use crate::partition::InitialSync;
 use crate::partition::entry::{EntryBuilder, EntryError};
 use crate::partition::metadata::{
     put_releases, put_state, read_digest, read_releases, read_state, read_usage, set_synced,
@@ -319,7 +320,7 @@ fn finish(set: &mut WriteSet, state: &PartitionState, join: &PendingRowMerge) {
     let partition = state.partition;
     put_state(set, state, &Lineage::default());
     put_releases(set, state, &Arc::default());
-    set_synced(set, partition, true);
+    set_synced(set, partition, InitialSync::Complete);
     remove_staged(set, partition, Staged::Rows);
     if let Some(applied) = &join.applied {
         set.put(Family::Raft, &raft::applied(partition), applied);

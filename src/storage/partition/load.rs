@@ -1,8 +1,6 @@
 //! Loads a partition's state and digest at startup, and replays log entries that have not been
 //! applied to the rows.
 
-use std::ops::ControlFlow;
-
 use atoll_core::format::keys::log::LogKey;
 use atoll_core::model::ids::{LogIndex, PartitionId};
 use atoll_core::model::namespaces::usage::{NamespaceUsage, Usage};
@@ -13,6 +11,7 @@ use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError};
 use bytes::Bytes;
 
+use crate::database::continue_if;
 use crate::partition::dropping::read_drop;
 use crate::partition::entry::{EntryBuilder, EntryError};
 use crate::partition::joining::finish_join;
@@ -90,11 +89,7 @@ fn replay_batch(
     let mut commits = Vec::new();
     scan(store, Family::Log, &range, |_, commit| {
         commits.push(Bytes::copy_from_slice(commit));
-        Ok(if commits.len() < REPLAY_ENTRIES_MAX {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        })
+        Ok(continue_if(commits.len() < REPLAY_ENTRIES_MAX))
     })?;
     if commits.is_empty() {
         return Ok(false);

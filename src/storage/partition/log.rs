@@ -11,6 +11,7 @@ use atoll_core::model::replication::retention::LogEntryMeta;
 use atoll_runtime::env::store::{Family, Store};
 use bytes::Bytes;
 
+use crate::database::continue_if;
 use crate::partition::rows::{ReadError, scan};
 
 /// Number of commits fetched by point lookup before switching to a sequential scan. Most requested
@@ -47,11 +48,7 @@ pub fn marks_from(
             last_hlc: header.hlc.plus(header.changes - 1),
             size_bytes: value.len() as u64,
         };
-        Ok(if visit(mark) {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        })
+        Ok(continue_if(visit(mark)))
     })
 }
 
@@ -125,11 +122,7 @@ pub fn commits_from(
             let header = values::peek_commit(commit)?;
             if header.origin != next.replica {
                 skipped += 1;
-                return Ok(if skipped < SKIPPED_ENTRIES_MAX {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                });
+                return Ok(continue_if(skipped < SKIPPED_ENTRIES_MAX));
             }
             skipped = 0;
             next.seq = header.last().seq + 1;
@@ -188,11 +181,7 @@ mod tests {
                 let mut found = Vec::new();
                 let visit = |entry: LogEntry| {
                     found.push(entry.header.last());
-                    if found.len() < limit {
-                        ControlFlow::Continue(())
-                    } else {
-                        ControlFlow::Break(())
-                    }
+                    continue_if(found.len() < limit)
                 };
                 commits_from(store.as_ref(), PARTITION, *first, visit).unwrap();
                 let expected: Vec<Dot> = all.iter().copied().skip(number).take(limit).collect();

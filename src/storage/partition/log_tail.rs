@@ -122,7 +122,10 @@ impl LogTail<'_> {
                 let middle = low.midpoint(high);
                 match self.commit_from(replica, middle)? {
                     Some((first, index)) if !is_excluded(index)? => low = first + 1,
-                    Some((first, _)) => (high, covered) = (middle, covered.min(first - 1)),
+                    Some((first, _)) => {
+                        high = middle;
+                        covered = covered.min(first - 1);
+                    }
                     None => high = middle,
                 }
             }

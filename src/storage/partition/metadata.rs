@@ -132,17 +132,24 @@ pub fn is_synced(store: &dyn Store, partition: PartitionId) -> Result<bool, Read
     Ok(flag.unwrap_or(true))
 }
 
+/// The state of the initial resync that [`is_synced`] reports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InitialSync {
+    Pending,
+    Complete,
+}
+
 /// Records whether a partition has completed its initial resync.
-pub fn set_synced(set: &mut WriteSet, partition: PartitionId, is_synced: bool) {
-    let flag = meta::encode_synced(is_synced);
+pub fn set_synced(set: &mut WriteSet, partition: PartitionId, sync: InitialSync) {
+    let flag = meta::encode_synced(sync == InitialSync::Complete);
     set.put(Family::Meta, &meta::synced(partition), &flag);
 }
 
 /// Returns a write set that sets or clears the synced flag of every partition.
-pub fn set_all_synced(count: PartitionCount, is_synced: bool) -> WriteSet {
+pub fn set_all_synced(count: PartitionCount, sync: InitialSync) -> WriteSet {
     let mut set = WriteSet::new();
     for partition in count.ids() {
-        set_synced(&mut set, partition, is_synced);
+        set_synced(&mut set, partition, sync);
     }
     set
 }

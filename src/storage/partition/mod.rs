@@ -40,15 +40,15 @@ pub use load::{LoadError, LoadedPartition, load};
 pub use log::{LogEntry, commits_from, marks_from, visit_commits};
 pub use log_tail::{LogTail, NextEntry};
 pub use metadata::{
-    is_synced, read_applied, read_checkpoint, read_digest, read_position, read_state, set_all_synced,
-    set_synced,
+    InitialSync, is_synced, read_applied, read_checkpoint, read_digest, read_position, read_state,
+    set_all_synced, set_synced,
 };
 pub use object_reader::ObjectRowReader;
 pub use outcomes::{expired_outcomes, outcome_bytes};
 pub use purge_index::{PurgeBatch, PurgeEntries, PurgeScan};
 pub use rows::{ReadError, StoredRows, read_value, scan};
 pub use scrub::{PartitionScrubber, counters_in, rows_changed};
-pub use search_index::SearchIndex;
+pub use search_index::{SearchIndex, SearchIndexGoal};
 pub use snapshot_install::{finish_install, finish_installs};
 pub use snapshot_receiver::SnapshotReceiver;
 pub use snapshot_source::{SentChunk, SnapshotSource, SourceError};

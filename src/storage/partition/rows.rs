@@ -117,6 +117,13 @@ pub struct StoredRows<'a> {
     pub partition: PartitionId,
 }
 
+impl StoredRows<'_> {
+    /// Reads a value without decoding it.
+    pub(super) fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        Ok(self.store.get(family, key)?)
+    }
+}
+
 impl RowSource for StoredRows<'_> {
     type Error = ReadError;
 

@@ -18,6 +18,7 @@ use atoll_core::model::records::record::RecordType;
 use atoll_runtime::env::store::{Family, Store, StoreView};
 use bytes::Bytes;
 
+use crate::database::continue_if;
 use crate::partition::log::commits_from;
 use crate::partition::metadata::view_state;
 use crate::partition::rows::{Pages, ReadError};
@@ -142,11 +143,7 @@ pub fn rows_changed(
                         return ControlFlow::Break(());
                     }
                 }
-                if seq <= last.seq {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
+                continue_if(seq <= last.seq)
             })?;
         }
         if let Some(error) = failure {

@@ -20,6 +20,12 @@ use crate::partition::snapshot_test_kit::{
 };
 use crate::partition::{BuiltEntry, EntryBuilder, IncomingRows, SnapshotSource, StoredRows, load};
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum InjectedDivergence {
+    None,
+    OneRow,
+}
+
 const NOW: WallTime = WallTime::from_millis(5_000);
 
 /// Two regions with the same rows.
@@ -155,7 +161,7 @@ fn comparison_transfers_only_differing_rows() {
 
 /// Builds one of 64 partitions that together hold a million 256-byte registers. Optionally alters
 /// one row.
-fn large_partition(has_divergent_row: bool) -> Arc<dyn Store> {
+fn large_partition(divergence: InjectedDivergence) -> Arc<dyn Store> {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
     Writer::new(Arc::clone(&store), PARTITION, "us").write(&[put(0, 256)]);
     let first = scrub(store.as_ref());
@@ -168,7 +174,7 @@ fn large_partition(has_divergent_row: bool) -> Arc<dyn Store> {
         id.record.key = Key::new(&format!("{{{tag}}}{number:010}")).unwrap();
         let key = RowKey::encode(PARTITION, &id);
         let mut row = row.to_vec();
-        row[200] ^= u8::from(has_divergent_row && number == 0);
+        row[200] ^= u8::from(divergence == InjectedDivergence::OneRow && number == 0);
         let exchange = DigestUpdate {
             key: &key,
             before: None,
@@ -189,8 +195,8 @@ fn large_partition(has_divergent_row: bool) -> Arc<dyn Store> {
 
 #[test]
 fn one_divergent_row_in_a_million_costs_three_round_trips_and_2_kib() {
-    let local_store = large_partition(true);
-    let remote_store = large_partition(false);
+    let local_store = large_partition(InjectedDivergence::OneRow);
+    let remote_store = large_partition(InjectedDivergence::None);
     let [local, remote] = [&local_store, &remote_store]
         .map(|store| PartitionScrubber::open(store.as_ref(), PARTITION).unwrap());
     let partition = PARTITION;

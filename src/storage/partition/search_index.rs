@@ -24,6 +24,13 @@ const STEP_KEYS_MAX: usize = 256;
 /// Size of the rows at which a step ends early. Rows can contain inline object data.
 const STEP_BYTES: usize = 1024 * 1024;
 
+/// The state toward which a step moves a bucket's search index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SearchIndexGoal {
+    Built,
+    Removed,
+}
+
 /// The stored search indexes of one partition.
 pub struct SearchIndex<'a>(pub &'a StoredRows<'a>);
 
@@ -81,26 +88,31 @@ impl SearchIndex<'_> {
         &self,
         writes: &mut WriteSet,
         indexes: &mut SearchIndexes,
-        (bucket, is_enabled): (&Namespace, bool),
+        bucket: &Namespace,
+        goal: SearchIndexGoal,
         now: WallTime,
     ) -> Result<(), ReadError> {
         let partition = self.0.partition;
-        let state = match (indexes.get(bucket), is_enabled) {
-            (Some(IndexState::Ready { .. }), true) | (None, false) => return Ok(()),
-            (Some(IndexState::Building { from }), true) => Some(self.build(writes, bucket, from, now)?),
-            (_, true) => Some(self.build(writes, bucket, &[], now)?),
-            (Some(IndexState::Removing { from }), false) => {
+        let state = match (indexes.get(bucket), goal) {
+            (Some(IndexState::Ready { .. }), SearchIndexGoal::Built) | (None, SearchIndexGoal::Removed) => {
+                return Ok(());
+            }
+            (Some(IndexState::Building { from }), SearchIndexGoal::Built) => {
+                Some(self.build(writes, bucket, from, now)?)
+            }
+            (_, SearchIndexGoal::Built) => Some(self.build(writes, bucket, &[], now)?),
+            (Some(IndexState::Removing { from }), SearchIndexGoal::Removed) => {
                 let rest = self.remove(writes, Some(bucket), from)?;
                 rest.map(|from| IndexState::Removing { from })
             }
-            (Some(_), false) => Some(IndexState::Removing { from: Vec::new() }),
+            (Some(_), SearchIndexGoal::Removed) => Some(IndexState::Removing { from: Vec::new() }),
         };
         let key = search::state_key(partition, bucket);
         match &state {
             Some(state) => writes.put(Family::Search, &key, &search::encode_state(state)),
             None => writes.delete(Family::Search, &key),
         }
-        if !is_enabled {
+        if goal == SearchIndexGoal::Removed {
             // A removal frees space, so it must proceed on a nearly full disk.
             writes.mark_essential();
         }
@@ -181,7 +193,8 @@ impl SearchIndex<'_> {
                 rest = Some(key.to_vec());
                 return Ok(ControlFlow::Break(()));
             }
-            (keys, bytes) = (keys + 1, bytes + value.len());
+            keys += 1;
+            bytes += value.len();
             visit(key, value).map(ControlFlow::Continue)
         })?;
         Ok(rest)
@@ -199,7 +212,7 @@ impl SearchIndex<'_> {
     /// Replaces the entries of an object. Writes nothing if its terms are unchanged.
     fn put(&self, writes: &mut WriteSet, object: &RecordId, terms: &Terms) -> Result<(), ReadError> {
         let key = search::document_key(self.0.partition, object);
-        let stored = self.0.store.get(Family::Search, &key)?;
+        let stored = self.0.get(Family::Search, &key)?;
         // A corrupt document must not block writes. Its leftover postings cannot cause wrong
         // results, because a search checks every candidate against the rows.
         let before = stored

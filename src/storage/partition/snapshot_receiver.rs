@@ -18,6 +18,12 @@ use crate::partition::snapshot_install::{finish_install, install};
 use crate::partition::snapshot_stream::{PartitionSlot, SnapshotInconsistency, SnapshotValidator};
 use crate::partition::staged::{ReceivedChunks, SnapshotError, StagedRecords, read_progress, remove_staged};
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TransferPhase {
+    Receiving,
+    Installing,
+}
+
 pub struct SnapshotReceiver {
     store: Arc<dyn Store>,
     placement: PartitionSlot,
@@ -45,16 +51,16 @@ impl SnapshotReceiver {
         } else {
             let mut set = WriteSet::new();
             remove_staged(&mut set, partition, Staged::Snapshot);
-            receiver.put_progress(&mut set, false);
+            receiver.put_progress(&mut set, TransferPhase::Receiving);
             receiver.store.write(&[set], Durability::Deferred)?;
         }
         Ok(receiver)
     }
 
-    fn put_progress(&self, set: &mut WriteSet, is_installing: bool) {
+    fn put_progress(&self, set: &mut WriteSet, phase: TransferPhase) {
         let progress = StoredProgress {
             snapshot: self.received.snapshot,
-            is_installing,
+            is_installing: phase == TransferPhase::Installing,
         };
         let key = staging::progress(self.placement.partition);
         set.put(Family::Staging, &key, &encode_progress(&progress));
@@ -71,7 +77,7 @@ impl SnapshotReceiver {
     /// Returns the next expected chunk number, or `None` once all chunks have arrived and
     /// [`Self::finish`] can be called.
     pub fn next_expected(&self) -> Option<u32> {
-        self.received.end.is_none().then_some(self.received.next)
+        self.received.next_expected()
     }
 
     /// Stages a chunk and returns the next expected chunk number. Duplicate and rejected chunks
@@ -115,7 +121,7 @@ impl SnapshotReceiver {
             store.write(&[set], Durability::Deferred)?;
             return Err(inconsistency.into());
         }
-        self.put_progress(&mut set, true);
+        self.put_progress(&mut set, TransferPhase::Installing);
         // No fsync is needed: a crash preserves a prefix of the writes, so no installation step
         // survives without this marker.
         store.write(&[set], Durability::Deferred)?;

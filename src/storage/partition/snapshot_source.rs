@@ -189,7 +189,8 @@ impl SnapshotSource {
     /// Restricts the snapshot to the data that another region needs. Must be called before the
     /// first chunk is read.
     pub fn for_remote_region(mut self, wanted: RowSelection) -> Self {
-        (self.sections, self.wanted) = (&CROSS_REGION_SECTIONS, wanted);
+        self.sections = &CROSS_REGION_SECTIONS;
+        self.wanted = wanted;
         self.progress = Progress::start(self.partition, self.id, self.sections);
         self
     }
@@ -297,7 +298,8 @@ impl SnapshotSource {
                     push_record(&mut progress.stream, Section::Row, &hash.to_be_bytes(), &[]);
                 }
             }
-            (progress.sections, progress.pages) = (rest, first_section_pages(rest, self.partition));
+            progress.sections = rest;
+            progress.pages = first_section_pages(rest, self.partition);
             return Ok(());
         };
         match section {
@@ -328,7 +330,7 @@ impl SnapshotSource {
                     *root = root.wrapping_add(decode_sum(value)?.0);
                 }
                 Section::Row if !self.is_wanted(|| self.hasher.leaf(key)) => continue,
-                Section::Row if self.is_known(key, value) => {
+                Section::Row if self.match_known_row(key, value) => {
                     // The receiver already has this row and includes it in its count.
                     self.progress.records += 1;
                     continue;
@@ -345,7 +347,8 @@ impl SnapshotSource {
         leaves.is_empty() || leaves.contains(&leaf())
     }
 
-    fn is_known(&mut self, key: &[u8], row: &[u8]) -> bool {
+    /// Records a match and returns `true` if the receiver already has the row.
+    fn match_known_row(&mut self, key: &[u8], row: &[u8]) -> bool {
         let known = &self.wanted.known;
         if known.is_empty() {
             return false;

@@ -316,7 +316,7 @@ fn repeatedly_interrupted_install_completes_on_load() {
     let mut receiver = start_receiver(&target);
     receive_all(&mut receiver, &chunks).unwrap();
     let mut set = WriteSet::new();
-    start_receiver(&target).put_progress(&mut set, true);
+    start_receiver(&target).put_progress(&mut set, super::TransferPhase::Installing);
     target.write(&[set], Durability::Synced).unwrap();
     let mut writes = 0;
     loop {
@@ -350,7 +350,7 @@ fn new_snapshot_first_completes_pending_install() {
     let (_, rest) = split_by_partition(target.as_ref());
     receive_all(&mut start_receiver(&target), &snapshot_chunks(source.as_ref())).unwrap();
     let mut set = WriteSet::new();
-    start_receiver(&target).put_progress(&mut set, true);
+    start_receiver(&target).put_progress(&mut set, super::TransferPhase::Installing);
     target.write(&[set], Durability::Synced).unwrap();
     SnapshotReceiver::start(Arc::clone(&target), test_partition(), SnapshotId(8)).unwrap();
     let mut set = WriteSet::new();

@@ -36,6 +36,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use crate::MemoryStore;
+use crate::partition::InitialSync;
+use crate::partition::SearchIndexGoal;
 use crate::partition::{
     EntryBuilder, PartitionSlot, SnapshotError, SnapshotReceiver, SnapshotSource, StoredRows, set_synced,
 };
@@ -219,7 +221,7 @@ impl Writer {
         for bucket in ["shop", "shops"] {
             self.entry(|builder, now| {
                 builder
-                    .advance_search_index(&bucket.parse().unwrap(), true, now)
+                    .advance_search_index(&bucket.parse().unwrap(), SearchIndexGoal::Built, now)
                     .unwrap();
             });
         }
@@ -323,7 +325,12 @@ pub(super) fn populate_partition(
         &raft::vote(GroupId::single(partition)),
         &encode_vote(&vote),
     );
-    set_synced(&mut set, partition, steps.len() % 2 == 1);
+    let sync = if steps.len() % 2 == 1 {
+        InitialSync::Complete
+    } else {
+        InitialSync::Pending
+    };
+    set_synced(&mut set, partition, sync);
     let key = ChunkKey {
         partition,
         staged: Staged::Rows,

@@ -10,6 +10,7 @@ use atoll_core::model::ids::PartitionId;
 use atoll_core::model::partitions::entry::ResyncStep;
 use atoll_runtime::env::store::{Family, Store, StoreError, WriteSet};
 
+use crate::partition::InitialSync;
 use crate::partition::metadata::set_synced;
 use crate::partition::rows::read_value;
 use crate::partition::snapshot_stream::SnapshotInconsistency;
@@ -87,6 +88,11 @@ impl ReceivedChunks {
             return Err(SnapshotError::ChainMismatch { number });
         }
         Ok(true)
+    }
+
+    /// Returns the number of the next chunk, or `None` after the last chunk.
+    pub(super) fn next_expected(&self) -> Option<u32> {
+        self.end.is_none().then_some(self.next)
     }
 
     pub(super) fn record(&mut self, chunk: &SnapshotChunk) {
@@ -170,7 +176,7 @@ pub(super) fn put_step(writes: &mut WriteSet, partition: PartitionId, step: &Res
         }
         ResyncStep::StartEmpty => {
             remove_staged(writes, partition, Staged::Rows);
-            set_synced(writes, partition, true);
+            set_synced(writes, partition, InitialSync::Complete);
         }
         ResyncStep::Discard => remove_staged(writes, partition, Staged::Rows),
         ResyncStep::Join | ResyncStep::RedactLog(_) => {}

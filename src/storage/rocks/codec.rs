@@ -89,8 +89,8 @@ impl Codec {
         let Some((cipher, _)) = self.key_cipher(family) else {
             return left.cmp(right);
         };
-        let left_prefix = split(left).0;
-        let right_prefix = split(right).0;
+        let (left_prefix, _) = split(left);
+        let (right_prefix, _) = split(right);
         let shared = left_prefix.len().min(right_prefix.len());
         left_prefix[..shared].cmp(&right_prefix[..shared]).then_with(|| {
             // A comparator cannot fail. A modified key is reported when it is read.

@@ -73,7 +73,7 @@ pub fn prepare(dir: &Path, config: RocksConfig, cipher: Option<&Arc<Cipher>>) ->
             return mark(&paths.database, cipher).map_err(|error| failed(dir, "write db/ENCRYPTED", &error));
         }
         (Some(cipher), None) => {
-            let source = RocksStore::open_prepared(dir, config, None)?.0;
+            let (source, _) = RocksStore::open_prepared(dir, config, None)?;
             // The version that wrote an unsupported format must still be able to open it.
             identity::read(&source, dir).map_err(|error| failed(dir, "encrypt the database", &error))?;
             let copied = copy(&source, &paths.staging, config, cipher);
@@ -134,7 +134,7 @@ fn copy(
     cipher: &Arc<Cipher>,
 ) -> Result<(), StoreError> {
     remove_if_present(staging).map_err(|error| failed(staging, "delete an incomplete copy", &error))?;
-    let target = RocksStore::open_with(staging, config, Some(Arc::clone(cipher)))?.0;
+    let (target, _) = RocksStore::open_with(staging, config, Some(Arc::clone(cipher)))?;
     tracing::info!(copy = %staging.display(), "encrypting the database; the node starts afterward");
     let view = source.view()?;
     let mut entries = 0;

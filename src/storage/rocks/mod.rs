@@ -9,8 +9,8 @@
 //!   reopened, which replays the WAL and increments [`Store::generation`]. RocksDB's built-in
 //!   resume is not used, because it can keep a write in memory that the WAL has lost.
 //!
-//! Keys and values are opaque to this module, and `rocks_codec.rs` encrypts them. Only views have
-//! dedicated threads (`rocks_view.rs`).
+//! Keys and values are opaque to this module, and `codec.rs` encrypts them. Only views have
+//! dedicated threads (`view.rs`).
 
 pub mod codec;
 pub mod deletions;
@@ -46,6 +46,12 @@ use crate::rocks::open::{OpenReport, handle};
 use crate::rocks::options::{Resources, RocksConfig};
 use crate::rocks::shred::Shredder;
 use crate::rocks::view::Views;
+
+/// Canceling background work only signals the running compactions.
+const WAIT_FOR_CANCELLATION: bool = false;
+
+/// The last flush of the write-ahead log makes deferred writes durable.
+const SYNC_WAL_ON_CLOSE: bool = true;
 
 /// Number of level-0 files in a family at which writes are slowed down. This is the RocksDB
 /// default.
@@ -171,7 +177,7 @@ impl RocksStore {
     /// [`Store::reclaim`]. No writes may follow.
     pub fn cancel_compactions(&self) {
         if let Some(db) = &*self.engine.read().unwrap_or_else(PoisonError::into_inner) {
-            db.cancel_all_background_work(false);
+            db.cancel_all_background_work(WAIT_FOR_CANCELLATION);
         }
     }
 
@@ -203,7 +209,7 @@ impl RocksStore {
         }
         Ok(EngineStats {
             memtable_bytes: sum("rocksdb.size-all-mem-tables")?,
-            block_cache_bytes: self.resources.cache.get_usage() as u64,
+            block_cache_bytes: self.resources.cache_bytes(),
             pending_compaction_bytes: sum("rocksdb.estimate-pending-compaction-bytes")?,
             table_files_bytes: sum("rocksdb.total-sst-files-size")?,
             is_write_stopped: database_wide("rocksdb.is-write-stopped")? != 0,
@@ -236,7 +242,7 @@ impl RocksStore {
             if Arc::strong_count(&db) > 1 {
                 // The other holder may be `reclaim`, which could wait minutes for a compaction.
                 // Cancel the compaction and redo it later.
-                db.cancel_all_background_work(false);
+                db.cancel_all_background_work(WAIT_FOR_CANCELLATION);
                 self.has_trimmed.store(true, Ordering::Release);
             }
             match wait_until_unshared(db) {
@@ -515,7 +521,7 @@ impl Drop for RocksStore {
         let Some(db) = slot.take() else { return };
         self.views.close_all();
         if !self.needs_reopen.load(Ordering::Acquire)
-            && let Err(error) = db.flush_wal(true)
+            && let Err(error) = db.flush_wal(SYNC_WAL_ON_CLOSE)
         {
             tracing::warn!(dir = %self.dir.display(), %error, "failed to sync the write-ahead log at shutdown; deferred writes may be lost");
         }

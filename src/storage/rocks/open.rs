@@ -21,6 +21,9 @@ use crate::disk_reserve::DiskReserve;
 use crate::identity::{self, IDENTITY_KEY, IdentityError};
 use crate::wal_tail::{self, TruncatedTail, WalTail};
 
+/// A read-only open replays the write-ahead log in memory instead of failing.
+const FAIL_IF_WAL_EXISTS: bool = false;
+
 pub fn database_dir(dir: &Path) -> PathBuf {
     dir.join("db")
 }
@@ -135,7 +138,7 @@ pub fn open_read_only(dir: &Path, resources: &Resources) -> Result<DB, rocksdb::
     let database = database_dir(dir);
     let options = resources.database();
     let families = resources.families(&DB::list_cf(&options, &database)?);
-    DB::open_cf_descriptors_read_only(&options, &database, families, false)
+    DB::open_cf_descriptors_read_only(&options, &database, families, FAIL_IF_WAL_EXISTS)
 }
 
 /// Checks the format of a data directory without modifying any file. Opening the database for
@@ -166,7 +169,9 @@ fn peek(dir: &Path, cipher: Option<Arc<Cipher>>, family: Family, key: &[u8]) -> 
     // Other releases may have different families, and replaying the log for them would be slow.
     let mut families = resources.families(&[]);
     families.retain(|found| [family.name(), "default"].contains(&found.name()));
-    let db = DB::open_cf_descriptors_read_only(&resources.database(), &database, families, false).ok()?;
+    let db =
+        DB::open_cf_descriptors_read_only(&resources.database(), &database, families, FAIL_IF_WAL_EXISTS)
+            .ok()?;
     let stored = db.get_cf(handle(&db, family), resources.codec.encode_key(family, key));
     resources.codec.decode_read(family, key, stored).ok()?
 }

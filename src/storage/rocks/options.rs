@@ -14,6 +14,12 @@ use rocksdb::{
 
 use super::codec::Codec;
 
+/// Gives 1% false positives.
+const BLOOM_BITS_PER_KEY: f64 = 10.0;
+
+/// A stalled writer would wait forever for a flush that fails on a full disk.
+const STALL_AT_MEMTABLE_LIMIT: bool = false;
+
 /// Operator-configurable RocksDB settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RocksConfig {
@@ -78,7 +84,7 @@ impl Default for RocksConfig {
 
 /// The memory pools and the encoding, which are reused when the database is reopened.
 pub struct Resources {
-    pub cache: Cache,
+    cache: Cache,
     pub memtables: WriteBufferManager,
     memtable_bytes: usize,
     pub codec: Codec,
@@ -89,12 +95,18 @@ impl Resources {
         Self {
             codec,
             cache: Cache::new_lru_cache(config.block_cache_bytes),
-            // Stalls are disabled, because a writer would wait forever for a flush that fails on a
-            // full disk. A family is flushed at 7/8 of the limit, and `set_max_write_buffer_number`
+            // A family is flushed at 7/8 of the limit, and `set_max_write_buffer_number`
             // stops writers that outpace the flushes.
-            memtables: WriteBufferManager::new_write_buffer_manager(config.memtable_bytes, false),
+            memtables: WriteBufferManager::new_write_buffer_manager(
+                config.memtable_bytes,
+                STALL_AT_MEMTABLE_LIMIT,
+            ),
             memtable_bytes: config.memtable_bytes,
         }
+    }
+
+    pub fn cache_bytes(&self) -> u64 {
+        self.cache.get_usage() as u64
     }
 
     /// Returns the database-wide options.
@@ -188,7 +200,13 @@ impl Resources {
             // This also covers a namespace that is only a small part of the family.
             options.add_compact_on_deletion_collector_factory(4096, 4000, 0.0);
         }
-        options.set_block_based_table_factory(&self.table(point_reads));
+        let mut table = self.table();
+        if point_reads {
+            let is_block_based = false;
+            table.set_bloom_filter(BLOOM_BITS_PER_KEY, is_block_based);
+            table.set_optimize_filters_for_memory(true);
+        }
+        options.set_block_based_table_factory(&table);
         options.set_compression_type(DBCompressionType::Lz4);
         if matches!(family, Family::Rows | Family::Names | Family::ConflictLog) {
             // About 90% of long-lived data is in the last level, where it is written once and
@@ -212,11 +230,11 @@ impl Resources {
         options.set_max_write_buffer_number(4);
         options.set_target_file_size_base(64 * 1024 * 1024);
         options.set_level_compaction_dynamic_level_bytes(true);
-        options.set_block_based_table_factory(&self.table(false));
+        options.set_block_based_table_factory(&self.table());
         options
     }
 
-    fn table(&self, point_reads: bool) -> BlockBasedOptions {
+    fn table(&self) -> BlockBasedOptions {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
         // Charge indexes and filters to the cache, so that memory stays bounded regardless of the
@@ -233,10 +251,7 @@ impl Resources {
         // cheap.
         table.set_block_size(8 * 1024);
         table.set_format_version(6);
-        if point_reads {
-            table.set_bloom_filter(10.0, false); // 10 bits per key: 1% false positives
-            table.set_optimize_filters_for_memory(true);
-        }
+
         table
     }
 }

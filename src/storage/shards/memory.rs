@@ -89,8 +89,12 @@ impl MemoryShards {
             .and_modify(|(bytes, _)| *bytes = None);
     }
 
-    pub fn set_full(&self, is_full: bool) {
-        self.is_full.store(is_full, Ordering::Relaxed);
+    pub fn mark_full(&self) {
+        self.is_full.store(true, Ordering::Relaxed);
+    }
+
+    pub fn clear_full(&self) {
+        self.is_full.store(false, Ordering::Relaxed);
     }
 }
 
@@ -212,8 +216,12 @@ impl MemoryCold {
         self.objects.lock()
     }
 
-    pub fn set_unreachable(&self, is_unreachable: bool) {
-        self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
+    pub fn mark_unreachable(&self) {
+        self.is_unreachable.store(true, Ordering::Relaxed);
+    }
+
+    pub fn clear_unreachable(&self) {
+        self.is_unreachable.store(false, Ordering::Relaxed);
     }
 
     fn connect(&self) -> Result<MutexGuard<'_, BTreeMap<String, Bytes>>, ColdError> {

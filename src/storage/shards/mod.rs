@@ -78,6 +78,10 @@ struct Files {
 }
 
 impl Files {
+    fn unencrypted_bytes(&self) -> u64 {
+        self.unencrypted_bytes.load(Ordering::Relaxed)
+    }
+
     fn lock(&self, id: ShardId) -> parking_lot::MutexGuard<'_, ()> {
         self.locks[(id.pack.0 % self.locks.len() as u64) as usize].lock()
     }
@@ -389,6 +393,7 @@ fn read_blocks(file: &File, id: ShardId, range: &Range<u32>, cipher: Option<&Cip
 
 /// File-backed shard store of one engine.
 pub struct FileShards {
+    disks: Disks,
     files: Arc<Files>,
     permits: Arc<Semaphore>,
 }
@@ -415,6 +420,7 @@ impl FileShards {
             files.unencrypted_bytes.fetch_add(bytes.sum(), Ordering::Relaxed);
         }
         Self {
+            disks: files.disks.clone(),
             files: Arc::new(files),
             permits: Arc::new(Semaphore::new(limits::CHUNK_READS_MAX)),
         }
@@ -423,7 +429,7 @@ impl FileShards {
     /// Returns the size of the shards that were written before encryption was enabled.
     #[must_use]
     pub fn unencrypted_bytes(&self) -> u64 {
-        self.files.unencrypted_bytes.load(Ordering::Relaxed)
+        self.files.unencrypted_bytes()
     }
 
     /// Reads the shards of active packs that the catalog in `store` assigns to the stopped `node`,
@@ -470,7 +476,7 @@ impl FileShards {
         let finished = async { Ok(running.await???) };
         finished
             .await
-            .map_err(|error: io::Error| store_error(&self.files.disks.data_root(), &error).into())
+            .map_err(|error: io::Error| store_error(&self.disks.data_root(), &error).into())
     }
 }
 
@@ -552,6 +558,6 @@ impl ShardStore for FileShards {
     }
 
     fn disks(&self) -> Vec<DiskReport> {
-        self.files.disks.reports()
+        self.disks.reports()
     }
 }

@@ -215,7 +215,7 @@ async fn disk_failure_rejects_writes_but_not_reads() {
         assert_eq!(response.header("retry-after"), "1", "{target}");
     };
     server.body(PUT, "old").await.expect(204);
-    store.set_full(true);
+    store.mark_full();
     for target in [
         PUT,
         "DELETE /v1/data/shop/registers/k",
@@ -226,7 +226,7 @@ async fn disk_failure_rejects_writes_but_not_reads() {
     let response = server.call("POST /v1/cluster/links/eu-west/pause").await;
     response.problem(503, "unavailable");
     assert_eq!(server.call(GET).await.expect(200).body, "old");
-    store.set_full(false);
+    store.clear_full();
     server.body(PUT, "old").await.expect(204);
 
     store.fail_next_writes(1, FailedWrite::Lost);

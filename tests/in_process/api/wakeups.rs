@@ -10,6 +10,7 @@ use atoll_node::test_kit::{hooks, ports_on};
 use atoll_runtime::env::clock::Clock as _;
 use atoll_runtime::env::store::{Durability, Family};
 use atoll_runtime::wait::wait_until;
+use atoll_storage::partition::InitialSync;
 use atoll_storage::partition::set_all_synced;
 use futures_util::future::join;
 use tokio::time::{Instant, sleep, timeout};
@@ -103,7 +104,7 @@ async fn heartbeat_and_its_timeout_wake_a_wait_for_liveness() {
 async fn start_new_region() -> TestServer {
     let store = Arc::default();
     let first = TestServer::start_on(REGIONS, ports_on(&store), hooks()).await;
-    let mut reset = set_all_synced(first.node.handles().identity.partitions, false);
+    let mut reset = set_all_synced(first.node.handles().identity.partitions, InitialSync::Pending);
     drop(first);
     reset.delete(Family::Meta, &meta::region_list());
     let ports = ports_on(&store);

@@ -20,6 +20,7 @@ use atoll_node::ports::NodePorts;
 use atoll_node::start_error::StartError;
 use atoll_runtime::env::link_conformance::within;
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
+use atoll_storage::partition::InitialSync;
 use atoll_storage::partition::{is_synced, set_all_synced};
 
 use crate::harness::{ClusterBuilder, Disk, TestCluster};
@@ -225,7 +226,7 @@ async fn single_node_data_dir_converts_to_multi_node() {
     waiting.assert_waiting().await;
     waiting.kill().await;
     // Simulate a single-node region that has started and written data.
-    let resynced = set_all_synced(cluster.config.partitions, true);
+    let resynced = set_all_synced(cluster.config.partitions, InitialSync::Complete);
     disk.store.write(&[resynced], Durability::Synced).unwrap();
     write(&disk, &meta::partition_state(PartitionId(3)), b"state");
     let expected = LocalMembership {

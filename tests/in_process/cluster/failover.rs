@@ -82,7 +82,7 @@ async fn failover_to_another_region_does_not_weaken_the_consistency_level() {
     // Drop all commits that `us` ships, by making the peer region unable to store them.
     cluster[US].disk.store.set_read_error(None);
     for node in &cluster.nodes()[..US] {
-        node.disk.store.set_full(true);
+        node.disk.store.mark_full();
     }
     cluster[US].write(&format!("PUT {REGISTER}"), "second").await;
     break_disk(&cluster[US], true);

@@ -261,7 +261,7 @@ async fn one_round_purges_several_batches_on_a_full_disk_and_spares_live_values(
         node.request_ok(&format!("PUT {}?ttl_seconds=1", path(&number.to_string())), "v")
             .await;
     }
-    node.disk.store.set_full(true);
+    node.disk.store.mark_full();
     sleep(Duration::from_secs(6)).await;
     assert_eq!(stored_keys(&node), ["renewed"]);
     assert_eq!(keys_in(&node, Family::Names, &[], &[u8::MAX]).len(), 1);

@@ -185,11 +185,11 @@ async fn restart_waits_until_write_outcome_is_known() {
     let (status, text) = call(&node, "PUT", "a").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(text.contains("\"unknown\""), "{text}");
-    store.set_full(true);
+    store.mark_full();
     crash_actor(&handle);
     tokio::time::sleep(Duration::from_millis(4 * limits::PARTITION_RESTART_DELAY_MS)).await;
     assert_eq!(restarts(&node), 0);
-    store.set_full(false);
+    store.clear_full();
     put_with_retry(&node, "a").await;
     let local = node.replica_id();
     let seq = node.partition_view(handle.partition()).vector.get(&local);

@@ -507,7 +507,7 @@ async fn a_read_fails_before_the_status_line_when_a_later_chunk_is_unavailable()
     let us = cluster.node("us-1");
     let chunk = limits::CHUNK_BYTES_MAX;
     let bytes = content("a", 3 * chunk);
-    us.disk.chunks.set_full(true);
+    us.disk.chunks.mark_full();
     eu[0].s3("PUT /photos/k", &[], &bytes).await.expect(200);
     converge(&eu[0], us).await;
     assert!(
@@ -515,7 +515,7 @@ async fn a_read_fails_before_the_status_line_when_a_later_chunk_is_unavailable()
         "another region has the chunks"
     );
     us.set_partitioned("eu", true).await;
-    us.disk.chunks.set_full(false);
+    us.disk.chunks.clear_full();
     us.store_object("k", &bytes.slice(..chunk)).await;
 
     let upload = create_upload(us, "copy").await;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::stall::Stall;
 
 /// A node's stored data, which survives restarts. Clones share the data. All fields have methods
-/// that inject faults, such as `set_full`.
+/// that inject faults, such as `mark_full`.
 #[derive(Clone, Default)]
 pub(crate) struct Disk {
     /// Rows, logs and metadata.

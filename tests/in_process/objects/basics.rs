@@ -208,7 +208,7 @@ async fn chunks_replicate_in_background_and_are_fetched_on_read() {
     let us = cluster.node("us-1");
     let bytes = content("a", 3 * CHUNK_BYTES_MAX);
     // With full disks, the `eu` nodes can only read the chunks remotely.
-    eu.iter().for_each(|site| site.disk.chunks.set_full(true));
+    eu.iter().for_each(|site| site.disk.chunks.mark_full());
     let stored = us.store_object("a", &bytes).await;
     let written = us.put_object("a", &stored, Consistency::LocalQuorum, Precondition::None);
     assert!(written.await.unwrap());
@@ -221,7 +221,7 @@ async fn chunks_replicate_in_background_and_are_fetched_on_read() {
     })
     .await;
     assert!(!eu[0].has_chunks(&version).await);
-    eu.iter().for_each(|site| site.disk.chunks.set_full(false));
+    eu.iter().for_each(|site| site.disk.chunks.clear_full());
     for site in eu {
         until(async || site.has_chunks(&version).await).await;
     }
@@ -360,7 +360,7 @@ async fn chunk_needed_by_another_node_is_not_collected() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
     let old = &cluster[0];
     let new = &cluster[1];
-    new.disk.chunks.set_full(true);
+    new.disk.chunks.mark_full();
     let chunks = old.chunks();
     let (id, _) = chunks.put(Bytes::from_static(b"a").into()).await.unwrap();
     // Simulates a partition that moved to a node with no disk space for its chunks.

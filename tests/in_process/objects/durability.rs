@@ -85,13 +85,13 @@ async fn stripe_without_room_for_repair_is_at_risk_and_blocks_a_drain() {
             .all(|node| node.disk.chunks.ids().is_empty())
     })
     .await;
-    cluster[2].disk.shards.set_full(true);
+    cluster[2].disk.shards.mark_full();
     cluster[2].disk.shards.clear();
     assert_eq!(survey(&cluster[0]).await["durability"]["state"], "at_risk");
     assert_eq!(verdict(&cluster[0], "stop", "us-2").await["safe"], false);
     assert_rejected(&cluster[0], "POST /v1/cluster/nodes/us-2/drain", "unreadable").await;
 
-    cluster[2].disk.shards.set_full(false);
+    cluster[2].disk.shards.clear_full();
     until(async || verdict(&cluster[0], "stop", "us-2").await["safe"] == true).await;
     assert!(!cluster[2].disk.shards.ids().is_empty());
     cluster.stop().await;
@@ -180,7 +180,7 @@ async fn idle_node_stays_healthy_until_its_object_disks_are_full() {
             .json()
     };
     assert_eq!(probe().await["state"], "healthy");
-    node.disk.shards.set_full(true);
+    node.disk.shards.mark_full();
     tokio::time::sleep(Duration::from_secs(5)).await;
     let health = probe().await;
     assert_eq!(health["state"], "degraded");

@@ -74,7 +74,7 @@ async fn object_is_exposed_until_its_data_follows_its_row() {
     let us = cluster.node("us-1");
     let eu = cluster.nodes_of("eu");
     let size = CHUNK_BYTES_MAX * (OBJECT_CHUNKS_MAX + 1);
-    us.disk.chunks.set_full(true);
+    us.disk.chunks.mark_full();
     put(&eu[0], "large", size).await;
     wait_for_bytes(us, "incoming", size).await;
     for node in eu {
@@ -86,7 +86,7 @@ async fn object_is_exposed_until_its_data_follows_its_row() {
         status["peers"][0]["lag_ms"].as_u64() > Some(500)
     })
     .await;
-    us.disk.chunks.set_full(false);
+    us.disk.chunks.clear_full();
     wait_for_bytes(us, "incoming", 0).await;
     until(async || status_of(us, "large").await == "REPLICA").await;
     for node in eu {
@@ -106,7 +106,7 @@ async fn data_is_exposed_again_when_its_second_region_is_wiped() {
     until(async || status_of(us, "old").await == "COMPLETED").await;
     cluster.stop_node("eu-1").await;
     let disk = Disk::default();
-    disk.chunks.set_full(true);
+    disk.chunks.mark_full();
     cluster.replace_disk("eu-1", disk);
     cluster.start_nodes(&["eu-1"]).await;
     let us = cluster.node("us-1");
@@ -129,7 +129,7 @@ async fn data_is_exposed_again_when_its_second_region_is_wiped() {
 async fn data_of_an_evicted_region_is_exposed_where_it_remains() {
     let builder = TestCluster::single_node().region("eu", 1).region("ap", 1);
     let mut cluster = builder.start_with_bucket().await;
-    cluster.disk("ap-1").chunks.set_full(true);
+    cluster.disk("ap-1").chunks.mark_full();
     put(cluster.node("eu-1"), "a", SIZE).await;
     cluster.converge().await;
     until(async || status_of(cluster.node("us-1"), "a").await == "REPLICA").await;
@@ -160,7 +160,7 @@ async fn data_from_before_the_upgrade_is_counted() {
     let us = cluster.node("us-1");
     put(us, "replicated", SIZE).await;
     until(async || cluster.node("eu-1").chunks().stored().usage().chunks > 0).await;
-    cluster.disk("eu-1").chunks.set_full(true);
+    cluster.disk("eu-1").chunks.mark_full();
     put(us, "exposed", SIZE).await;
     is_upgraded.store(true, Ordering::Relaxed);
     for name in ["us-1", "eu-1"] {
@@ -186,14 +186,14 @@ async fn placement_behind_a_hub_counts_only_its_own_regions() {
     de.s3("PUT /photos", &[], BUCKET_IN_EU).await.expect(200);
     cluster.converge().await;
     let disk = cluster.disk("fr-1").placement("eu").unwrap();
-    disk.chunks.set_full(true);
+    disk.chunks.mark_full();
     put(us, "a", 10).await;
     put(de, "b", SIZE).await;
     wait_for_bytes(de, "outgoing", SIZE).await;
     wait_for_bytes(cluster.node("fr-1"), "incoming", SIZE).await;
     wait_for_bytes(us, "outgoing", 0).await;
     assert_eq!(status_of(us, "b").await, "PENDING");
-    disk.chunks.set_full(false);
+    disk.chunks.clear_full();
     wait_for_bytes(de, "outgoing", 0).await;
     until(async || status_of(de, "b").await == "COMPLETED").await;
     until(async || status_of(us, "a").await != "PENDING").await;
@@ -210,11 +210,11 @@ async fn hub_counts_as_the_second_region_on_every_node_of_a_spoke() {
     let eu = cluster.nodes_of("eu");
     let partition = eu[0].partition_of("photos", "a");
     until(async || eu.iter().filter(|node| node.holds(partition)).count() == 3).await;
-    cluster.disk("ap-1").chunks.set_full(true);
+    cluster.disk("ap-1").chunks.mark_full();
     let follower = eu
         .iter()
         .find(|node| node.holds(partition) && !node.leads(partition));
-    follower.unwrap().disk.chunks.set_full(true);
+    follower.unwrap().disk.chunks.mark_full();
     put(&eu[0], "a", SIZE).await;
     wait_for_bytes(cluster.node("ap-1"), "incoming", SIZE).await;
     for node in eu {
@@ -242,7 +242,7 @@ async fn loss_behind_a_manifest_is_exposed_until_it_is_repaired() {
         .start_with_bucket()
         .await;
     Box::pin(lose_chunks(&cluster, CHUNK_BYTES_MAX * (OBJECT_CHUNKS_MAX + 1))).await;
-    cluster.disk("eu-1").chunks.set_full(false);
+    cluster.disk("eu-1").chunks.clear_full();
     until(async || status_of(cluster.node("us-1"), "a").await == "COMPLETED").await;
     until(async || status_of(cluster.node("eu-1"), "a").await == "REPLICA").await;
     cluster.stop().await;
@@ -256,7 +256,7 @@ async fn lose_chunks(cluster: &TestCluster, size: usize) {
     until(async || status_of(us, "a").await == "COMPLETED").await;
     until(async || status_of(eu, "a").await == "REPLICA").await;
     assert!(eu.chunks().exposure().lost_in_scan.is_empty());
-    eu.disk.chunks.set_full(true);
+    eu.disk.chunks.mark_full();
     let stored = eu.chunks().stored();
     for id in stored.list(None).await.unwrap().ids {
         if stored.get(id).await.unwrap().unwrap().len() >= SIZE {

@@ -134,14 +134,14 @@ async fn shared_chunk_stays_in_the_hottest_required_tier() {
     let bytes = content("a", 100_000);
     put(&nodes[0], "archive", "GLACIER_IR", &bytes).await;
     settle(nodes, &[Tier::Cold]).await;
-    cold.set_unreachable(true);
+    cold.mark_unreachable();
     let version = nodes[1].find_object("archive").await.unwrap();
     let error = nodes[1].read_object("archive", &version, 0..1).await.unwrap_err();
     assert!(
         error.to_string().contains("the cold store cannot be read"),
         "{error}"
     );
-    cold.set_unreachable(false);
+    cold.clear_unreachable();
 
     put(&nodes[0], "warm", "STANDARD_IA", &bytes).await;
     settle(nodes, &[Tier::Warm]).await;

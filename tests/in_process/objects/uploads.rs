@@ -146,7 +146,7 @@ async fn repeated_completion_waits_for_chunk_quorum() {
     let cluster = TestCluster::two_regions().start_with_bucket().await;
     let eu = cluster.nodes_of("eu");
     let us = cluster.node("us-1");
-    us.disk.chunks.set_full(true);
+    us.disk.chunks.mark_full();
     let upload = create_upload(&eu[0], "k").await;
     let etag = put_part(&eu[0], &upload, 1, &content("a", limits::CHUNK_BYTES_MAX)).await;
     complete(&eu[0], &upload, &[], &[&etag]).await.expect(200);
@@ -169,7 +169,7 @@ async fn repeated_completion_waits_for_chunk_quorum() {
     let freeing_space = async {
         // Long enough for the request to finish if it wrongly skipped the quorum wait.
         sleep(Duration::from_millis(200)).await;
-        us.disk.chunks.set_full(false);
+        us.disk.chunks.clear_full();
     };
     tokio::join!(completing, freeing_space);
     cluster.stop().await;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use atoll_client::admin::storage::{DiskCondition, RegionStorage, TierBytes};
+use atoll_storage::AdoptionMode;
 use atoll_storage::permit_adoption;
 use clap::Subcommand;
 use indicatif::HumanBytes;
@@ -68,7 +69,12 @@ pub async fn run(command: StorageCommand, context: &mut Context) -> Result<Comma
 
 fn adopt(disks: &[PathBuf], force: bool) -> Result<CommandOutcome, CliError> {
     for disk in disks {
-        permit_adoption(disk, force).map_err(|error| CliError::Input(error.to_string()))?;
+        let mode = if force {
+            AdoptionMode::Forced
+        } else {
+            AdoptionMode::IfEmpty
+        };
+        permit_adoption(disk, mode).map_err(|error| CliError::Input(error.to_string()))?;
         note(&format!(
             "the node that lists {} can now adopt it",
             disk.display()

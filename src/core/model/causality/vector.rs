@@ -1,7 +1,7 @@
 //! Dots and version vectors, based on `crdts::Dot` and `crdts::VClock` over [`ReplicaId`].
 //!
 //! A partition's version vector holds, for each replica, the sequence number up to which all of its
-//! changes are applied. It is the causal context of every row (design rule 2), so rows store only
+//! changes are applied. It is the causal context of every row, so rows store only
 //! dots.
 
 use std::fmt;

@@ -1,13 +1,13 @@
 //! Consensus within a multi-node region: the logic that openraft leaves to the application
 //! (decision 0018).
 //!
-//! The `region` module supplies time, storage and networking. The code here is deterministic and
+//! `atoll_replication` supplies time, storage and networking. The code here is deterministic and
 //! takes time as an argument: [`Tick`](crate::model::time::tick::Tick) for durations and
 //! [`WallTime`](crate::model::time::hlc::WallTime) for timestamps. Each function that returns state to
 //! persist documents when it must be durable.
 //!
 //! - [`layout`]: the division of partitions among Raft groups.
-//! - [`factor`], [`placement`]: replication factor, replica placement and preferred leaders.
+//! - [`factor`], [`replica_assignment`]: replication factor, replica placement and preferred leaders.
 //! - [`member`], [`voters`]: member IDs, leadership epochs and quorums.
 //! - [`membership`]: the nodes of a region, and membership changes in its groups.
 //! - [`bootstrap`]: initial formation of a region.

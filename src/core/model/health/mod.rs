@@ -4,7 +4,7 @@
 //! changes. Time is passed as an argument. Three mechanisms prevent flapping: measured signals have
 //! hysteresis ([`signal`]), they must persist for a grace period, and the state only improves after
 //! a stabilization period ([`machine`]). A failure in another region never makes this region
-//! unhealthy (rule 11).
+//! unhealthy.
 //!
 //! - [`state`]: the four states.
 //! - [`thresholds`]: configurable thresholds and their defaults.

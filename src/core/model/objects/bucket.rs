@@ -49,7 +49,7 @@ pub const BLOCK_PUBLIC_POLICY: &str = "BlockPublicPolicy";
 /// clients or to other tenants.
 pub const RESTRICT_PUBLIC_BUCKETS: &str = "RestrictPublicBuckets";
 /// Name of the document that holds the bucket's lifecycle rules. See
-/// [`Rule`](crate::model::objects::lifecycle::ExpirationRule).
+/// [`ExpirationRule`](crate::model::objects::lifecycle::ExpirationRule).
 pub const LIFECYCLE: &str = "lifecycle";
 /// Name of the document with the value of `x-amz-transition-default-minimum-object-size`.
 pub const TRANSITION_SIZE: &str = "transition_size";

@@ -19,7 +19,7 @@ pub type DecidedOutcome = (IdempotencyScope, IdempotencyRecord);
 pub type AgedOutcome = (WallTime, IdempotencyScope);
 
 /// A partition entry. Applying it depends only on the entry and the stored rows, never on a clock
-/// or configuration (design rule 8).
+/// or configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// Time at which the entry was prepared, on the preparing node's clock.

@@ -87,7 +87,7 @@ pub enum CommitRejection {
     Overlap { first: Dot, last_seq: Seq, applied: Seq },
     /// A peer sent changes that originated in the local replica but are unknown locally. The local
     /// replica has lost part of its log, for example in a restore from backup, and would reuse the
-    /// sequence numbers of those changes (lesson 5).
+    /// sequence numbers of those changes.
     #[error(
         "commit {first} originated in this region, but the local history ends at seq {applied}: \
          data was lost; re-admit {} as a new incarnation",

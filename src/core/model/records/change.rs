@@ -1,7 +1,7 @@
 //! Changes and commits, which are stored in the log and replicated between regions.
 //!
 //! A change is a mergeable delta rather than a command, so every region and every replay applies it
-//! identically. It carries the policy that was in effect when it was created (design rule 8).
+//! identically. It carries the policy that was in effect when it was created.
 //! Variant order is persisted, so only append new variants.
 
 use std::collections::BTreeSet;
@@ -279,7 +279,7 @@ pub struct ChangeMeta<'a> {
 
 impl ChangeMeta<'_> {
     /// Returns whether `other` causally precedes this change. Otherwise the two are treated as
-    /// concurrent (design rule 3).
+    /// concurrent.
     #[must_use]
     pub fn has_seen(&self, other: &Dot) -> bool {
         if other.replica == self.dot.replica {

@@ -1,7 +1,7 @@
 //! Applies and prepares commits in an overlay of rows, losing versions and listing summaries. The
 //! overlay is written or discarded as a whole.
 //!
-//! Applying a commit depends only on the rows and the commit (design rule 8), never on
+//! Applying a commit depends only on the rows and the commit, never on
 //! configuration, clocks or node-local state. Preparing converts client operations into a commit
 //! and applies each change immediately, so that it is visible to the next operation in the entry.
 

@@ -1,5 +1,5 @@
 //! Buffers a partition's remote commits until they can be applied exactly once, in sequence and in
-//! causal order (design rule 2). Reports gaps that do not close in time (rule 5).
+//! causal order. Reports gaps that do not close in time.
 //!
 //! Each region is limited to its share of the capacity. Commits from two regions often depend on
 //! each other alternately. If one region filled the whole buffer, the other could deliver only one
@@ -61,8 +61,7 @@ pub struct MissingRange {
     pub first_seq: Seq,
     /// Last sequence number known to be missing, inclusive.
     pub last_seq: Seq,
-    /// A region known to have the missing changes, because it sent a commit that depends on them
-    /// (design rule 9).
+    /// A region known to have the missing changes, because it sent a commit that depends on them.
     pub holder: RegionId,
 }
 

@@ -1,6 +1,6 @@
 //! Measures how far this region lags behind a peer. The lag is 0 when all changes advertised by a
 //! responsive peer are applied. An idle stream must not appear to lag, and a dead stream must not
-//! appear up to date (lesson 11).
+//! appear up to date.
 
 use std::collections::BTreeMap;
 

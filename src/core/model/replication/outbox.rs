@@ -8,7 +8,7 @@
 //!
 //! In-flight changes and bytes are limited in total and per partition, so that a stalled partition
 //! cannot block the rest. In-flight commits are also limited per partition, because the peer's
-//! inbox is bounded. The log itself serves as the queue (lesson 9). Unknown partition IDs from a
+//! inbox is bounded. The log itself serves as the queue. Unknown partition IDs from a
 //! peer are ignored, because a peer must not be able to cause a panic.
 
 use std::collections::VecDeque;
@@ -39,8 +39,7 @@ struct InFlight {
 pub enum ShippingPause {
     /// The peer rejected a batch temporarily. Shipping resumes at this time.
     Until(Tick),
-    /// The peer cannot apply an entry. Only this partition stops, until the link reconnects (lesson
-    /// 12).
+    /// The peer cannot apply an entry. Only this partition stops, until the link reconnects.
     Stopped(String),
     /// The next log entries that the peer needs have been truncated. Shipping resumes when the peer
     /// obtains those changes elsewhere.

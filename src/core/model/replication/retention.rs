@@ -1,4 +1,4 @@
-//! Log retention (design rule 9). Entries are truncated once every peer's watermark covers them. If
+//! Log retention. Entries are truncated once every peer's watermark covers them. If
 //! the log exceeds its size limit, the oldest entries are truncated regardless. Peers that still
 //! need them must then resync, but the disk does not fill up.
 //!

@@ -1,4 +1,12 @@
 //! Roles, access keys, policies and rate limits.
+//!
+//! These modules decide whether a principal may perform a request. Higher crates verify the
+//! credentials and enforce the decision.
+//!
+//! - `access`: roles, grants, access keys and principals (decision 0032).
+//! - `policy`: AWS-style policies and ACLs (decisions 0040 and 0042).
+//! - `network`: IP networks for policy conditions, trusted proxies and DNS routing.
+//! - `rate_limit`: a token bucket for request rates.
 
 pub mod access;
 pub mod network;

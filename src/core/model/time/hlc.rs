@@ -2,7 +2,7 @@
 //! time and respect causality.
 //!
 //! Invariant 9: the timestamps issued by one clock strictly increase, regardless of physical time.
-//! A stored version never receives a new timestamp (design rule 7).
+//! A stored version never receives a new timestamp.
 //!
 //! `uhlc` reads physical time through a function pointer. Here that function returns the caller's
 //! `now`, which keeps the model deterministic.

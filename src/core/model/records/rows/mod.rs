@@ -2,7 +2,7 @@
 //! state ([`Row`]). To add a type, extend these enums and [`RecordType`], and implement `RowRules`
 //! in a submodule.
 //!
-//! Merge rules are pure functions of the row and the change (design rule 8). Rows are canonical:
+//! Merge rules are pure functions of the row and the change. Rows are canonical:
 //! the same changes produce the same bytes in any causal order. The variant order of every enum is
 //! part of the storage format, so only append.
 

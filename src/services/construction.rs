@@ -94,16 +94,12 @@ impl ServiceLayer {
         object_layer: &ObjectLayer,
         parts: ServiceParts,
     ) -> Self {
-        let ServiceParts {
-            objects,
-            credentials,
-            request_totals,
-            placement_listeners,
-            configuration,
-            encryption,
-            scratch,
-            cold_claim,
-        } = parts;
+        let objects = parts.objects.clone();
+        let credentials = parts.credentials.clone();
+        let request_totals = parts.request_totals.clone();
+        let encryption = parts.encryption.clone();
+        let placement_listeners = Arc::clone(&parts.placement_listeners);
+        let configuration = Arc::clone(&parts.configuration);
         let raft = coordinator.raft.clone();
         let handles = Arc::clone(&coordinator.handles);
         let admitter = Arc::clone(&coordinator.admitter);
@@ -162,39 +158,7 @@ impl ServiceLayer {
         let sinks = component!(SinkService:
             node.{namespaces, consumers, counters, identity, clock, groups, partitions},
             configs, log, iam, admitter, objects, placement);
-        let backups = BackupService {
-            identity: node.identity,
-            clock: Arc::clone(&node.clock),
-            entropy: Arc::clone(&node.entropy),
-            peers: Arc::clone(&node.peers),
-            groups: Arc::clone(&node.groups),
-            iam: Arc::clone(&iam),
-            executor,
-            membership,
-            scope: node.scope.clone(),
-            placements: Arc::clone(&metadata.placements),
-            erasure_databases: erasure_databases(node),
-            global_iam,
-            placement_admin: Arc::clone(&placement_admin),
-            configs: cluster.backups.clone(),
-            scratch,
-            disk_reserve_bytes: cluster.storage.disk_reserve_bytes,
-            global_bucket_names: cluster.objects.global_names,
-            namespaces: Arc::clone(&node.namespaces),
-            access: Arc::clone(&node.access),
-            counters: Arc::clone(&node.counters),
-            log: Arc::clone(&log),
-            jobs: component!(Jobs: node.{entropy, scope}, log, iam),
-            admitter,
-            merge_handlers: Arc::clone(&metadata.merge_handlers),
-            kms_keys: Arc::clone(&metadata.kms_keys),
-            objects,
-            fetcher: RowFetcher::from(node),
-            conditions: Arc::clone(&node.conditions),
-            cold_claim,
-            sites: Arc::clone(&metadata.sites),
-            raft,
-        };
+        let backups = backup_service(cluster, node, metadata, coordinator, &placement_admin, parts);
         Self {
             inspector,
             inventory,
@@ -297,6 +261,51 @@ pub(crate) fn erasure_records(
         router: raft.map(|raft| Arc::clone(&raft.router)),
         iam: Arc::clone(&coordinator.iam),
     })
+}
+
+fn backup_service(
+    cluster: &ClusterConfig,
+    node: &EngineState,
+    metadata: &ClusterMetadata,
+    coordinator: &Coordinator,
+    placement_admin: &Arc<PlacementAdmin>,
+    parts: ServiceParts,
+) -> BackupService {
+    let log = region_log(cluster, node, coordinator);
+    let iam = Arc::clone(&coordinator.iam);
+    BackupService {
+        identity: node.identity,
+        clock: Arc::clone(&node.clock),
+        entropy: Arc::clone(&node.entropy),
+        peers: Arc::clone(&node.peers),
+        groups: Arc::clone(&node.groups),
+        iam: Arc::clone(&iam),
+        executor: Arc::clone(&coordinator.executor),
+        membership: Arc::clone(&coordinator.membership),
+        scope: node.scope.clone(),
+        placements: Arc::clone(&metadata.placements),
+        erasure_databases: erasure_databases(node),
+        global_iam: Arc::clone(&metadata.iam),
+        placement_admin: Arc::clone(placement_admin),
+        configs: cluster.backups.clone(),
+        scratch: parts.scratch,
+        disk_reserve_bytes: cluster.storage.disk_reserve_bytes,
+        global_bucket_names: cluster.objects.global_names,
+        namespaces: Arc::clone(&node.namespaces),
+        access: Arc::clone(&node.access),
+        counters: Arc::clone(&node.counters),
+        log: Arc::clone(&log),
+        jobs: component!(Jobs: node.{entropy, scope}, log, iam),
+        admitter: Arc::clone(&coordinator.admitter),
+        merge_handlers: Arc::clone(&metadata.merge_handlers),
+        kms_keys: Arc::clone(&metadata.kms_keys),
+        objects: parts.objects,
+        fetcher: RowFetcher::from(node),
+        conditions: Arc::clone(&node.conditions),
+        cold_claim: parts.cold_claim,
+        sites: Arc::clone(&metadata.sites),
+        raft: coordinator.raft.clone(),
+    }
 }
 
 fn erasure_databases(node: &EngineState) -> Vec<Database> {

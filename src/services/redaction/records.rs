@@ -37,11 +37,11 @@ pub(crate) const ERASURE_JOBS: JobStore<ErasureId, StoredPart> = JobStore {
 
 /// The records of pending erasures.
 #[derive(Default)]
-pub(super) struct Pending {
+pub struct Pending {
     /// The erasures, oldest first.
-    pub(super) erasures: Vec<PendingErasure>,
+    pub erasures: Vec<PendingErasure>,
     /// The parts that belong to completed erasures.
-    pub(super) obsolete: Vec<SystemRecord<StoredPart>>,
+    pub obsolete: Vec<SystemRecord<StoredPart>>,
 }
 
 /// Access to the state of erasures, and to the members that must complete them.

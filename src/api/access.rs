@@ -1,7 +1,7 @@
 //! Authentication, namespace resolution and role checks for `/v1` requests.
 //!
 //! These checks run before the request is read or executed. Policies on records are evaluated after
-//! the request is parsed (`cluster/metadata/authorizer.rs`). The S3 equivalent is `s3/access.rs`.
+//! the request is parsed (`cluster/metadata/authorizer.rs`). The S3 equivalent is `s3/security/access.rs`.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -132,7 +132,7 @@ impl ApiService {
         if let Some(target) = relay.target(request.uri().path(), request.headers())? {
             request.extensions_mut().insert(target);
         }
-        let pending = self.global.handle(s3::gateway::route(request));
+        let pending = self.global.handle(s3::request::gateway::route(request));
         let Some(browser) = browser else {
             return Ok(pending);
         };

@@ -76,7 +76,7 @@ async fn execute(engine: Arc<EngineApi>, mut request: Request<Body>) -> Response
         Box::pin(catch_up(&engine)).await;
     }
     engine
-        .execute(s3::gateway::route(request), Routed::Remotely)
+        .execute(s3::request::gateway::route(request), Routed::Remotely)
         .await
 }
 

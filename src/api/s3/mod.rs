@@ -15,54 +15,16 @@
 //! A new s3s service is built for each request, so that every operation has direct access to its
 //! `Call`.
 
-mod access;
 pub mod access_log;
-mod acl;
-mod attributes;
-mod audit;
-mod auth;
-mod body;
-mod buckets;
-mod bulk_delete;
-pub mod call;
-mod checksums;
-mod chunked;
-mod combined;
-mod completion;
-mod conditions;
-mod consistency;
-mod copy;
-mod corrections;
-mod cors;
-mod documents;
-mod encryption;
-mod errors;
-mod forms;
-pub(super) mod gateway;
-pub mod guard;
-pub mod headers;
-pub mod lifecycle;
-mod listing;
-mod locations;
-mod lock;
+pub mod buckets;
 mod multipart;
-mod multipart_listing;
-mod notifications;
 mod objects;
 mod operations;
-mod permissions;
-mod policy;
-mod reading;
-pub mod retries;
-mod rewriting;
-mod routing;
+pub mod protocol;
+pub mod request;
+pub mod security;
 pub mod state;
-mod storage_class;
-mod sts;
 pub mod table;
-mod tags;
-mod versions;
-pub mod xml;
 
 use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
@@ -84,16 +46,20 @@ use tracing::Instrument as _;
 use crate::endpoints::Verb;
 use crate::headers::ATOLL_CONSISTENCY;
 use crate::placements::Routed;
+use crate::s3::buckets::cors;
+use crate::s3::protocol::rewriting::RewriteRoute;
+use crate::s3::protocol::{corrections, errors, forms};
+use crate::s3::request::call::Call;
+use crate::s3::request::{consistency, gateway, retries, routing};
+use crate::s3::security::access::Access;
+use crate::s3::security::auth::SecretProvider;
+use crate::s3::security::{guard, sts};
 use crate::s3::state::S3Api;
 use crate::{ObservedRequest, RequestKind, traces};
-use access::Access;
 use access_log::record::PendingRecord;
-use auth::SecretProvider;
-use call::Call;
 use operations::Operations;
-use rewriting::RewriteRoute;
 
-pub use guard::PRESIGNED_SECONDS_MAX;
+pub use crate::s3::security::guard::PRESIGNED_SECONDS_MAX;
 
 /// Request extension that marks a request as received on the S3 port.
 #[derive(Debug, Clone, Copy)]

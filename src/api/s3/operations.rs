@@ -9,15 +9,17 @@ use s3s::{S3, S3ErrorCode, S3Request, S3Response, dto};
 
 use crate::reveals::Reveals;
 use crate::s3::access_log::configuration as logging;
-use crate::s3::call::Call;
-use crate::s3::documents::{self, Document};
-use crate::s3::errors::{S3Result, error};
-use crate::s3::retries::recover;
-use crate::s3::table::S3Operation;
-use crate::s3::{
-    acl, attributes, buckets, bulk_delete, completion, copy, encryption, listing, lock, multipart,
-    multipart_listing, notifications, objects, policy, reading, storage_class, tags,
+use crate::s3::buckets::documents::{self, Document};
+use crate::s3::buckets::{management, notifications, policy};
+use crate::s3::multipart::{completion, upload_listing, uploads};
+use crate::s3::objects::{
+    attributes, bulk_delete, copy, encryption, listing, lock, reading, storage_class, tags, writing,
 };
+use crate::s3::protocol::errors::{S3Result, error};
+use crate::s3::request::call::Call;
+use crate::s3::request::retries::recover;
+use crate::s3::security::acl;
+use crate::s3::table::S3Operation;
 
 type Req<T> = S3Request<T>;
 type Resp<T> = S3Result<S3Response<T>>;
@@ -61,31 +63,31 @@ macro_rules! operations {
 operations! {
     CreateBucket "PUT /{bucket}" requires CreateBucket reveals Nothing
     create_bucket(CreateBucketInput) -> CreateBucketOutput
-        |call, request| buckets::create(call, request.input).await;
+        |call, request| management::create(call, request.input).await;
 
     DeleteBucket "DELETE /{bucket}" requires DeleteBucket reveals Nothing
     delete_bucket(DeleteBucketInput) -> DeleteBucketOutput
-        |call, _| buckets::delete(call).await;
+        |call, _| management::delete(call).await;
 
     HeadBucket "HEAD /{bucket}" requires ListBucket reveals Settings
     head_bucket(HeadBucketInput) -> HeadBucketOutput
-        |call, _| buckets::head(call).await;
+        |call, _| management::head(call).await;
 
     ListBuckets "GET /" requires ListAllMyBuckets reveals Settings
     list_buckets(ListBucketsInput) -> ListBucketsOutput
-        |call, request| buckets::list(call, request.input).await;
+        |call, request| management::list(call, request.input).await;
 
     GetBucketLocation "GET /{bucket}?location" requires GetBucketLocation reveals Settings
     get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput
-        |call, _| buckets::location(call).await;
+        |call, _| management::location(call).await;
 
     GetBucketVersioning "GET /{bucket}?versioning" requires GetBucketVersioning reveals Settings
     get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput
-        |call, _| buckets::versioning(call).await;
+        |call, _| management::versioning(call).await;
 
     PutBucketVersioning "PUT /{bucket}?versioning" requires PutBucketVersioning reveals Nothing
     put_bucket_versioning(PutBucketVersioningInput) -> PutBucketVersioningOutput
-        |call, request| buckets::set_versioning(call, request.input).await;
+        |call, request| management::set_versioning(call, request.input).await;
 
     GetBucketLogging "GET /{bucket}?logging" requires GetBucketLogging reveals Settings
     get_bucket_logging(GetBucketLoggingInput) -> GetBucketLoggingOutput
@@ -266,7 +268,7 @@ operations! {
 
     PutObject "PUT /{bucket}/{key}" requires PutObject reveals Addressed
     put_object(PutObjectInput) -> PutObjectOutput
-        |call, request| recover(call, objects::put(call, request).await).await;
+        |call, request| recover(call, writing::put(call, request).await).await;
 
     GetObject "GET /{bucket}/{key}" requires GetObject reveals Addressed
     get_object(GetObjectInput) -> GetObjectOutput
@@ -282,7 +284,7 @@ operations! {
 
     DeleteObject "DELETE /{bucket}/{key}" requires DeleteObject reveals Addressed
     delete_object(DeleteObjectInput) -> DeleteObjectOutput
-        |call, request| objects::delete(call, request.input).await;
+        |call, request| writing::delete(call, request.input).await;
 
     DeleteObjects "POST /{bucket}?delete" requires DeleteObject reveals Addressed
     delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput
@@ -325,15 +327,15 @@ operations! {
 
     CreateMultipartUpload "POST /{bucket}/{key}?uploads" requires PutObject reveals Addressed
     create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput
-        |call, request| recover(call, multipart::create(call, request).await).await;
+        |call, request| recover(call, uploads::create(call, request).await).await;
 
     UploadPart "PUT /{bucket}/{key}?partNumber=1&uploadId={upload}" requires PutObject reveals Addressed
     upload_part(UploadPartInput) -> UploadPartOutput
-        |call, request| recover(call, multipart::upload(call, request).await).await;
+        |call, request| recover(call, uploads::upload(call, request).await).await;
 
     UploadPartCopy "PUT /{bucket}/{key}?partNumber=1&uploadId={upload}" requires PutObject reveals Addressed
     upload_part_copy(UploadPartCopyInput) -> UploadPartCopyOutput
-        |call, request| recover(call, multipart::upload_copy(call, request).await).await;
+        |call, request| recover(call, uploads::upload_copy(call, request).await).await;
 
     CompleteMultipartUpload "POST /{bucket}/{key}?uploadId={upload}" requires PutObject reveals Addressed
     complete_multipart_upload(CompleteMultipartUploadInput) -> CompleteMultipartUploadOutput
@@ -349,9 +351,9 @@ operations! {
 
     ListParts "GET /{bucket}/{key}?uploadId={upload}" requires ListMultipartUploadParts reveals Addressed
     list_parts(ListPartsInput) -> ListPartsOutput
-        |call, request| multipart_listing::parts(call, request.input).await;
+        |call, request| upload_listing::parts(call, request.input).await;
 
     ListMultipartUploads "GET /{bucket}?uploads" requires ListBucketMultipartUploads reveals Names
     list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput
-        |call, request| multipart_listing::uploads(call, request.input).await;
+        |call, request| upload_listing::uploads(call, request.input).await;
 }

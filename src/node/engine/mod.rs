@@ -78,7 +78,13 @@ impl Engine {
         let handles = Arc::clone(&base.handles);
         let coordinator = Arc::clone(&base.coordinator);
         let cold = base.ports.cold.clone();
-        let objects = ObjectLayer::new(cluster, &handles, &coordinator, cold, s3::lifecycle::rules)?;
+        let objects = ObjectLayer::new(
+            cluster,
+            &handles,
+            &coordinator,
+            cold,
+            s3::buckets::lifecycle::rules,
+        )?;
         let object_service = objects.new_service(cluster);
         let requests = Arc::clone(&hooks.requests);
         let parts = ServiceParts {

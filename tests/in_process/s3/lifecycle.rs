@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_api::s3::lifecycle::{parse_rule, rules};
-use atoll_api::s3::xml::from_xml;
+use atoll_api::s3::buckets::lifecycle::{parse_rule, rules};
+use atoll_api::s3::protocol::xml::from_xml;
 use atoll_core::model::namespaces::namespace::NamespaceChange;
 use atoll_core::model::objects::bucket::{BucketChange, LIFECYCLE, Versioning};
 use atoll_core::model::objects::lifecycle::{Expiration, ExpirationRule};

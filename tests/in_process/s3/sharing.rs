@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use atoll_api::access::Caller;
-use atoll_api::s3::call::{Authorized, Call};
+use atoll_api::s3::request::call::{Authorized, Call};
 use atoll_core::model::ids::Key;
 use atoll_core::model::security::access::{Grant, Principal, Role};
 use atoll_core::model::security::policy::{Permission, RequestContext};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use atoll_api::s3::guard::TOKEN_HEADER;
+use atoll_api::s3::security::guard::TOKEN_HEADER;
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use atoll_cluster::metadata::access::AccessRules;
 use atoll_core::model::security::access::Role;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use atoll_api::s3::guard::TOKEN_HEADER;
-use atoll_api::s3::headers::NAME_ENCODE_SET;
+use atoll_api::s3::protocol::headers::NAME_ENCODE_SET;
+use atoll_api::s3::security::guard::TOKEN_HEADER;
 use atoll_core::config::options::AuditOptions;
 use atoll_core::model::limits;
 use atoll_core::model::security::access::Role;

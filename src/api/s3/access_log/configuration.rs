@@ -14,10 +14,10 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Response};
 use serde::{Deserialize, Serialize};
 
-use crate::s3::call::{Call, OpenBucket};
-use crate::s3::errors::{
+use crate::s3::protocol::errors::{
     S3Error, S3Result, custom_error, error, invalid_argument, malformed_xml, not_implemented,
 };
+use crate::s3::request::call::{Call, OpenBucket};
 use crate::s3::state::S3Api;
 
 /// Name of the bucket document that holds the [`AccessLogConfig`] configuration as JSON.

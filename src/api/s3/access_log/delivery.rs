@@ -23,8 +23,8 @@ use futures_util::stream;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::s3::access_log::buffer::{AccessLogBatch, AccessLogStream};
-use crate::s3::checksums::{Algorithm, BodyHasher};
-use crate::s3::encryption::Protection;
+use crate::s3::objects::encryption::Protection;
+use crate::s3::protocol::checksums::{Algorithm, BodyHasher};
 use crate::s3::state::S3Api;
 
 /// Interval between runs while no records are buffered.

@@ -20,12 +20,12 @@ use tokio::time::Instant;
 
 use crate::s3::access_log::buffer::AccessLogStream;
 use crate::s3::access_log::configuration::{AccessLogConfig, KeyFormat, Source};
-use crate::s3::buckets::owner_of;
-use crate::s3::call::Call;
-use crate::s3::errors::S3Error;
-use crate::s3::guard;
-use crate::s3::headers::{NAME_ENCODE_SET, header_text};
-use crate::s3::locations::LOCATION_DEFAULT;
+use crate::s3::buckets::locations::LOCATION_DEFAULT;
+use crate::s3::buckets::management::owner_of;
+use crate::s3::protocol::errors::S3Error;
+use crate::s3::protocol::headers::{NAME_ENCODE_SET, header_text};
+use crate::s3::request::call::Call;
+use crate::s3::security::guard;
 use crate::s3::state::S3Api;
 
 /// Characters to encode within quotes, in addition to all non-ASCII bytes.

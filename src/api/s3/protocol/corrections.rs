@@ -1,0 +1,171 @@
+//! Patches s3s responses that differ from S3 and cannot be customized through the s3s API.
+
+use atoll_core::model::security::policy::Permission;
+use axum::body::{Body, to_bytes};
+use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use percent_encoding::utf8_percent_encode;
+use quick_xml::escape::escape;
+
+use crate::s3::protocol::headers::{NAME_ENCODE_SET, add_header};
+use crate::s3::protocol::xml::XmlBody;
+use crate::s3::request::call::Call;
+use crate::s3::security::sts;
+
+/// XML fragment that identifies the s3s error for a form that violates its POST policy. S3 returns
+/// `AccessDenied` in this case.
+const POLICY_ERROR: &str = "<Code>InvalidPolicyDocument</Code><Message>";
+/// Start of the s3s error message when the POST policy itself is malformed.
+const PARSE_ERROR_PREFIX: &str = "failed to parse";
+
+/// Patches an s3s response to match S3's behavior. Returns the S3 error code if the response is an
+/// error.
+pub(in crate::s3) async fn correct(call: &Call, response: &mut Response<Body>) -> Option<String> {
+    if let Some(status) = response.extensions_mut().remove() {
+        *response.status_mut() = status;
+    }
+    let status = response.status();
+    if status == StatusCode::SEE_OTHER {
+        quote_redirect_etag(response.headers_mut());
+    }
+    let location = form_location(call).filter(|_| status.is_success());
+    if let Some(url) = &location {
+        add_header(response.headers_mut(), header::LOCATION, url);
+    }
+    let is_error = status.is_client_error() || status.is_server_error();
+    let authorized = call
+        .authorized
+        .get()
+        .and_then(|authorized| authorized.context.permission);
+    let is_attributes = matches!(
+        authorized,
+        Some(Permission::GetObjectAttributes | Permission::GetObjectVersionAttributes)
+    );
+    let is_object = matches!(
+        authorized,
+        Some(Permission::GetObject | Permission::GetObjectVersion)
+    );
+    let is_xml = response
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|content_type| content_type == "application/xml");
+    if !is_error && (is_object || !is_xml) {
+        return None;
+    }
+    // Documents are already in memory.
+    let body = std::mem::take(response.body_mut());
+    let document = match response.extensions_mut().remove::<XmlBody>() {
+        Some(XmlBody(document)) => document,
+        None => to_bytes(body, usize::MAX).await.unwrap_or_default(),
+    };
+    if !is_error && !is_attributes && location.is_none() && !document.contains(&b'\r') {
+        *response.body_mut() = Body::from(document);
+        return None;
+    }
+    // An XML parser would turn a literal carriage return into a line feed.
+    let document = String::from_utf8_lossy(&document).replace('\r', "&#13;");
+    if is_policy_violation(&document) {
+        *response.status_mut() = StatusCode::FORBIDDEN;
+    }
+    let corrected = match is_error {
+        true if sts::is_sts_request(call) => sts::as_error(&document, status, &call.id),
+        true => with_request_id(&call.qualify_error(&document), &call.id),
+        false if is_attributes => without_quotes(&document),
+        false => location
+            .and_then(|url| post_response(&document, &url))
+            .unwrap_or(document),
+    };
+    let code = corrected
+        .split_once("<Code>")
+        .and_then(|(_, rest)| rest.split_once('<'));
+    let code = code.filter(|_| is_error).map(|(code, _)| code.to_owned());
+    *response.body_mut() = Body::from(corrected);
+    code
+}
+
+/// Returns the URL of the object that a form uploads, or `None` if the request is not a form.
+fn form_location(call: &Call) -> Option<String> {
+    let key = utf8_percent_encode(call.form.get()?.get("key")?, NAME_ENCODE_SET);
+    Some(format!("{}/{key}", call.url().trim_end_matches('/')))
+}
+
+/// Corrects a `PostResponse` document, in which s3s writes an unencoded path and an unquoted ETag.
+fn post_response(document: &str, url: &str) -> Option<String> {
+    let (start, rest) = document.split_once("<Location>")?;
+    let (_, rest) = rest.split_once("</Location>")?;
+    let rest = rest.replace("<ETag>", "<ETag>\"").replace("</ETag>", "\"</ETag>");
+    Some(format!("{start}<Location>{}</Location>{rest}", escape(url)))
+}
+
+fn is_policy_violation(document: &str) -> bool {
+    let message = document.split_once(POLICY_ERROR).map(|(_, message)| message);
+    message.is_some_and(|message| !message.starts_with(PARSE_ERROR_PREFIX))
+}
+
+/// Adds the request ID to an error document, so that the body alone identifies the request. Also
+/// maps POST policy violations to `AccessDenied`.
+fn with_request_id(document: &str, id: &str) -> String {
+    let document = document.replace("</Error>", &format!("<RequestId>{id}</RequestId></Error>"));
+    if is_policy_violation(&document) {
+        document.replace("InvalidPolicyDocument", "AccessDenied")
+    } else {
+        document
+    }
+}
+
+/// Unquotes the entity tag. `GetObjectAttributes` is the only response that omits the quotes.
+fn without_quotes(document: &str) -> String {
+    let document = document.replace("<ETag>\"", "<ETag>");
+    document.replace("\"</ETag>", "</ETag>")
+}
+
+/// Quotes the entity tag in the redirect URL of a form upload.
+fn quote_redirect_etag(headers: &mut HeaderMap) {
+    let url = headers.get(header::LOCATION);
+    let quoted = url.and_then(|url| {
+        let (rest, tag) = url.to_str().ok()?.rsplit_once("&etag=")?;
+        HeaderValue::from_str(&format!("{rest}&etag=%22{tag}%22")).ok()
+    });
+    if let Some(quoted) = quoted {
+        headers.insert(header::LOCATION, quoted);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_policy_violations_become_access_denied() {
+        let error = |code: &str, message: &str| {
+            format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>")
+        };
+        for (code, message, expected) in [
+            ("InvalidPolicyDocument", "Policy condition 'eq' …", "AccessDenied"),
+            (
+                "InvalidPolicyDocument",
+                "failed to parse POST policy",
+                "InvalidPolicyDocument",
+            ),
+            ("NoSuchKey", "none", "NoSuchKey"),
+        ] {
+            let end = "</Message><RequestId>7</RequestId></Error>";
+            let expected = error(expected, message).replace("</Message></Error>", end);
+            assert_eq!(with_request_id(&error(code, message), "7"), expected);
+        }
+    }
+
+    #[test]
+    fn etag_is_quoted_in_redirects_but_not_in_attributes() {
+        assert_eq!(
+            without_quotes("<a b=\"c\"><ETag>\"0-2\"</ETag>"),
+            "<a b=\"c\"><ETag>0-2</ETag>"
+        );
+        let mut headers = HeaderMap::new();
+        headers.insert(
+            header::LOCATION,
+            HeaderValue::from_static("http://a/?key=k&etag=0"),
+        );
+        quote_redirect_etag(&mut headers);
+        assert_eq!(headers[header::LOCATION], "http://a/?key=k&etag=%220%22");
+    }
+}

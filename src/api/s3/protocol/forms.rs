@@ -1,0 +1,461 @@
+//! Browser-based uploads (`PostObject`).
+//!
+//! s3s converts a form into a PUT whose headers are the form fields. This module preprocesses the
+//! form and handles the fields that s3s ignores.
+//!
+//! This module and s3s both parse the fields, but only s3s checks them against the POST policy. A
+//! field that the two parsers read differently could bypass the policy, so the fields are
+//! re-encoded in canonical form for s3s.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use atoll_core::model::limits;
+use atoll_core::model::security::access::Principal;
+use atoll_runtime::admission::Admission;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::BytesMut;
+use s3s::S3ErrorCode;
+use s3s::post_policy::{PostPolicy, PostPolicyCondition};
+use serde_json::Value;
+
+use crate::parsing::{self, ParsedSize};
+use crate::s3::protocol::errors::{S3Error, S3Result, error, invalid_argument, invalid_request};
+use crate::s3::protocol::headers::{STORED_HEADERS, header_text};
+use crate::s3::request::call::Call;
+use crate::s3::security::guard;
+use crate::server::HttpConnection;
+
+/// Placeholder that is replaced with the file name in every field.
+const FILE_NAME: &str = "${filename}";
+
+/// Returns whether s3s treats the request as a form. Like s3s, matches the media type
+/// case-insensitively.
+pub(in crate::s3) fn is_form(head: &Parts) -> bool {
+    const KIND: &[u8] = b"multipart/form-data";
+    let content_type = head.headers.get(header::CONTENT_TYPE);
+    let kind = content_type.and_then(|value| value.as_bytes().get(..KIND.len()));
+    head.method == Method::POST && kind.is_some_and(|kind| kind.eq_ignore_ascii_case(KIND))
+}
+
+/// Rejects a form upload that uses `aws-chunked` encoding or is signed in its headers or query. A
+/// form must carry its signature in its fields. Otherwise a header or query signature would gain
+/// the longer lifetime that is allowed for form signatures.
+fn check_head(head: &Parts) -> Result<(), S3Error> {
+    let headers = [
+        "authorization",
+        "x-amz-content-sha256",
+        "x-amz-decoded-content-length",
+    ];
+    let mut headers = headers.into_iter();
+    let in_headers = headers.find(|name| head.headers.contains_key(*name));
+    let in_query = guard::parameter(head, "X-Amz-Signature").map(|_| "X-Amz-Signature");
+    in_headers.or(in_query).map_or(Ok(()), |name| {
+        let detail = format!(
+            "a form must be signed in its fields and sent without aws-chunked encoding: remove {name}"
+        );
+        Err(invalid_request(detail))
+    })
+}
+
+fn malformed() -> S3Error {
+    let detail = "the body of your POST request is not well-formed multipart/form-data with a field \"file\"";
+    error(S3ErrorCode::MalformedPOSTRequest, detail)
+}
+
+/// Reads the fields of a form. The file is read later, after s3s has verified the signature.
+///
+/// Like request headers, the fields are charged to the connection and not to any client's admission
+/// limits. Signed forms therefore still work when anonymous clients have reached their limits.
+pub(in crate::s3) async fn read(call: &Call) -> S3Result<()> {
+    check_head(&call.head)?;
+    let length = header_text(&call.head.headers, header::CONTENT_LENGTH);
+    let length = length.and_then(|length| length.parse::<usize>().ok());
+    if length.is_some_and(|length| length > limits::S3_FORM_BYTES_MAX + limits::S3_FORM_FIELDS_BYTES_MAX) {
+        let detail = format!(
+            "form uploads are limited to {} bytes: use PUT",
+            limits::S3_FORM_BYTES_MAX
+        );
+        return Err(error(S3ErrorCode::EntityTooLarge, detail));
+    }
+    let mut connection = call.head.extensions.get::<Arc<HttpConnection>>();
+    let mut start = BytesMut::new();
+    let mut parsed_bytes = 0;
+    loop {
+        let piece = call.body.next().await?;
+        start.extend_from_slice(piece.as_deref().unwrap_or_default());
+        let is_last = piece.is_none() || start.len() >= limits::S3_FORM_FIELDS_BYTES_MAX;
+        // Parsing only when the size has doubled keeps the work linear for tiny pieces.
+        if is_last || start.len() > 2 * parsed_bytes {
+            parsed_bytes = start.len();
+            if let Some(fields) = Fields::parse(&start) {
+                if let Some(connection) = connection.filter(|_| fields.len > limits::CONNECTION_FREE_BYTES) {
+                    connection.hold_large_head();
+                }
+                let sizes = fields.values.iter().map(|(name, value)| field_bytes(name, value));
+                call.charge_unidentified(sizes.sum())?;
+                let encoded = fields.prepare(call)?;
+                let file = start.split_off(fields.len);
+                call.body.put_back(encoded.into(), file.freeze());
+                return Ok(());
+            }
+            if is_last {
+                return Err(malformed());
+            }
+        }
+        if parsed_bytes > limits::CONNECTION_FREE_BYTES / 2
+            && let Some(connection) = connection.take()
+        {
+            connection.hold_large_head();
+        }
+    }
+}
+
+/// Acquires an admission permit for the file in a form upload. s3s buffers the file before it
+/// checks access.
+///
+/// s3s verifies the signature before it reads the file, so any access key in `call.signer` has been
+/// authenticated by this point.
+pub(in crate::s3) fn admit_file(call: &Call) -> S3Result<Admission> {
+    let signer = call.signer.lock();
+    let (principal, usage) = match &signer.holder {
+        Some(verified) => (verified.caller.principal, verified.caller.usage.as_ref()),
+        None => (
+            Principal::Anonymous,
+            Some(&call.api.security.access.anonymous_usage),
+        ),
+    };
+    call.claim_connection(principal, usage)?;
+    call.admit(usage)
+}
+
+/// The fields of a form upload, normalized to match what s3s checks against the POST policy. Names
+/// are in lowercase and `${filename}` is expanded. If a field is repeated, the last value wins.
+pub(in crate::s3) struct FormFields(BTreeMap<String, String>);
+
+impl FormFields {
+    /// Estimates the memory that this module and s3s need to parse the fields.
+    pub(in crate::s3) fn parsed_bytes(&self) -> usize {
+        self.0.iter().map(|(name, value)| field_bytes(name, value)).sum()
+    }
+
+    /// Returns the value of a field, or `None` if it is missing or empty.
+    pub(in crate::s3) fn get(&self, name: &str) -> Option<&str> {
+        self.0
+            .get(name)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
+    }
+
+    /// Performs the POST policy checks that s3s omits.
+    fn check_policy(&self) -> Result<(), S3Error> {
+        // s3s has already rejected a policy that cannot be parsed.
+        let Some(Ok(policy)) = self.get("policy").map(PostPolicy::from_base64) else {
+            return Ok(());
+        };
+        let denied = |detail: String| Err(error(S3ErrorCode::AccessDenied, detail));
+        let mut has_bucket_condition = false;
+        for condition in &policy.conditions {
+            match condition {
+                // A browser uses the last type in a list.
+                PostPolicyCondition::StartsWith { field, prefix } if field == "content-type" => {
+                    let mut types = self.get(field).unwrap_or_default().split(',');
+                    if !types.all(|listed| listed.trim_start().starts_with(prefix.as_str())) {
+                        return denied(format!("every type in Content-Type must start with {prefix:?}"));
+                    }
+                }
+                PostPolicyCondition::Eq { field, .. } | PostPolicyCondition::StartsWith { field, .. } => {
+                    has_bucket_condition |= field == "bucket";
+                }
+                PostPolicyCondition::ContentLengthRange { .. } => {}
+            }
+        }
+        if has_bucket_condition {
+            Ok(())
+        } else {
+            denied("the POST policy must have a condition on the bucket".to_owned())
+        }
+    }
+
+    /// Checks the fields and returns the headers of the equivalent PUT request.
+    ///
+    /// # Errors
+    /// 403 if the policy is not met, 400 for an invalid field, and 501 for an unsupported feature.
+    pub(in crate::s3) fn headers(&self) -> Result<HeaderMap, S3Error> {
+        self.check_policy()?;
+        for (name, alias) in [("acl", "x-amz-acl"), ("tagging", "x-amz-tagging")] {
+            if self.get(name).is_some() && self.get(alias).is_some() {
+                return Err(invalid_argument(format!(
+                    "the form has both {name} and {alias}: send only one"
+                )));
+            }
+        }
+        let is_header = |name: &HeaderName| match name.as_str() {
+            "content-md5" | "if-match" | "if-none-match" => true,
+            // s3s forwards these fields itself, and they may contain any text.
+            other if other == "x-amz-tagging" || other.starts_with("x-amz-meta-") => false,
+            other => other.starts_with("x-amz-") || STORED_HEADERS.contains(name),
+        };
+        let mut headers = HeaderMap::new();
+        for (field, value) in self.0.iter().filter(|(_, value)| !value.is_empty()) {
+            let name = if field == "acl" { "x-amz-acl" } else { field };
+            let Some(name) = name.parse::<HeaderName>().ok().filter(is_header) else {
+                continue;
+            };
+            let is_valid = value.is_ascii() || name == header::CONTENT_DISPOSITION;
+            let value = HeaderValue::from_str(value)
+                .ok()
+                .filter(|_| is_valid)
+                .ok_or_else(|| {
+                    invalid_argument(format!(
+                        "the field {field} contains characters that are not allowed in a header"
+                    ))
+                })?;
+            headers.insert(name, value);
+        }
+        guard::check_features(&headers)?;
+        Ok(headers)
+    }
+}
+
+/// The parsed fields that precede a form's file.
+struct Fields<'a> {
+    /// The multipart boundary line.
+    boundary: &'a str,
+    /// Field names, in lowercase, and their values.
+    values: Vec<(String, &'a str)>,
+    file_name: &'a str,
+    /// Offset at which the file content starts.
+    len: usize,
+}
+
+impl<'a> Fields<'a> {
+    /// Parses the start of a form. Returns `None` if the fields are incomplete or s3s would reject
+    /// them.
+    fn parse(form: &'a [u8]) -> Option<Self> {
+        let text = &form[..form.len().min(limits::S3_FORM_FIELDS_BYTES_MAX)];
+        // The buffer may extend into the file, which can be binary.
+        let text = text.utf8_chunks().next()?.valid();
+        let first = text.strip_prefix("\r\n").unwrap_or(text).split("\r\n").next()?;
+        let delimiter = format!("\r\n{first}\r\n");
+        let mut offset = text.find(first)? + first.len() + 2;
+        let mut values = Vec::new();
+        for part in text.get(offset..)?.split(&delimiter) {
+            let (head, value) = part.split_once("\r\n\r\n")?;
+            let (name, file_name) = parse_disposition(head)?;
+            if name.eq_ignore_ascii_case("file") {
+                return Some(Self {
+                    boundary: first,
+                    values,
+                    file_name,
+                    len: offset + head.len() + 4,
+                });
+            }
+            values.push((name.to_ascii_lowercase(), value));
+            offset += part.len() + delimiter.len();
+        }
+        None
+    }
+
+    /// Returns the last value of a field.
+    fn value(&self, name: &str) -> Option<&'a str> {
+        let mut values = self.values.iter().rev();
+        values.find(|(field, _)| field == name).map(|(_, value)| *value)
+    }
+
+    /// Applies the checks that s3s omits, and returns the fields in canonical form.
+    fn prepare(&self, call: &Call) -> Result<String, S3Error> {
+        let is_signed = ["signature", "x-amz-signature"]
+            .iter()
+            .any(|name| self.value(name).is_some());
+        if self.value("policy").is_some() && !is_signed {
+            let detail = "a form with a policy must also have a signature before the file";
+            return Err(invalid_argument(detail));
+        }
+        if self.value("policy").is_some_and(has_invalid_expiration) {
+            // Use the same prefix as s3s. `corrections` treats any other message as a policy
+            // violation.
+            let detail = "failed to parse the policy: expiration must be a time such as 2030-12-31T12:00:00Z";
+            return Err(error(S3ErrorCode::InvalidPolicyDocument, detail));
+        }
+        let values = self.values.iter();
+        let uses: usize = values.map(|(_, value)| value.matches(FILE_NAME).count()).sum();
+        // The limit is inclusive.
+        if self.len + uses * self.file_name.len() > limits::S3_FORM_FIELDS_BYTES_MAX {
+            let detail = "the fields before the file are too large after substituting the file name";
+            return Err(error(S3ErrorCode::MaxPostPreDataLengthExceededError, detail));
+        }
+        let values = self
+            .values
+            .iter()
+            .map(|(name, value)| (name.clone(), value.replace(FILE_NAME, self.file_name)));
+        // A form is parsed only once, so the cell is empty.
+        let _ = call.form.set(FormFields(values.collect()));
+        self.encode().ok_or_else(malformed)
+    }
+
+    /// Re-encodes the form in canonical format up to the start of the file content, expanding
+    /// `${filename}`. Returns `None` if the expansion would inject a multipart boundary.
+    fn encode(&self) -> Option<String> {
+        let boundary = self.boundary;
+        let head = "Content-Disposition: form-data; name=";
+        let delimiter = format!("\r\n{boundary}\r\n");
+        let fields: String = self
+            .values
+            .iter()
+            .map(|(name, value)| {
+                let value = value.replace(FILE_NAME, self.file_name);
+                let ends_early = format!("\r\n{value}\r\n").contains(&delimiter);
+                (!ends_early).then(|| format!("{boundary}\r\n{head}\"{name}\"\r\n\r\n{value}\r\n"))
+            })
+            .collect::<Option<_>>()?;
+        Some(format!("{fields}{boundary}\r\n{head}\"file\"\r\n\r\n"))
+    }
+}
+
+/// Estimates the parsed size of one form field.
+fn field_bytes(name: &str, value: &str) -> usize {
+    let document = match name {
+        "policy" => ParsedSize::of_json(&STANDARD.decode(value).unwrap_or_default()),
+        "tagging" => ParsedSize::of_s3_document(value.as_bytes(), value.matches('<').count()),
+        _ => ParsedSize::default(),
+    };
+    parsing::text_bytes(name.as_bytes()) + parsing::text_bytes(value.as_bytes()) + document.total()
+}
+
+/// Returns whether a POST policy's expiration has no `T` between the date and the time. s3s accepts
+/// a space there, but S3 does not. All other policy validation is left to s3s.
+fn has_invalid_expiration(policy: &str) -> bool {
+    let policy = STANDARD.decode(policy).unwrap_or_default();
+    let policy: Value = serde_json::from_slice(&policy).unwrap_or_default();
+    let expiration = policy.get("expiration").and_then(Value::as_str);
+    expiration.is_some_and(|expiration| !expiration.contains('T'))
+}
+
+/// Returns the field name and the file's base name from a part's headers.
+fn parse_disposition(head: &str) -> Option<(&str, &str)> {
+    // If the header is repeated, the last one wins.
+    let disposition = head.rsplit("\r\n").find_map(|line| {
+        let (name, value) = line.split_once(':')?;
+        let is_disposition = name.eq_ignore_ascii_case("content-disposition");
+        is_disposition.then(|| value.trim())
+    })?;
+    let mut rest = disposition.strip_prefix("form-data")?;
+    let mut name = None;
+    let mut file = "";
+    while let Some((parameter, value, after)) = next_parameter(rest) {
+        if parameter.eq_ignore_ascii_case("name") {
+            name = Some(value);
+        } else if parameter.eq_ignore_ascii_case("filename") {
+            file = value;
+        }
+        rest = after;
+    }
+    // `Fields::encode` quotes the name, so a quote would make s3s read a different name.
+    let name = name.filter(|name| !name.contains('"'))?;
+    Some((name, file.rsplit(['/', '\\']).next().unwrap_or_default()))
+}
+
+/// Parses a leading `; name=value` or `; name="value"`. Returns the name, the value and the rest.
+fn next_parameter(text: &str) -> Option<(&str, &str, &str)> {
+    let (name, rest) = text.trim_start().strip_prefix(';')?.split_once('=')?;
+    let (value, rest) = match rest.strip_prefix('"') {
+        Some(quoted) => quoted.split_once('"')?,
+        None => rest.split_at(rest.find(';').unwrap_or(rest.len())),
+    };
+    Some((name.trim(), value, rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds a `multipart/form-data` body with the boundary `x`.
+    fn form(fields: &[(&str, &str)], file: &str) -> String {
+        let part_header = |name: &str| format!("--x\r\nContent-Disposition: form-data; name=\"{name}\"");
+        let fields = fields
+            .iter()
+            .map(|(name, value)| format!("{}\r\n\r\n{value}\r\n", part_header(name)));
+        let file = format!(
+            "{}; filename=\"a\"\r\n\r\n{file}\r\n--x--\r\n",
+            part_header("file")
+        );
+        fields.chain([file]).collect()
+    }
+
+    #[test]
+    fn fields_round_trip() {
+        let hidden = "a\r\nx--x\r\nContent-Disposition: form-data; name=\"tagging\"\r\n\r\nb";
+        let text = form(
+            &[("Key", "a"), ("empty", ""), ("x-ignore-a", hidden), ("kEy", "b")],
+            "file",
+        );
+        let fields = Fields::parse(text.as_bytes()).unwrap();
+        let values = ["key", "empty", "tagging", "file"].map(|name| fields.value(name));
+        assert_eq!(values, [Some("b"), Some(""), None, None]);
+        assert_eq!(fields.file_name, "a");
+        assert!(text[fields.len..].starts_with("file\r\n--x--"));
+        let encoded = fields.encode().unwrap() + &text[fields.len..];
+        let again = Fields::parse(encoded.as_bytes()).unwrap();
+        assert_eq!(again.values, fields.values);
+        assert!(Fields::parse(b"").is_none() && Fields::parse(b"--x\r\n\xff").is_none());
+    }
+
+    #[test]
+    fn file_name_cannot_inject_fields() {
+        for (value, expected) in [
+            ("a ${filename}", true),
+            ("${filename}", false),
+            ("b\r\n${filename}", false),
+        ] {
+            let text = form(&[("key", value)], "").replace("filename=\"a\"", "filename=\"--x\"");
+            let fields = Fields::parse(text.as_bytes()).unwrap();
+            assert_eq!(fields.encode().is_some(), expected, "{value}");
+        }
+    }
+
+    #[test]
+    fn policy_expiration_must_use_s3_format() {
+        for (policy, expected) in [
+            (r#"{"expiration": "2030-12-31T12:00:00.000Z"}"#, false),
+            (r#"{"expiration": "2030-12-31 12:00:00+00:00"}"#, true),
+            ("no policy", false),
+        ] {
+            assert_eq!(
+                has_invalid_expiration(&STANDARD.encode(policy)),
+                expected,
+                "{policy}"
+            );
+        }
+    }
+
+    #[test]
+    fn parameters_may_be_unquoted_and_in_any_order() {
+        for (parameters, expected) in [
+            ("; name=key", Some(("key", ""))),
+            ("; name=file; filename=a; filename*=utf-8''a", Some(("file", "a"))),
+            (r#";filename="a;name=b";name="file""#, Some(("file", "a;name=b"))),
+            (r#"; name=key"x"#, None),
+            ("; filename=a", None),
+        ] {
+            let head = format!("Content-Disposition: form-data{parameters}");
+            assert_eq!(parse_disposition(&head), expected, "{head}");
+        }
+    }
+
+    #[test]
+    fn file_name_excludes_directories() {
+        for (named, expected) in [
+            ("; filename=\"C:\\photos\\a b.jpg\"", "a b.jpg"),
+            ("; filename=\"photos/a.jpg\"", "a.jpg"),
+            ("", ""),
+        ] {
+            let head = format!("Content-Type: a/b\r\ncontent-disposition: form-data; name=\"file\"{named}");
+            assert_eq!(parse_disposition(&head), Some(("file", expected)));
+        }
+        assert_eq!(parse_disposition("Content-Type: a/b"), None);
+    }
+}

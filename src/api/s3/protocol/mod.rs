@@ -1,0 +1,11 @@
+//! The wire format: bodies, headers, XML and errors, and the differences between s3s and S3.
+
+pub(super) mod body;
+pub(super) mod checksums;
+pub(super) mod chunked;
+pub(super) mod corrections;
+pub(super) mod errors;
+pub(super) mod forms;
+pub mod headers;
+pub(super) mod rewriting;
+pub mod xml;

@@ -1,0 +1,9 @@
+//! Authentication, authorization and auditing of S3 requests.
+
+pub(super) mod access;
+pub(super) mod acl;
+pub(super) mod audit;
+pub(super) mod auth;
+pub mod guard;
+pub(super) mod permissions;
+pub(super) mod sts;

@@ -6,7 +6,7 @@ use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::records::change::Content;
 use atoll_core::model::request::{Operation, Precondition};
 use atoll_core::model::time::hlc::Hlc;
-use atoll_storage::memory::MemoryStore;
+use atoll_storage::MemoryStore;
 
 use crate::metadata::dns_drains::DNS_DRAINS;
 use crate::metadata::link_caps::LinkCaps;

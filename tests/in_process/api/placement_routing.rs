@@ -222,7 +222,10 @@ async fn retry_stays_in_its_region_while_other_requests_fail_over() {
         .cluster
         .node(&format!("{region}-1"))
         .http_service()
-        .detach_placement("eu".parse().unwrap());
+        .global()
+        .native
+        .engines
+        .detach("eu".parse().unwrap());
     let put = us.api(PUT, &[], &"x".repeat(100_000)).await.expect(204);
     assert_ne!(put.header("atoll-region"), region);
     us.request(add, &[("idempotency-key", "new")], one)

@@ -172,9 +172,4 @@ impl Activity {
             drop(guard);
         });
     }
-
-    /// Records that no failed work awaits a retry.
-    pub fn clear_retry_pending(&self) {
-        self.leaf.record.lock().is_retry_pending = false;
-    }
 }

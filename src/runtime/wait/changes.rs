@@ -111,12 +111,16 @@ impl Subscription {
         self
     }
 
-    /// Calls [`Self::or_at`] with the time at which `delay` will have passed.
+    /// Adds a notification after `delay`, unless the delay is zero. The notification is kept even if
+    /// the delay passes during this call, because the caller may need it to schedule a later time.
     pub fn or_after(self, delay: Duration) -> Self {
-        match Instant::now().checked_add(delay) {
-            Some(time) => self.or_at(time),
-            None => self,
+        if delay.is_zero() {
+            return self;
         }
+        self.or(Self {
+            sources: Vec::new(),
+            wake_at: Instant::now().checked_add(delay),
+        })
     }
 
     /// Waits for a notification that no earlier call has returned. Cancel safe.
@@ -247,6 +251,13 @@ mod tests {
                     .is_some()
             );
         }
+    }
+
+    #[test]
+    fn only_a_zero_delay_is_ignored() {
+        let wake_at = |delay| Subscription::default().or_after(delay).wake_at;
+        assert!(wake_at(Duration::from_nanos(1)).is_some());
+        assert!(wake_at(Duration::ZERO).is_none());
     }
 
     #[test]

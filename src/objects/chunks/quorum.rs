@@ -14,7 +14,7 @@ use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::pools::{Permit, Queue};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use crate::chunks::reads::ChunkReads;
 use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
@@ -23,6 +23,8 @@ use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
 const CHUNKS_IN_FLIGHT: usize = 16;
 /// Maximum wait for the row that references a chunk.
 const ROW_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
+/// Ratio of the time spent waiting for a row to the minimum interval between checks for that row.
+const CHECK_SPACING_DIVISOR: u32 = 4;
 
 /// Serves one [`PeerRequest::Replicate`](atoll_core::format::requests::PeerRequest::Replicate).
 pub struct QuorumChunks<'a> {
@@ -66,12 +68,16 @@ impl QuorumChunks<'_> {
         if local.has_chunks(&[id]).await? != [true] {
             fetched = self.fetch(id).await;
         }
-        let deadline = Instant::now() + ROW_TIMEOUT;
+        let started_at = Instant::now();
+        let deadline = started_at + ROW_TIMEOUT;
         let mut references = local.subscribe_to_references().or_at(deadline);
         while local.referenced(vec![id]).await?.is_empty() {
             if Instant::now() >= deadline {
                 return Err(RequestError::unavailable("the object's row has not arrived"));
             }
+            // Every object write notifies this task, and each check reads the store.
+            let next_check_at = Instant::now() + started_at.elapsed() / CHECK_SPACING_DIVISOR;
+            sleep_until(next_check_at.min(deadline)).await;
             references.changed().await;
         }
         // Garbage collection may have removed an existing copy before the row arrived.

@@ -180,7 +180,7 @@ impl EngineState {
             namespaces: Arc::clone(&namespaces),
             access: Arc::new(access.with_tenants_of(Arc::clone(&namespaces))),
             admissions: Arc::default(),
-            quotas: Arc::new(Quotas::new(Arc::clone(&namespaces), count, None)),
+            quotas: Arc::new(Quotas::new(Arc::clone(&namespaces), count)),
             audit,
         });
         let scoped = ScopedHandles {
@@ -207,8 +207,8 @@ impl EngineState {
     ) -> Result<Self, ReadError> {
         let count = parts.identity.partitions;
         let stored = NamespaceCatalog::load(parts.database.store.as_ref())?;
-        let namespaces = Arc::new(stored.with_tenants_of(Some(Arc::clone(&cluster.namespaces))));
-        let quotas = Quotas::new(Arc::clone(&namespaces), count, Some((id.name, &*cluster.quotas)));
+        let namespaces = Arc::new(stored.with_tenants_of(&cluster.namespaces));
+        let quotas = cluster.quotas.for_placement(id.name, Arc::clone(&namespaces), count);
         let scoped = ScopedHandles {
             placement: Some(id),
             cluster: Arc::clone(cluster),

@@ -62,7 +62,7 @@ pub(super) async fn load_regions(
         },
         configured: configured_regions(cluster).collect(),
         hubs: cluster.hubs.clone(),
-        is_placement: seed.is_placement,
+        scope: seed.scope.clone(),
         start_empty: ports.start_empty,
         levels: Arc::clone(&seed.levels),
         partitions: cluster.partitions,
@@ -71,7 +71,7 @@ pub(super) async fn load_regions(
         database: ports.database(),
     };
     let is_new = stored.is_none() || list.is_provisional();
-    if is_new && !parts.is_placement && !parts.start_empty {
+    if is_new && !parts.scope.is_placement() && !parts.start_empty {
         parts.levels.expect_activation();
     }
     let table = RegionTable::new(list, parts);

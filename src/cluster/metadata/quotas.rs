@@ -36,17 +36,19 @@ pub struct Quotas {
 }
 
 impl Quotas {
-    /// Creates an engine's quotas. A placement's engine passes its name and the global quotas.
-    pub fn new(
-        namespaces: Arc<NamespaceCatalog>,
-        partitions: PartitionCount,
-        placement: Option<(PlacementName, &Self)>,
-    ) -> Self {
-        let (name, global) = placement.unzip();
-        let usage = Arc::new(UsageTable::new(partitions));
-        let engines = global
-            .map(|global| Arc::clone(&global.engines))
-            .unwrap_or_default();
+    /// Creates the quotas of the global engine.
+pub fn new(namespaces: Arc<NamespaceCatalog>, partitions: PartitionCount) -> Self {
+Self::register(Arc::default(), None, namespaces, partitions)
+}
+
+/// Creates the quotas of a placement's engine, whose usage counts toward the same tenants.
+#[must_use]
+pub fn for_placement(&self, name: PlacementName, namespaces: Arc<NamespaceCatalog>, partitions: PartitionCount) -> Self {
+Self::register(Arc::clone(&self.engines), Some(name), namespaces, partitions)
+}
+
+fn register(engines: Arc<RwLock<EngineTables>>, name: Option<PlacementName>, namespaces: Arc<NamespaceCatalog>, partitions: PartitionCount) -> Self {
+let usage = Arc::new(UsageTable::new(partitions));
         engines.write().retain(|_, table| table.usage.strong_count() > 0);
         engines.write().insert(
             name,

@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 
 use crate::state::feature_levels::{FeatureLevels, LevelError};
 use crate::state::peer_region::{LinkSettings, PeerRegion};
-use crate::state::peer_regions::{PeerEpoch, PeerRegions};
+use crate::state::peer_regions::{PeerEpoch, PeerRegions, RegionListScope};
 
 /// The settings and ports from which links to other regions are created.
 pub struct RegionTableParts {
@@ -33,8 +33,7 @@ pub struct RegionTableParts {
     /// The regions in `regions.toml`. Their nodes take precedence over the nodes in the list.
     pub configured: BTreeMap<RegionId, Vec<NodeAddress>>,
     pub hubs: HubLayout,
-    /// Whether the list belongs to a placement's engine, which has only some configured regions.
-    pub is_placement: bool,
+    pub scope: RegionListScope,
     /// Whether `--start-empty` lets the node record a first list without the other regions.
     pub start_empty: bool,
     pub levels: Arc<FeatureLevels>,
@@ -60,8 +59,7 @@ impl RegionTable {
         parts.warn_if_different(&list);
         let durable_epoch = AtomicU32::new(list.epoch().0);
         let first = parts.link(Arc::new(list), None);
-        let mut peers = PeerRegions::new(
-            first,
+        let mut peers = PeerRegions::new(first, &parts.scope,
             parts.heartbeat_interval,
             Arc::clone(&parts.clock),
             Arc::clone(&parts.levels),
@@ -83,7 +81,7 @@ impl RegionTable {
     /// Durably merges `level` into the node's feature level. Does nothing in a placement's engine,
     /// which follows the level of the global engine.
     pub async fn raise_level(&self, level: LevelState) -> Result<(), LevelError> {
-        if self.parts.is_placement {
+        if self.parts.scope.is_placement() {
             Ok(())
         } else {
             self.parts.levels.raise(&self.parts.database, level).await
@@ -104,7 +102,7 @@ impl RegionTable {
     /// Requests automatic finalization after this node has recorded a first list. With
     /// `--start-empty`, the node may belong to an existing cluster, so nothing is requested.
     pub fn on_first_list(&self) {
-        if !self.parts.is_placement && !self.parts.start_empty {
+        if !self.parts.scope.is_placement() && !self.parts.start_empty {
             self.parts.levels.mark_new_cluster();
         }
     }
@@ -238,7 +236,7 @@ impl RegionTableParts {
     }
 
     fn warn_if_different(&self, list: &RegionList) {
-        if self.is_placement {
+        if self.scope.is_placement() {
             return;
         }
         let node = self.local.node;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use atoll_cluster::state::feature_levels::FeatureLevels;
+use atoll_cluster::state::peer_regions::RegionListScope;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::region_list::RegionList;
 use atoll_core::model::ids::NodeId;
@@ -24,8 +25,7 @@ pub struct EngineSeed {
     pub(crate) first_nodes: Option<BTreeSet<NodeId>>,
     /// The node's feature levels.
     pub(crate) levels: Arc<FeatureLevels>,
-    /// Whether the region list covers only the members of a placement.
-    pub(crate) is_placement: bool,
+    pub(crate) scope: RegionListScope,
 }
 
 impl EngineSeed {
@@ -48,7 +48,7 @@ impl EngineSeed {
             first_list,
             first_nodes: None,
             levels: Arc::new(FeatureLevels::new(level, ports.supported_level)),
-            is_placement: false,
+            scope: RegionListScope::Cluster,
         })
     }
 }

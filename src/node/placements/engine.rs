@@ -191,7 +191,7 @@ impl EngineSlot {
             first_list: RegionList::provisional(placement.linked().filter_map(nodes)),
             first_nodes: self.first_nodes(store).await?,
             levels: Arc::clone(&host.metadata.catalogs.peers.levels),
-            is_placement: true,
+            scope: host.metadata.catalogs.peers.placement_scope(),
         };
         let (attempt, ports) = self.prepare(&storage);
         let running = tokio::select! {

@@ -1,4 +1,4 @@
-//! Makes a placement's engine follow the node's region roles, link pauses and node membership.
+//! Makes a placement's engine follow the node's link pauses and node membership.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,6 @@ const MEMBER_STEPS: Schedule = Schedule::every(Duration::from_millis(500));
 /// Starts the followers. Must run before `engine` connects to other regions.
 pub(super) fn start(engine: &EngineComponents, global: &EngineComponents, supervisor: &Supervisor) {
     let handles = &engine.handles;
-    handles.peers.inherit_roles(&global.handles.peers);
     handles.pauses.merge(global.handles.pauses.all());
     let tables = [&handles.pauses, &global.handles.pauses].map(Arc::clone);
     supervisor.spawn_task(Spec::new("follow-pauses"), tables, follow_pauses);

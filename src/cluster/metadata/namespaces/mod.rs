@@ -1,7 +1,7 @@
 //! This node's cache of namespace configurations.
 //!
 //! New writes take their conflict policy from the cache. The code that applies committed changes
-//! never reads the cache (design rule 8).
+//! never reads the cache, so that every replica computes the same result.
 
 mod buckets;
 mod generations;
@@ -44,21 +44,21 @@ use crate::tables::{Catalog, load_catalog};
 
 /// In-memory cache of all namespace configurations. Holds only the settings of each namespace's
 /// current generation.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct NamespaceCatalog {
     /// Configuration used for namespaces that were never configured.
     defaults: NamespaceConfiguration,
-    configured: RwLock<BTreeMap<Namespace, CatalogEntry>>,
+    configured: Arc<RwLock<BTreeMap<Namespace, CatalogEntry>>>,
     /// Buckets and their creation times, indexed by name without the tenant prefix.
     buckets: RwLock<BTreeMap<Box<str>, BTreeMap<Namespace, WallTime>>>,
     /// Maps each chunk owner ID back to its tenant or namespace. Contains only owners that have, or
     /// once had, a byte quota.
-    chunk_owners: RwLock<BTreeMap<ChunkOwner, Namespace>>,
+    chunk_owners: Arc<RwLock<BTreeMap<ChunkOwner, Namespace>>>,
     /// Deleted buckets that have not been checked for unfinished multipart uploads yet.
     deleted_buckets: RwLock<BTreeSet<Namespace>>,
     /// Changed only under the write lock of `configured`, so that no request combines a new
     /// generation with the home region of the previous generation.
-    generations: RwLock<Generations>,
+    generations: Arc<RwLock<Generations>>,
     /// Whether the store may still hold settings of dropped generations.
     pub has_dropped_settings: AtomicBool,
     /// Whether a generation was dropped, or the rows of a dropped generation have changed, since
@@ -68,13 +68,49 @@ pub struct NamespaceCatalog {
     inferred: RwLock<BTreeSet<Namespace>>,
     changed: ChangeNotifier,
     pub bindings: BindingCatalog,
-    /// Set in a placement's engine to the global catalog, which has the settings of tenants.
-    global: Option<Arc<Self>>,
+    tenants: TenantTables,
     pub restore: RestoreState,
     pub dns_drains: DnsDrains,
     pub link_caps: LinkCaps,
-    pub tenant_names: TenantNames,
-    pub retention_caps: RetentionCaps,
+    pub tenant_names: Arc<TenantNames>,
+    pub retention_caps: Arc<RetentionCaps>,
+}
+
+/// The cluster-wide tables that define the tenants. Every engine reads the same instances, which
+/// the catalog of the global engine updates.
+#[derive(Debug, Clone, Default)]
+struct TenantTables {
+configured: Arc<RwLock<BTreeMap<Namespace, CatalogEntry>>>,
+chunk_owners: Arc<RwLock<BTreeMap<ChunkOwner, Namespace>>>,
+generations: Arc<RwLock<Generations>>,
+tenant_names: Arc<TenantNames>,
+retention_caps: Arc<RetentionCaps>,
+}
+
+impl Default for NamespaceCatalog {
+/// Creates an empty catalog whose own records define the tenants.
+fn default() -> Self {
+let tenants = TenantTables::default();
+Self {
+configured: Arc::clone(&tenants.configured),
+chunk_owners: Arc::clone(&tenants.chunk_owners),
+generations: Arc::clone(&tenants.generations),
+tenant_names: Arc::clone(&tenants.tenant_names),
+retention_caps: Arc::clone(&tenants.retention_caps),
+tenants,
+defaults: NamespaceConfiguration::default(),
+buckets: RwLock::default(),
+deleted_buckets: RwLock::default(),
+has_dropped_settings: AtomicBool::default(),
+has_dropped_rows: AtomicBool::default(),
+inferred: RwLock::default(),
+changed: ChangeNotifier::default(),
+bindings: BindingCatalog::default(),
+restore: RestoreState::default(),
+dns_drains: DnsDrains::default(),
+link_caps: LinkCaps::default(),
+}
+}
 }
 
 #[derive(Debug, Default)]
@@ -98,10 +134,8 @@ impl NamespaceCatalog {
             },
             ..CatalogEntry::default()
         };
-        let catalog = Self {
-            configured: RwLock::new(BTreeMap::from([(Namespace::iam(), iam_entry)])),
-            ..Self::default()
-        };
+        let catalog = Self::default();
+catalog.configured.write().insert(Namespace::iam(), iam_entry);
         for part in catalog.catalogs() {
             load_catalog(part, store)?;
         }
@@ -120,10 +154,9 @@ impl NamespaceCatalog {
         ]
     }
 
-    /// Makes the catalog read the settings of tenants from `global`.
+    /// Makes the catalog read the settings of tenants from the cluster-wide catalog.
     #[must_use]
-    pub fn with_tenants_of(self, global: Option<Arc<Self>>) -> Self {
-        Self { global, ..self }
+    pub fn with_tenants_of(self, cluster: &Self) -> Self { Self { tenants: cluster.tenants.clone(), ..self }
     }
 
     /// Returns a clone of a namespace's configuration, or the defaults if it was never configured.
@@ -133,8 +166,7 @@ impl NamespaceCatalog {
 
     /// Calls `read` with a namespace's configuration, under the read lock.
     pub fn read<T>(&self, namespace: &Namespace, read: impl FnOnce(&NamespaceConfiguration) -> T) -> T {
-        let global = self.global.as_deref().filter(|_| namespace.is_whole_tenant());
-        let configured = global.unwrap_or(self).configured.read();
+        let configured = if namespace.is_whole_tenant() { self.tenants.configured.read() } else { self.configured.read() };
         let entry = configured.get(&namespace.without_generation());
         read(entry.map_or(&self.defaults, |entry| &entry.configuration))
     }

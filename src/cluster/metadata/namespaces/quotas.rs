@@ -1,5 +1,8 @@
 //! The configured quotas, and the size limit for the settings of a tenant.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::limits;
 use atoll_core::model::namespaces::namespace::NamespaceConfiguration;
@@ -11,7 +14,7 @@ use crate::metadata::namespaces::{CatalogEntry, NamespaceCatalog};
 impl NamespaceCatalog {
     /// Returns the smallest byte quota of any tenant.
     pub fn tenant_quota_bytes_min(&self) -> Option<u64> {
-        let configured = self.global.as_deref().unwrap_or(self).configured.read();
+        let configured = self.tenants.configured.read();
         let tenants = configured
             .iter()
             .filter(|(namespace, _)| namespace.is_whole_tenant());
@@ -22,14 +25,14 @@ impl NamespaceCatalog {
 
     /// Returns the tenants and namespaces that have a quota.
     pub fn quotas(&self) -> Vec<(Namespace, Quota)> {
-        let mut found = self.global.as_deref().map(Self::quotas).unwrap_or_default();
-        found.retain(|(holder, _)| holder.is_whole_tenant());
-        let configured = self.configured.read();
-        let quotas = configured
-            .iter()
-            .map(|(namespace, entry)| (namespace.clone(), entry.configuration.quota));
-        found.extend(quotas.filter(|(_, quota)| *quota != Quota::default()));
-        found
+        let mut found = Vec::new();
+// The tables of the engine that defines the tenants already include their quotas.
+if !Arc::ptr_eq(&self.configured, &self.tenants.configured) {
+found = quotas_in(&self.tenants.configured.read());
+found.retain(|(holder, _)| holder.is_whole_tenant());
+}
+found.extend(quotas_in(&self.configured.read()));
+found
     }
 
     /// Returns the byte quotas that apply to a namespace: its own, followed by that of its tenant.
@@ -53,8 +56,7 @@ impl NamespaceCatalog {
 
     /// Returns the name and byte quota of a chunk owner, or `None` if the owner has no byte quota.
     pub fn quota_of_owner(&self, owner: ChunkOwner) -> Option<(Namespace, u64)> {
-        let mut catalogs = std::iter::once(self).chain(self.global.as_deref());
-        let holder = catalogs.find_map(|catalog| catalog.chunk_owners.read().get(&owner).cloned())?;
+        let holder = [&self.chunk_owners, &self.tenants.chunk_owners].into_iter().find_map(|owners| owners.read().get(&owner).cloned())?;
         let quota_bytes = self.read(&holder, |config| config.quota.bytes)?;
         Some((holder, quota_bytes))
     }
@@ -89,12 +91,14 @@ impl NamespaceCatalog {
     }
 }
 
+fn quotas_in(configured: &BTreeMap<Namespace, CatalogEntry>) -> Vec<(Namespace, Quota)> {
+configured.iter().map(|(namespace, entry)| (namespace.clone(), entry.configuration.quota)).filter(|(_, quota)| *quota != Quota::default()).collect()
+}
+
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use atoll_core::model::objects::bucket::{self, Bucket};
-    use parking_lot::RwLock;
 
     use super::*;
 
@@ -113,10 +117,8 @@ mod tests {
             configuration: half(),
             ..CatalogEntry::default()
         };
-        let catalog = NamespaceCatalog {
-            configured: RwLock::new([(name("acme/shop"), entry)].into()),
-            ..NamespaceCatalog::default()
-        };
+        let catalog = NamespaceCatalog::default();
+catalog.configured.write().insert(name("acme/shop"), entry);
         assert!(!catalog.fits_settings_limit(&name("acme/bank"), &half()));
         assert!(catalog.fits_settings_limit(&name("acme/bank"), &NamespaceConfiguration::default()));
         for other in ["acme/shop", "acme2/bank", "bank"] {
@@ -125,7 +127,22 @@ mod tests {
     }
 
     #[test]
-    fn bucket_policies_are_charged_for_their_parsed_size() {
+fn engines_share_only_the_quotas_of_tenants() {
+let cluster = NamespaceCatalog::default();
+let placed = NamespaceCatalog::default().with_tenants_of(&cluster);
+let tenant = Namespace::for_tenant("acme".parse().unwrap());
+for holder in [tenant.clone(), Namespace::system()] {
+let mut entry = CatalogEntry::default();
+entry.configuration.quota.bytes = Some(1);
+cluster.configured.write().insert(holder, entry);
+}
+assert_eq!(cluster.quotas().len(), 2);
+assert_eq!(placed.quotas().len(), 1);
+assert_eq!(placed.get(&tenant).quota.bytes, Some(1));
+}
+
+#[test]
+fn bucket_policies_are_charged_for_their_parsed_size() {
         let entries = 10_000;
         let configuration = NamespaceConfiguration {
             bucket: Some(Arc::new(Bucket {

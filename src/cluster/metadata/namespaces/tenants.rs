@@ -14,7 +14,7 @@ impl NamespaceCatalog {
         let restored = self
             .tenant_name(tenant)
             .map_or(Hlc::ZERO, |(name, _)| name.generation);
-        let generations = self.global.as_deref().unwrap_or(self).generations.read();
+        let generations = self.tenants.generations.read();
         if generations.is_empty() {
             return restored;
         }
@@ -22,7 +22,7 @@ impl NamespaceCatalog {
     }
 
     fn tenant_name(&self, tenant: Tenant) -> Option<(TenantName, Hlc)> {
-        self.global.as_deref().unwrap_or(self).tenant_names.get(tenant)
+        self.tenants.tenant_names.get(tenant)
     }
 
     /// Returns whether a tenant was dropped and its name has not been reused.
@@ -52,7 +52,8 @@ impl NamespaceCatalog {
     }
 
     fn tenant_settings_name(&self, tenant: Option<Tenant>) -> Option<Namespace> {
-        let global = self.global.as_deref().unwrap_or(self);
-        tenant.map(|tenant| global.settings_name(&Namespace::for_tenant(tenant)))
+        let namespace = Namespace::for_tenant(tenant?);
+let generation = self.tenants.generations.read().current(&namespace);
+Some(namespace.with_generation(generation))
     }
 }

@@ -5,7 +5,7 @@
 //! data and receive most of the rate, but lower priorities still make progress.
 //!
 //! The schedule covers only stream data. [`Cap::sent_bytes`] measures the traffic on the wire, and
-//! `model::bandwidth` lowers the rate by the difference.
+//! the bandwidth model of `atoll-core` lowers the rate by the difference.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

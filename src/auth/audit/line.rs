@@ -12,6 +12,7 @@ use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
+use crate::audit::internal;
 use crate::AuthKey;
 
 /// The JSON text that precedes a line's proof (its MAC). The proof is always the last field of the
@@ -73,7 +74,7 @@ impl AuditCall {
     /// the `resource` field.
     pub(super) fn internal_event(action: &str, count: u64) -> Self {
         Self {
-            who: "node".to_owned(),
+            who: internal::PRINCIPAL.to_owned(),
             action: action.to_owned(),
             resource: count.to_string(),
             ..Self::default()

@@ -6,6 +6,7 @@
 //! dropped. [`verify()`] detects tampering (decision 0035).
 
 mod file;
+mod internal;
 mod line;
 mod tail;
 mod throttle;
@@ -243,8 +244,8 @@ impl AuditLog {
         let text = receiver.await.ok()??;
         let last: AuditLine = serde_json::from_str(&text).ok()?;
         let head = AuditLine {
-            call: AuditCall::internal_event("audit.head", last.sequence),
-            outcome: "noted".to_owned(),
+            call: AuditCall::internal_event(internal::HEAD_ACTION, last.sequence),
+            outcome: internal::OUTCOME.to_owned(),
             previous: line::hash(text.as_bytes()),
             ..last
         };
@@ -299,8 +300,8 @@ impl AuditLog {
     /// is the last line known to be missing.
     pub async fn record_lost(&self, now: WallTime, sequence: u64) {
         self.shared.failures.fetch_add(1, Ordering::Relaxed);
-        let call = AuditCall::internal_event("audit.lost", sequence);
-        self.send(entry(now, call, "noted".to_owned(), AuditPriority::Required))
+        let call = AuditCall::internal_event(internal::LOST_ACTION, sequence);
+        self.send(entry(now, call, internal::OUTCOME.to_owned(), AuditPriority::Required))
             .await;
     }
 

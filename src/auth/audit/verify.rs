@@ -7,6 +7,7 @@ use std::{fs, io};
 
 use atoll_core::model::ids::NodeId;
 
+use crate::audit::internal;
 use crate::AuthKey;
 use crate::audit::line::{AuditLine, hash, split_proof};
 use crate::audit::{AUDIT_DIR, AuditError, file};
@@ -190,17 +191,17 @@ impl<'a> LogVerifier<'a> {
             self.first = sequence;
             report.node = Some(line.node);
         }
-        let is_internal = line.call.who == "node";
+        let is_internal = line.call.who == internal::PRINCIPAL;
         match line.call.action.as_str() {
-            "audit.expired" if is_internal => self.expired = resource.parse().unwrap_or_default(),
-            "audit.lost" if is_internal => report.findings.push(format!(
+            internal::EXPIRED_ACTION if is_internal => self.expired = resource.parse().unwrap_or_default(),
+            internal::LOST_ACTION if is_internal => report.findings.push(format!(
                 "the log had lost lines, at least up to line {resource}, when line {sequence} \
                  was written: the head stored on other nodes was missing"
             )),
-            "audit.dropped" if is_internal => report.notes.push(format!(
+            internal::DROPPED_ACTION if is_internal => report.notes.push(format!(
                 "{resource} lines were dropped before line {sequence} due to overload or a full disk"
             )),
-            "audit.truncate" if is_internal => report.notes.push(format!(
+            internal::TRUNCATE_ACTION if is_internal => report.notes.push(format!(
                 "a crash left a partial line of {resource} bytes before line {sequence}, which \
                  was truncated"
             )),

@@ -16,6 +16,7 @@ use atoll_runtime::env::clock::format_wall_time;
 use atoll_runtime::supervision::panic_text;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::audit::internal;
 use crate::audit::file::{LogFile, expired_files};
 use crate::audit::line::AuditCall;
 use crate::audit::{AuditError, DiskSpaceCheck, Shared};
@@ -183,7 +184,7 @@ impl AuditWriter {
         let counters = [&self.shared.dropped, &self.shared.skipped];
         let dropped: u64 = counters.iter().map(|count| count.load(Ordering::Relaxed)).sum();
         if dropped > self.dropped_reported {
-            log.add_internal_event(now, "audit.dropped", dropped - self.dropped_reported);
+            log.add_internal_event(now, internal::DROPPED_ACTION, dropped - self.dropped_reported);
             self.dropped_reported = dropped;
         }
     }
@@ -196,7 +197,7 @@ impl AuditWriter {
     fn run_maintenance(&mut self, log: &mut LogFile, now: WallTime, retention: Duration) -> Vec<PathBuf> {
         let torn_bytes = std::mem::take(&mut log.torn_bytes);
         if torn_bytes > 0 {
-            log.add_internal_event(now, "audit.truncate", torn_bytes);
+            log.add_internal_event(now, internal::TRUNCATE_ACTION, torn_bytes);
         }
         let previous = self.maintained_at;
         // Use the absolute difference, because the clock can be set back.
@@ -216,7 +217,7 @@ impl AuditWriter {
             Vec::new()
         });
         if let Some((last, _)) = expired.last() {
-            log.add_internal_event(now, "audit.expired", *last);
+            log.add_internal_event(now, internal::EXPIRED_ACTION, *last);
         }
         expired.into_iter().map(|(_, path)| path).collect()
     }

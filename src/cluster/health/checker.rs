@@ -154,9 +154,9 @@ impl HealthChecker {
         let region = self.overview();
         let mut blockers = self.local_blockers();
         blockers.extend(lost_majority(&region.failures));
-        let failing = self.workers.failing();
-        blockers.extend(worker_reasons(&failing, true));
-        let mut warnings = worker_reasons(&failing, false);
+        let (critical, noncritical): (Vec<_>, Vec<_>) = self.workers.failing().into_iter().partition(|worker| worker.critical);
+        blockers.extend(worker_reasons(&critical));
+        let mut warnings = worker_reasons(&noncritical);
         let local = self.identity.region;
         let peers = &self.peers;
         let takeover = peers.takeover.observe(local, peers, &self.partitions, now);
@@ -380,11 +380,10 @@ impl HealthChecker {
     }
 }
 
-/// Returns one reason per name for the critical or the noncritical workers in `failing`. Errors are
+/// Returns one reason per name for the workers in `failing`. Errors are
 /// omitted, because they can contain tenant data and probes are unauthenticated.
-fn worker_reasons(failing: &[ActivityStatus], is_critical: bool) -> Vec<String> {
-    let selected = failing.iter().filter(|worker| worker.critical == is_critical);
-    let reasons: BTreeSet<_> = selected
+fn worker_reasons(failing: &[ActivityStatus]) -> Vec<String> {
+    let reasons: BTreeSet<_> = failing.iter()
         .map(|worker| format!("worker {}{WORKER_FAILING}", worker.name))
         .collect();
     reasons.into_iter().collect()

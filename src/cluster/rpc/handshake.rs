@@ -188,9 +188,8 @@ impl Handshaker {
                 (list, remote, peer.region, node),
                 (remote, list, self.local.region, self.local.node),
             ];
-            let mut former = former.into_iter();
             if let Some((.., region, node)) =
-                former.find(|(new, old, region, _)| new.has_readmitted(region, old))
+                former.into_iter().find(|(new, old, region, _)| new.has_readmitted(region, old))
             {
                 return Err(HandshakeError::Membership(format!(
                     "{node} belongs to region {region} as it was before its removal: restart the \
@@ -330,8 +329,10 @@ mod tests {
     fn rejections_include_reason() {
         let moved = |region: &str, node: &str| {
             rejection(|remote, certificate| {
-                (remote.region, remote.node) = (region.parse().unwrap(), node.parse().unwrap());
-                (certificate.region, certificate.node) = (remote.region, remote.node);
+                remote.region = region.parse().unwrap();
+remote.node = node.parse().unwrap();
+                certificate.region = remote.region;
+certificate.node = remote.node;
             })
         };
         for (rejection, expected) in [

@@ -3,8 +3,8 @@
 //! Every node maintains a connection to every other node, so each pair has two connections, one per
 //! request direction. Each peer has a supervised dialer, and the listener spawns one task per
 //! accepted connection. A connection starts with a handshake on its control stream and is then
-//! handed to a `PeerService`. `region` implements the service for the local region, and
-//! `replication` for remote regions.
+//! handed to a `PeerService`. `multiraft` implements the service for the local region, and
+//! `geo` for remote regions.
 //!
 //! - `PeerConnection::call`: short requests, multiplexed on one stream for small bodies and one for
 //!   large bodies.

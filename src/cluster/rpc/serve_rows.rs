@@ -114,11 +114,10 @@ impl RowServer {
     fn check_source(&self, requester: RegionId, partition: PartitionId) -> Result<(), ServeError> {
         let local = self.identity.region;
         let exists = partition.0 < self.identity.partitions.get();
-        match requester == local {
-            true if !exists || !self.groups.holds(partition) => Err(ServeError::NoReplica(partition)),
-            false if !exists || !self.groups.leads(partition) => Err(ServeError::NotLeader(local, partition)),
-            _ => Ok(()),
-        }
+        let is_local = requester == local;
+if is_local && !(exists && self.groups.holds(partition)) { return Err(ServeError::NoReplica(partition)); }
+if !is_local && (!exists || !self.groups.leads(partition)) { return Err(ServeError::NotLeader(local, partition)); }
+Ok(())
     }
 
     /// Compares `sums`, the requester's checksum for each group of digest leaves, with the local

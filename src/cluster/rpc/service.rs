@@ -1,4 +1,4 @@
-//! Hooks through which `region` and `replication` use peer connections.
+//! Hooks through which `multiraft` and `geo` use peer connections.
 
 use std::convert::Infallible;
 use std::sync::Arc;

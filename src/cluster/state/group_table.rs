@@ -367,7 +367,7 @@ impl GroupTable {
         };
         let led = (0..).map(PartitionId).zip(groups.iter());
         led.filter(|(partition, group)| group.is_serving && self.is_resynced(*partition))
-            .filter_map(|(partition, group)| Some((partition, group.leader?.1)))
+            .filter_map(|(partition, group)| group.leader.map(|(_, term)| (partition, term)))
             .collect()
     }
 

@@ -210,7 +210,8 @@ impl LocalReplica {
         let incarnation = if self.groups.is_single_node() {
             (!self.continuity.is_intact()).then(|| self.replica().incarnation)?
         } else {
-            self.groups.view(partition).leader?.1.incarnation()
+            let (_, term) = self.groups.view(partition).leader?;
+term.incarnation()
         };
         (!self.continuity.is_verified(partition, incarnation)).then_some(incarnation)
     }

@@ -1,5 +1,5 @@
 //! Persists operator decisions to pause or resume the links to a region, and applies them to this
-//! node's links. In a multi-node region, the `region` module propagates the decisions to the other
+//! node's links. In a multi-node region, `multiraft` propagates the decisions to the other
 //! nodes.
 
 use std::sync::Arc;

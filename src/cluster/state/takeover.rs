@@ -76,21 +76,22 @@ impl AutoTakeoverState {
                 !(is_sent && is_received)
             })
         };
-        *state = match (previous, is_available) {
-            (State::Forwarding | State::Waiting(_), true) => State::Forwarding,
-            (State::Forwarding, false) => State::Waiting(now),
-            (State::Waiting(since), false) if delay_ms.is_none_or(|ms| now.millis_since(since) < ms) => {
+        *state = match previous {
+            State::Forwarding | State::Waiting(_) if is_available => State::Forwarding,
+            State::Forwarding => State::Waiting(now),
+            State::Waiting(since) if delay_ms.is_none_or(|ms| now.millis_since(since) < ms) => {
                 State::Waiting(since)
             }
             _ if delay_ms.is_none() => State::Forwarding,
-            (_, false) => State::TakenOver,
-            (State::TakenOver, true) => State::HandingBack(
+            State::Waiting(_) => State::TakenOver,
+_ if !is_available => State::TakenOver,
+            State::TakenOver => State::HandingBack(
                 partitions
                     .ids()
                     .filter_map(|id| Some((id, vectors(id)?)))
                     .collect(),
             ),
-            (State::HandingBack(mut backlog), true) => {
+            State::HandingBack(mut backlog) => {
                 backlog.retain(is_pending);
                 if backlog.is_empty() {
                     State::Forwarding

@@ -89,7 +89,7 @@ impl CertificateAuthority {
         key: &PrivateKeyDer<'_>,
     ) -> Result<Self, CertificateError> {
         let cluster = ca_cluster(subject, certificate)?;
-        let (_, expires) = validity_of(subject, certificate)?;
+        let expires = validity_of(subject, certificate)?.until;
         let issuer = Issuer::from_ca_cert_der(certificate, KeyPair::try_from(key)?)?;
         Ok(Self {
             cluster,

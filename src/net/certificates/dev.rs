@@ -31,7 +31,7 @@ pub fn ensure_dev_certificates(
     }
     dir.check_cluster(cluster)?;
     for (region, node) in nodes {
-        if is_usable(dir, (region, node), now)? {
+        if is_usable(dir, region, node, now)? {
             continue;
         }
         let ca = dir.load_ca()?;
@@ -44,7 +44,7 @@ pub fn ensure_dev_certificates(
 /// Returns whether a node's certificate is valid and not yet due for renewal.
 fn is_usable(
     dir: &CertificateDir,
-    (region, node): (RegionId, NodeId),
+    region: RegionId, node: NodeId,
     now: SystemTime,
 ) -> Result<bool, CertificateError> {
     let files = dir.node(node);

@@ -22,6 +22,10 @@ use super::identity::ca_cluster;
 use super::verify::{self, index_matching_key};
 use super::{CertificateAuthority, CertificateError, PemPair, RevocationList, revoked};
 
+/// Only the owner may read a private key.
+const KEY_MODE: u32 = 0o600;
+const CERTIFICATE_MODE: u32 = 0o644;
+
 /// Whether existing files may be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overwrite {
@@ -135,8 +139,8 @@ impl CertificateDir {
         let mut text = self.revoked_lines()?;
         text.extend(before.iter().map(certificate_pem));
         text.push_str(&pair.certificate);
-        write_file(&self.ca_key(), &pair.key, 0o600, Overwrite::Replace)?;
-        write_file(&path, &text, 0o644, Overwrite::Replace)
+        write_file(&self.ca_key(), &pair.key, KEY_MODE, Overwrite::Replace)?;
+        write_file(&path, &text, CERTIFICATE_MODE, Overwrite::Replace)
     }
 
     /// Removes all CAs except the issuing CA from the bundle. Returns the number removed.
@@ -153,7 +157,8 @@ impl CertificateDir {
             }
         }
         if let Some(first) = dependents.first() {
-            let command = if *first == self.https().0 {
+            let (https_certificate, _) = self.https();
+let command = if *first == https_certificate {
                 self.https_command()
             } else {
                 format!("{} --force", self.issue_command(None))
@@ -164,7 +169,7 @@ impl CertificateDir {
         }
         let [ca] = ca;
         let text = self.revoked_lines()? + &certificate_pem(&ca);
-        write_file(&self.ca_certificate(), &text, 0o644, Overwrite::Replace)?;
+        write_file(&self.ca_certificate(), &text, CERTIFICATE_MODE, Overwrite::Replace)?;
         Ok(cas.len())
     }
 
@@ -176,7 +181,7 @@ impl CertificateDir {
         })?;
         let path = self.ca_certificate();
         let text = line + &read_pem(&path, &self.init_command(None))? + "\n";
-        write_file(&path, &text, 0o644, Overwrite::Replace)
+        write_file(&path, &text, CERTIFICATE_MODE, Overwrite::Replace)
     }
 
     fn revoked_lines(&self) -> Result<String, CertificateError> {
@@ -297,8 +302,8 @@ impl CertificateDir {
                 path: self.dir.clone(),
                 source,
             })?;
-        write_file(key, &pair.key, 0o600, overwrite)?;
-        write_file(certificate, &pair.certificate, 0o644, overwrite)
+        write_file(key, &pair.key, KEY_MODE, overwrite)?;
+        write_file(certificate, &pair.certificate, CERTIFICATE_MODE, overwrite)
     }
 }
 

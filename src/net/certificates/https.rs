@@ -18,7 +18,7 @@ use super::files::{read_certificates, read_key};
 use super::identity::validity_of;
 use super::reload::{RELOAD_INTERVAL, ReloadErrors, reload_periodically};
 use super::verify::index_matching_key;
-use super::{CertificateDir, CertificateError, provider};
+use super::{CertificateDir, CertificateError, Validity, provider};
 
 /// The ALPN protocol of the HTTP server.
 const ALPN: &[u8] = b"http/1.1";
@@ -143,10 +143,11 @@ impl ServedCertificate {
         // Some tools write the intermediates first, but TLS requires the leaf certificate first.
         let leaf_index = index_matching_key(&chain, &key).ok_or_else(mismatch)?;
         chain[..=leaf_index].rotate_right(1);
-        let (mut from, mut until) = validity_of(&certificate.display().to_string(), &chain[0])?;
+        let Validity { mut from, mut until } = validity_of(&certificate.display().to_string(), &chain[0])?;
         for issuer in &chain[1..] {
-            let (not_before, not_after) = validity_of(&certificate.display().to_string(), issuer)?;
-            (from, until) = (from.max(not_before), until.min(not_after));
+            let validity = validity_of(&certificate.display().to_string(), issuer)?;
+            from = from.max(validity.from);
+until = until.min(validity.until);
         }
         let key = provider().key_provider.load_private_key(key);
         let key = CertifiedKey::new(chain, key.map_err(|_| mismatch())?);

@@ -16,7 +16,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 
-use super::CertificateError;
+use super::{CertificateError, Validity};
 
 /// Scheme of the URI that carries a node's full name.
 const URI_SCHEME: &str = "atoll://";
@@ -141,7 +141,7 @@ fn check_is_ca(subject: &str, certificate: &X509Certificate<'_>) -> Result<(), C
 /// Returns a CA's abbreviated fingerprint, for display, and its expiry time. The certificate must
 /// already have been validated.
 pub fn ca_summary(der: &[u8]) -> (String, SystemTime) {
-    let expires = validity_of("", der).map_or(UNIX_EPOCH, |(_, until)| until);
+    let expires = validity_of("", der).map_or(UNIX_EPOCH, |validity| validity.until);
     (fingerprint_of(der)[..16].to_owned(), expires)
 }
 
@@ -157,13 +157,10 @@ pub(super) fn public_key_of(der: &[u8]) -> Option<SubjectPublicKeyInfoDer<'stati
 }
 
 /// Returns the start and end of a certificate's validity period.
-pub(super) fn validity_of(subject: &str, der: &[u8]) -> Result<(SystemTime, SystemTime), CertificateError> {
+pub(super) fn validity_of(subject: &str, der: &[u8]) -> Result<Validity, CertificateError> {
     let certificate = parse(subject, der)?;
     let validity = certificate.validity();
-    Ok((
-        system_time(validity.not_before.timestamp()),
-        system_time(validity.not_after.timestamp()),
-    ))
+    Ok(Validity { from: system_time(validity.not_before.timestamp()), until: system_time(validity.not_after.timestamp()) })
 }
 
 fn parse<'a>(subject: &str, der: &'a [u8]) -> Result<X509Certificate<'a>, CertificateError> {

@@ -13,7 +13,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::files::{read_certificates, read_key};
 use super::identity::{check_ca, parse_identity, validity_of};
-use super::{CertificateDir, CertificateError, CertificateFiles, NodeName, verify};
+use super::{CertificateDir, CertificateError, CertificateFiles, NodeName, Validity, verify};
 
 /// A node's certificate chain, key and trusted CAs, checked for consistency and validity at load
 /// time.
@@ -56,10 +56,10 @@ impl NodeCertificates {
         chain[..=leaf_index].rotate_right(1);
         let mut identity = parse_identity(&subject, &chain[0])?;
         check_validity(&files.certificate, &chain[0], now, reissue)?;
-        verify_as_peer(files, (&cas, &chain), &identity, now, reissue)?;
+        verify_as_peer(files, &cas, &chain, &identity, now, reissue)?;
         for issuer in chain.iter().skip(1).chain(verify::anchor(&cas, &chain, now)) {
             // The certificate becomes unusable as soon as any of its issuers expires.
-            let (_, until) = validity_of(&subject, issuer)?;
+            let until = validity_of(&subject, issuer)?.until;
             identity.certificate_expires = identity.certificate_expires.min(until);
         }
         Ok(Self {
@@ -101,7 +101,7 @@ fn load_cas(
 /// that peers apply during a handshake.
 fn verify_as_peer(
     files: &CertificateFiles,
-    (cas, chain): (&[CertificateDer<'static>], &[CertificateDer<'static>]),
+    cas: &[CertificateDer<'static>], chain: &[CertificateDer<'static>],
     identity: &PeerIdentity,
     now: SystemTime,
     command: impl Fn() -> String,
@@ -131,7 +131,7 @@ fn check_validity(
     now: SystemTime,
     command: impl Fn() -> String,
 ) -> Result<(), CertificateError> {
-    let (from, until) = validity_of(&path.display().to_string(), certificate)?;
+    let Validity { from, until } = validity_of(&path.display().to_string(), certificate)?;
     let rfc3339 = |time| humantime::format_rfc3339_seconds(time).to_string();
     // Both bounds are inclusive (RFC 5280, 4.1.2.5).
     if now > until {

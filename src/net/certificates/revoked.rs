@@ -108,7 +108,7 @@ impl RevocationList {
             return false;
         };
         // `<`: a replacement certificate may be issued in the same second.
-        validity_of("", certificate).is_ok_and(|(from, _)| from + BACKDATED < *cutoff)
+        validity_of("", certificate).is_ok_and(|validity| validity.from + BACKDATED < *cutoff)
     }
 }
 

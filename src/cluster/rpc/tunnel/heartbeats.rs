@@ -104,7 +104,8 @@ impl Copier {
         while let Some(echo) = self.pending.pop_front_if(|(sent, _)| sent.tick < tick) {
             self.current = Some(echo);
         }
-        self.current.filter(|(sent, _)| sent.tick < tick)?.1
+        let (sent, echo) = self.current?;
+echo.filter(|_| sent.tick < tick)
     }
 
     fn heartbeat(&mut self, report: &HeartbeatReport, now: Tick) -> Heartbeat {

@@ -1,13 +1,36 @@
-//! The cluster secret, `auth.key`, which is shared by all nodes in all regions.
+//! Credentials, single sign-on and the audit log.
 //!
-//! The cluster secret encrypts access key secrets at rest. It signs access key records to prevent
-//! forgery, since any node can write those records. It also signs admin logins, so possession of
-//! the file grants admin access. See [`temporary`] for temporary credentials, [`session`] for
-//! sessions, [`oidc`] for single sign-on and [`audit`] for the audit log.
+//! This crate builds on `atoll-crypto` and `atoll-net`. It issues and verifies credentials, while
+//! `atoll-cluster` caches the access keys and authorizes requests.
 //!
-//! To support rotation, the file holds numbered versions, one per line. The newest version protects
-//! new data, and older versions are kept to read existing data. Errors and debug output never
-//! contain secrets.
+//! # Design
+//!
+//! All nodes share the cluster secret, `auth.key` ([`AuthKey`]), which encrypts access key secrets
+//! at rest. It signs access key records to prevent forgery, since any node can write those records.
+//! It also signs admin logins, so possession of the file grants admin access.
+//!
+//! To support rotation, the file holds numbered versions. The newest version protects stored data.
+//! Logins, tickets and temporary credentials use the oldest version, which every node has.
+//!
+//! # Modules
+//!
+//! - `key_file`: the format of `auth.key`.
+//! - `session`, `temporary`, `revocation`: stateless credentials (decisions 0044 and 0121).
+//! - `oidc`, `http`: single sign-on (decision 0077).
+//! - `token`, `relay`, `envelope`: encryption of cursors, relayed requests and data keys.
+//! - `sigv4`: signatures for outgoing S3 requests.
+//! - `audit`: the tamper-evident audit log (decision 0035).
+//!
+//! # Invariants
+//!
+//! - Errors and debug output never contain secrets.
+//! - The labels from which keys are derived are part of the stored formats, and never change.
+//!
+//! # Making changes
+//!
+//! - **A use of the cluster secret:** derive a separate key in `Version::new`.
+//! - **State that clients store:** implement `Ticket` with a unique `PURPOSE`.
+//! - **An audit field:** extend `AuditCall` in `audit/line.rs`, and truncate text from clients.
 
 pub mod audit;
 pub mod envelope;

@@ -208,7 +208,9 @@ impl EngineState {
         let count = parts.identity.partitions;
         let stored = NamespaceCatalog::load(parts.database.store.as_ref())?;
         let namespaces = Arc::new(stored.with_tenants_of(&cluster.namespaces));
-        let quotas = cluster.quotas.for_placement(id.name, Arc::clone(&namespaces), count);
+        let quotas = cluster
+            .quotas
+            .for_placement(id.name, Arc::clone(&namespaces), count);
         let scoped = ScopedHandles {
             placement: Some(id),
             cluster: Arc::clone(cluster),

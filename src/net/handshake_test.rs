@@ -71,8 +71,8 @@ async fn acceptor_rejects_certificate_from_foreign_ca() {
     config.certificates = trusted.certificates.node("us-east-1".parse().unwrap());
     let dialer = bind_with(&config).unwrap();
     let mut certificates = NodeCertificates::load(&config.certificates, SystemTime::now()).unwrap();
-certificates.chain = untrusted.chain;
-certificates.key = untrusted.key;
+    certificates.chain = untrusted.chain;
+    certificates.key = untrusted.key;
     dialer.override_certificates(certificates);
     assert_rejected(
         &Arc::new(dialer),

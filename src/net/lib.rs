@@ -1,14 +1,34 @@
-//! Network transport. Implements [`atoll_runtime::env::link`] with QUIC and mutual TLS between nodes, and
-//! provides [`https`] for clients.
+//! Network transport: QUIC with mutual TLS between nodes, and TLS for HTTP clients.
 //!
-//! [`certificates`] creates and loads the cluster's CA and node certificates, [`tls`] builds TLS
-//! configurations from them, and [`QuicNetwork`] dials and accepts connections.
+//! [`QuicNetwork`] implements the network port of `atoll-runtime`, which the simulation replaces.
+//! Frames are opaque to this crate. `atoll-cluster` runs the peer protocol on top of them.
+//!
+//! # Design
 //!
 //! A peer is authenticated solely by its certificate, which must be unexpired, be issued by a
-//! trusted CA, and name this cluster and, when dialing, the intended node. Higher layers check the
-//! peer's region, partition count and protocol in the first frames.
+//! trusted CA, and name this cluster and, when dialing, the intended node (decision 0011). Higher
+//! layers check the peer's region, partition count and protocol in the first frames.
 //!
-//! Frames are opaque to this module.
+//! # Modules
+//!
+//! - `quic`, `config`, `socket`: the endpoint.
+//! - `dial`, `accept`, `permits`, `rejections`, `reasons`: handshakes and their failures.
+//! - `connection`, `link`, `stream`, `reorder`: connections and framing.
+//! - `cap`, `send_buffer`, `congestion`: bandwidth and priorities (decisions 0108 and 0113).
+//! - `certificates`, `tls`, `trust`: issuing, loading and reloading certificates (decision 0026).
+//! - `https`: connections for HTTP clients.
+//!
+//! # Invariants
+//!
+//! - A dial succeeds only after both sides have verified the other side's certificate.
+//! - Revoking a certificate or removing its CA closes its connections. Expiry does not.
+//! - Sending and receiving frames is cancel safe.
+//!
+//! # Making changes
+//!
+//! - **A QUIC parameter:** set it in `config.rs`.
+//! - **Congestion control:** edit `congestion/window.rs`, and extend `congestion/window_test.rs`.
+//! - **A certificate check:** edit `certificates/load.rs` for local files, and `trust.rs` for peers.
 
 pub mod cap;
 pub mod certificates;

@@ -270,8 +270,8 @@ async fn unresponsive_peer_is_detected_after_idle_timeout() {
     let cluster = cluster();
     cluster.issue("us-east", "us-east-1", 365);
     let mut config = cluster.config("us-east-1");
-config.keep_alive_interval = Duration::from_millis(100);
-config.idle_timeout = Duration::from_millis(500);
+    config.keep_alive_interval = Duration::from_millis(100);
+    config.idle_timeout = Duration::from_millis(500);
     let dialer = bind_with(&config).unwrap();
 
     // The peer runs in a separate runtime, which is shut down to simulate a crash.

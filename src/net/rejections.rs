@@ -142,9 +142,9 @@ mod tests {
 
     #[test]
     fn repeated_rejection_is_counted_and_logged_once_a_minute() {
-let mut state = State::default();
-let now = Instant::now();
-let at = SystemTime::now();
+        let mut state = State::default();
+        let now = Instant::now();
+        let at = SystemTime::now();
         assert_eq!(state.record(address(1, 1), "expired", now, at), Some(0));
         assert_eq!(state.record(address(1, 2), "expired", now, at), None);
         assert_eq!(state.record(address(1, 3), "other", now, at), Some(1));
@@ -162,9 +162,9 @@ let at = SystemTime::now();
 
     #[test]
     fn log_rate_and_history_are_bounded_across_hosts() {
-let mut state = State::default();
-let now = Instant::now();
-let at = SystemTime::now();
+        let mut state = State::default();
+        let now = Instant::now();
+        let at = SystemTime::now();
         let lines = (0..200)
             .filter(|host| state.record(address(*host, 1), "scan", now, at).is_some())
             .count();

@@ -225,9 +225,9 @@ impl Trust {
                 None => closed.push(connection.link),
             }
         }
-state.certificates = certificates;
-state.client = client;
-state.connections = trusted;
+        state.certificates = certificates;
+        state.client = client;
+        state.connections = trusted;
         state.reload_errors = ReloadErrors::default();
         drop(state);
         for link in closed.iter().filter_map(Weak::upgrade) {

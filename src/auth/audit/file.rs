@@ -14,8 +14,8 @@ use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::env::clock::format_wall_time;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::audit::internal;
 use crate::AuthKey;
+use crate::audit::internal;
 use crate::audit::line::{AuditCall, AuditLine, hash};
 
 /// Lists the log files in a directory with their first sequence numbers, oldest first.
@@ -147,7 +147,11 @@ impl LogFile {
 
     /// Buffers an event about the log itself.
     pub(super) fn add_internal_event(&mut self, time: WallTime, action: &str, count: u64) {
-        self.add(time, AuditCall::internal_event(action, count), internal::OUTCOME.to_owned());
+        self.add(
+            time,
+            AuditCall::internal_event(action, count),
+            internal::OUTCOME.to_owned(),
+        );
     }
 
     /// Writes the buffered lines. If `sync` is set, also makes all lines durable.
@@ -177,9 +181,9 @@ impl LogFile {
         File::open(&self.dir)?.sync_all()?;
         // Release the preallocated space. A failure wastes only a megabyte.
         let _ = self.file.set_len(self.bytes);
-self.file = file;
-self.bytes = 0;
-self.reserved_bytes = 0;
+        self.file = file;
+        self.bytes = 0;
+        self.reserved_bytes = 0;
         self.reserve();
         Ok(())
     }

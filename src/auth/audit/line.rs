@@ -12,8 +12,8 @@ use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-use crate::audit::internal;
 use crate::AuthKey;
+use crate::audit::internal;
 
 /// The JSON text that precedes a line's proof (its MAC). The proof is always the last field of the
 /// line.

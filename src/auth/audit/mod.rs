@@ -301,8 +301,13 @@ impl AuditLog {
     pub async fn record_lost(&self, now: WallTime, sequence: u64) {
         self.shared.failures.fetch_add(1, Ordering::Relaxed);
         let call = AuditCall::internal_event(internal::LOST_ACTION, sequence);
-        self.send(entry(now, call, internal::OUTCOME.to_owned(), AuditPriority::Required))
-            .await;
+        self.send(entry(
+            now,
+            call,
+            internal::OUTCOME.to_owned(),
+            AuditPriority::Required,
+        ))
+        .await;
     }
 
     /// Enqueues an entry without waiting, dropping it if the queue is full.

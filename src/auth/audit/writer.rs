@@ -16,8 +16,8 @@ use atoll_runtime::env::clock::format_wall_time;
 use atoll_runtime::supervision::panic_text;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::audit::internal;
 use crate::audit::file::{LogFile, expired_files};
+use crate::audit::internal;
 use crate::audit::line::AuditCall;
 use crate::audit::{AuditError, DiskSpaceCheck, Shared};
 

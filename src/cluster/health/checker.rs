@@ -154,7 +154,11 @@ impl HealthChecker {
         let region = self.overview();
         let mut blockers = self.local_blockers();
         blockers.extend(lost_majority(&region.failures));
-        let (critical, noncritical): (Vec<_>, Vec<_>) = self.workers.failing().into_iter().partition(|worker| worker.critical);
+        let (critical, noncritical): (Vec<_>, Vec<_>) = self
+            .workers
+            .failing()
+            .into_iter()
+            .partition(|worker| worker.critical);
         blockers.extend(worker_reasons(&critical));
         let mut warnings = worker_reasons(&noncritical);
         let local = self.identity.region;
@@ -383,7 +387,8 @@ impl HealthChecker {
 /// Returns one reason per name for the workers in `failing`. Errors are
 /// omitted, because they can contain tenant data and probes are unauthenticated.
 fn worker_reasons(failing: &[ActivityStatus]) -> Vec<String> {
-    let reasons: BTreeSet<_> = failing.iter()
+    let reasons: BTreeSet<_> = failing
+        .iter()
         .map(|worker| format!("worker {}{WORKER_FAILING}", worker.name))
         .collect();
     reasons.into_iter().collect()

@@ -375,7 +375,7 @@ mod tests {
     fn node_report_expires_after_ttl() {
         let monitor = HealthMonitor::new(HealthThresholds::default(), Tick::default());
         let full: NodeId = "n2".parse().unwrap();
-let slow: NodeId = "n3".parse().unwrap();
+        let slow: NodeId = "n3".parse().unwrap();
         for (node, state) in [(full, RegionState::Unhealthy), (slow, RegionState::Degraded)] {
             let reasons = vec!["its disk".to_owned()];
             monitor.on_node_report(node, NodeHealth { state, reasons }, Tick::from_millis(1000));

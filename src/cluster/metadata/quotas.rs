@@ -37,18 +37,28 @@ pub struct Quotas {
 
 impl Quotas {
     /// Creates the quotas of the global engine.
-pub fn new(namespaces: Arc<NamespaceCatalog>, partitions: PartitionCount) -> Self {
-Self::register(Arc::default(), None, namespaces, partitions)
-}
+    pub fn new(namespaces: Arc<NamespaceCatalog>, partitions: PartitionCount) -> Self {
+        Self::register(Arc::default(), None, namespaces, partitions)
+    }
 
-/// Creates the quotas of a placement's engine, whose usage counts toward the same tenants.
-#[must_use]
-pub fn for_placement(&self, name: PlacementName, namespaces: Arc<NamespaceCatalog>, partitions: PartitionCount) -> Self {
-Self::register(Arc::clone(&self.engines), Some(name), namespaces, partitions)
-}
+    /// Creates the quotas of a placement's engine, whose usage counts toward the same tenants.
+    #[must_use]
+    pub fn for_placement(
+        &self,
+        name: PlacementName,
+        namespaces: Arc<NamespaceCatalog>,
+        partitions: PartitionCount,
+    ) -> Self {
+        Self::register(Arc::clone(&self.engines), Some(name), namespaces, partitions)
+    }
 
-fn register(engines: Arc<RwLock<EngineTables>>, name: Option<PlacementName>, namespaces: Arc<NamespaceCatalog>, partitions: PartitionCount) -> Self {
-let usage = Arc::new(UsageTable::new(partitions));
+    fn register(
+        engines: Arc<RwLock<EngineTables>>,
+        name: Option<PlacementName>,
+        namespaces: Arc<NamespaceCatalog>,
+        partitions: PartitionCount,
+    ) -> Self {
+        let usage = Arc::new(UsageTable::new(partitions));
         engines.write().retain(|_, table| table.usage.strong_count() > 0);
         engines.write().insert(
             name,

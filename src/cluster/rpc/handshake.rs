@@ -188,8 +188,9 @@ impl Handshaker {
                 (list, remote, peer.region, node),
                 (remote, list, self.local.region, self.local.node),
             ];
-            if let Some((.., region, node)) =
-                former.into_iter().find(|(new, old, region, _)| new.has_readmitted(region, old))
+            if let Some((.., region, node)) = former
+                .into_iter()
+                .find(|(new, old, region, _)| new.has_readmitted(region, old))
             {
                 return Err(HandshakeError::Membership(format!(
                     "{node} belongs to region {region} as it was before its removal: restart the \
@@ -330,9 +331,9 @@ mod tests {
         let moved = |region: &str, node: &str| {
             rejection(|remote, certificate| {
                 remote.region = region.parse().unwrap();
-remote.node = node.parse().unwrap();
+                remote.node = node.parse().unwrap();
                 certificate.region = remote.region;
-certificate.node = remote.node;
+                certificate.node = remote.node;
             })
         };
         for (rejection, expected) in [

@@ -115,9 +115,13 @@ impl RowServer {
         let local = self.identity.region;
         let exists = partition.0 < self.identity.partitions.get();
         let is_local = requester == local;
-if is_local && !(exists && self.groups.holds(partition)) { return Err(ServeError::NoReplica(partition)); }
-if !is_local && (!exists || !self.groups.leads(partition)) { return Err(ServeError::NotLeader(local, partition)); }
-Ok(())
+        if is_local && !(exists && self.groups.holds(partition)) {
+            return Err(ServeError::NoReplica(partition));
+        }
+        if !is_local && (!exists || !self.groups.leads(partition)) {
+            return Err(ServeError::NotLeader(local, partition));
+        }
+        Ok(())
     }
 
     /// Compares `sums`, the requester's checksum for each group of digest leaves, with the local

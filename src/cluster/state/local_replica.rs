@@ -211,7 +211,7 @@ impl LocalReplica {
             (!self.continuity.is_intact()).then(|| self.replica().incarnation)?
         } else {
             let (_, term) = self.groups.view(partition).leader?;
-term.incarnation()
+            term.incarnation()
         };
         (!self.continuity.is_verified(partition, incarnation)).then_some(incarnation)
     }

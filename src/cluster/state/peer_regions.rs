@@ -94,38 +94,42 @@ impl PeerEpoch {
 /// The append-only chain of a region list's epochs since startup. Membership changes are rare, and
 /// keeping old epochs lets requests borrow the current epoch without a lock or a reference count.
 pub struct EpochChain {
-first: PeerEpoch,
-advanced: ChangeNotifier,
+    first: PeerEpoch,
+    advanced: ChangeNotifier,
 }
 
 impl EpochChain {
-fn current(&self) -> &PeerEpoch {
-let mut current = &self.first;
-while let Some(next) = current.next.get() { current = next; }
-current
-}
+    fn current(&self) -> &PeerEpoch {
+        let mut current = &self.first;
+        while let Some(next) = current.next.get() {
+            current = next;
+        }
+        current
+    }
 }
 
 /// The regions that an engine's list covers.
 #[derive(Clone)]
 pub enum RegionListScope {
-/// All regions of the cluster.
-Cluster,
-/// The members of a placement, whose roles come from the given cluster-wide list.
-Placement(Arc<EpochChain>),
+    /// All regions of the cluster.
+    Cluster,
+    /// The members of a placement, whose roles come from the given cluster-wide list.
+    Placement(Arc<EpochChain>),
 }
 
 impl RegionListScope {
-pub fn is_placement(&self) -> bool { matches!(self, Self::Placement(_)) }
+    pub fn is_placement(&self) -> bool {
+        matches!(self, Self::Placement(_))
+    }
 }
 
 /// The other regions and the links to their nodes. Dereferences to the voters and learners of the
 /// current epoch. Use [`Self::current`] to read several values from the same epoch.
 pub struct PeerRegions {
     epochs: Arc<EpochChain>,
-/// The cluster-wide region list, which determines the roles. A placement's list stores no
-/// roles, so a promotion does not need a majority of the placement.
-roles: Arc<EpochChain>,
+    /// The cluster-wide region list, which determines the roles. A placement's list stores no
+    /// roles, so a promotion does not need a majority of the placement.
+    roles: Arc<EpochChain>,
     timeout_ms: u64,
     clock: Arc<ClusterClock>,
     /// Notified when a peer sends an acknowledgment, and when the epoch changes.
@@ -133,26 +137,34 @@ roles: Arc<EpochChain>,
     pub routing: Routing,
     pub takeover: AutoTakeoverState,
     pub levels: Arc<FeatureLevels>,
-    
 }
 
 impl PeerRegions {
     pub fn new(
-        first: PeerEpoch, scope: &RegionListScope, heartbeat_interval: Duration,
+        first: PeerEpoch,
+        scope: &RegionListScope,
+        heartbeat_interval: Duration,
         clock: Arc<ClusterClock>,
         levels: Arc<FeatureLevels>,
     ) -> Self {
         let timeout = heartbeat_interval * MISSED_HEARTBEATS_MAX;
-        let epochs = Arc::new(EpochChain { first, advanced: ChangeNotifier::default() });
-let roles = match scope { RegionListScope::Cluster => Arc::clone(&epochs), RegionListScope::Placement(cluster) => Arc::clone(cluster), };
-Self { epochs, roles,
+        let epochs = Arc::new(EpochChain {
+            first,
+            advanced: ChangeNotifier::default(),
+        });
+        let roles = match scope {
+            RegionListScope::Cluster => Arc::clone(&epochs),
+            RegionListScope::Placement(cluster) => Arc::clone(cluster),
+        };
+        Self {
+            epochs,
+            roles,
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             clock,
             acknowledged: ChangeNotifier::default(),
             routing: Routing::default(),
             takeover: AutoTakeoverState::default(),
             levels,
-            
         }
     }
 
@@ -169,7 +181,8 @@ Self { epochs, roles,
         let ids = regions.iter().map(|peer| peer.region()).chain([local]);
         let list = RegionList::provisional(ids.map(|id| (id, Vec::new()))).recorded();
         Self::new(
-            PeerEpoch::new(local, Arc::new(list), regions), &RegionListScope::Cluster,
+            PeerEpoch::new(local, Arc::new(list), regions),
+            &RegionListScope::Cluster,
             heartbeat_interval,
             clock,
             Arc::new(FeatureLevels::new(
@@ -199,7 +212,10 @@ Self { epochs, roles,
 
     /// Waits until this node follows a later list than that of `epoch`.
     pub async fn wait_for_epoch_after(&self, epoch: Epoch) {
-        self.epochs.advanced.wait_until(|| self.list().epoch() > epoch).await;
+        self.epochs
+            .advanced
+            .wait_until(|| self.list().epoch() > epoch)
+            .await;
     }
 
     pub fn list(&self) -> &Arc<RegionList> {
@@ -354,30 +370,40 @@ Self { epochs, roles,
     }
 
     /// Returns the scope for the region list of a placement in this cluster.
-pub fn placement_scope(&self) -> RegionListScope { RegionListScope::Placement(Arc::clone(&self.roles)) }
+    pub fn placement_scope(&self) -> RegionListScope {
+        RegionListScope::Placement(Arc::clone(&self.roles))
+    }
 
-/// Returns whether this engine's list covers the whole cluster.
-fn is_cluster_wide(&self) -> bool { Arc::ptr_eq(&self.epochs, &self.roles) }
+    /// Returns whether this engine's list covers the whole cluster.
+    fn is_cluster_wide(&self) -> bool {
+        Arc::ptr_eq(&self.epochs, &self.roles)
+    }
 
     /// Returns the settings of the local region if it is a secondary.
     pub fn secondary(&self) -> Option<Secondary> {
         let roles = self.roles.current();
-roles.secondary.filter(|_| !self.acts_as_primary(roles.local))
+        roles.secondary.filter(|_| !self.acts_as_primary(roles.local))
     }
 
     /// Returns the settings of `region` if it is a secondary.
     pub fn secondary_of(&self, region: RegionId) -> Option<Secondary> {
         let roles = &self.roles.current().list;
-roles.secondary(&region).filter(|_| !self.acts_as_primary(region))
-}
+        roles.secondary(&region).filter(|_| !self.acts_as_primary(region))
+    }
 
-/// Returns whether the region `secondary` stands in for a primary in this engine's placement.
-fn acts_as_primary(&self, secondary: RegionId) -> bool { !self.is_cluster_wide() && self.primaries_for(secondary).is_empty() }
+    /// Returns whether the region `secondary` stands in for a primary in this engine's placement.
+    fn acts_as_primary(&self, secondary: RegionId) -> bool {
+        !self.is_cluster_wide() && self.primaries_for(secondary).is_empty()
+    }
 
     /// Returns the regions to which `region` forwards writes, in order of preference.
     pub fn primaries_for(&self, region: RegionId) -> Vec<RegionId> {
         let roles = &self.roles.current().list;
-if self.is_cluster_wide() { roles.primaries_for(region).collect() } else { roles.primaries_within(self.list(), region) }
+        if self.is_cluster_wide() {
+            roles.primaries_for(region).collect()
+        } else {
+            roles.primaries_within(self.list(), region)
+        }
     }
 
     /// Returns `region` if it is a primary, and otherwise its first choice among the primaries.

@@ -59,7 +59,9 @@ impl RegionTable {
         parts.warn_if_different(&list);
         let durable_epoch = AtomicU32::new(list.epoch().0);
         let first = parts.link(Arc::new(list), None);
-        let mut peers = PeerRegions::new(first, &parts.scope,
+        let mut peers = PeerRegions::new(
+            first,
+            &parts.scope,
             parts.heartbeat_interval,
             Arc::clone(&parts.clock),
             Arc::clone(&parts.levels),

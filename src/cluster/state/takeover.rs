@@ -84,7 +84,7 @@ impl AutoTakeoverState {
             }
             _ if delay_ms.is_none() => State::Forwarding,
             State::Waiting(_) => State::TakenOver,
-_ if !is_available => State::TakenOver,
+            _ if !is_available => State::TakenOver,
             State::TakenOver => State::HandingBack(
                 partitions
                     .ids()

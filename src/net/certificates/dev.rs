@@ -44,7 +44,8 @@ pub fn ensure_dev_certificates(
 /// Returns whether a node's certificate is valid and not yet due for renewal.
 fn is_usable(
     dir: &CertificateDir,
-    region: RegionId, node: NodeId,
+    region: RegionId,
+    node: NodeId,
     now: SystemTime,
 ) -> Result<bool, CertificateError> {
     let files = dir.node(node);

@@ -158,7 +158,7 @@ impl CertificateDir {
         }
         if let Some(first) = dependents.first() {
             let (https_certificate, _) = self.https();
-let command = if *first == https_certificate {
+            let command = if *first == https_certificate {
                 self.https_command()
             } else {
                 format!("{} --force", self.issue_command(None))
@@ -169,7 +169,12 @@ let command = if *first == https_certificate {
         }
         let [ca] = ca;
         let text = self.revoked_lines()? + &certificate_pem(&ca);
-        write_file(&self.ca_certificate(), &text, CERTIFICATE_MODE, Overwrite::Replace)?;
+        write_file(
+            &self.ca_certificate(),
+            &text,
+            CERTIFICATE_MODE,
+            Overwrite::Replace,
+        )?;
         Ok(cas.len())
     }
 

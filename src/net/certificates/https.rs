@@ -147,7 +147,7 @@ impl ServedCertificate {
         for issuer in &chain[1..] {
             let validity = validity_of(&certificate.display().to_string(), issuer)?;
             from = from.max(validity.from);
-until = until.min(validity.until);
+            until = until.min(validity.until);
         }
         let key = provider().key_provider.load_private_key(key);
         let key = CertifiedKey::new(chain, key.map_err(|_| mismatch())?);

@@ -160,7 +160,10 @@ pub(super) fn public_key_of(der: &[u8]) -> Option<SubjectPublicKeyInfoDer<'stati
 pub(super) fn validity_of(subject: &str, der: &[u8]) -> Result<Validity, CertificateError> {
     let certificate = parse(subject, der)?;
     let validity = certificate.validity();
-    Ok(Validity { from: system_time(validity.not_before.timestamp()), until: system_time(validity.not_after.timestamp()) })
+    Ok(Validity {
+        from: system_time(validity.not_before.timestamp()),
+        until: system_time(validity.not_after.timestamp()),
+    })
 }
 
 fn parse<'a>(subject: &str, der: &'a [u8]) -> Result<X509Certificate<'a>, CertificateError> {

@@ -101,7 +101,8 @@ fn load_cas(
 /// that peers apply during a handshake.
 fn verify_as_peer(
     files: &CertificateFiles,
-    cas: &[CertificateDer<'static>], chain: &[CertificateDer<'static>],
+    cas: &[CertificateDer<'static>],
+    chain: &[CertificateDer<'static>],
     identity: &PeerIdentity,
     now: SystemTime,
     command: impl Fn() -> String,

@@ -80,37 +80,37 @@ pub struct NamespaceCatalog {
 /// the catalog of the global engine updates.
 #[derive(Debug, Clone, Default)]
 struct TenantTables {
-configured: Arc<RwLock<BTreeMap<Namespace, CatalogEntry>>>,
-chunk_owners: Arc<RwLock<BTreeMap<ChunkOwner, Namespace>>>,
-generations: Arc<RwLock<Generations>>,
-tenant_names: Arc<TenantNames>,
-retention_caps: Arc<RetentionCaps>,
+    configured: Arc<RwLock<BTreeMap<Namespace, CatalogEntry>>>,
+    chunk_owners: Arc<RwLock<BTreeMap<ChunkOwner, Namespace>>>,
+    generations: Arc<RwLock<Generations>>,
+    tenant_names: Arc<TenantNames>,
+    retention_caps: Arc<RetentionCaps>,
 }
 
 impl Default for NamespaceCatalog {
-/// Creates an empty catalog whose own records define the tenants.
-fn default() -> Self {
-let tenants = TenantTables::default();
-Self {
-configured: Arc::clone(&tenants.configured),
-chunk_owners: Arc::clone(&tenants.chunk_owners),
-generations: Arc::clone(&tenants.generations),
-tenant_names: Arc::clone(&tenants.tenant_names),
-retention_caps: Arc::clone(&tenants.retention_caps),
-tenants,
-defaults: NamespaceConfiguration::default(),
-buckets: RwLock::default(),
-deleted_buckets: RwLock::default(),
-has_dropped_settings: AtomicBool::default(),
-has_dropped_rows: AtomicBool::default(),
-inferred: RwLock::default(),
-changed: ChangeNotifier::default(),
-bindings: BindingCatalog::default(),
-restore: RestoreState::default(),
-dns_drains: DnsDrains::default(),
-link_caps: LinkCaps::default(),
-}
-}
+    /// Creates an empty catalog whose own records define the tenants.
+    fn default() -> Self {
+        let tenants = TenantTables::default();
+        Self {
+            configured: Arc::clone(&tenants.configured),
+            chunk_owners: Arc::clone(&tenants.chunk_owners),
+            generations: Arc::clone(&tenants.generations),
+            tenant_names: Arc::clone(&tenants.tenant_names),
+            retention_caps: Arc::clone(&tenants.retention_caps),
+            tenants,
+            defaults: NamespaceConfiguration::default(),
+            buckets: RwLock::default(),
+            deleted_buckets: RwLock::default(),
+            has_dropped_settings: AtomicBool::default(),
+            has_dropped_rows: AtomicBool::default(),
+            inferred: RwLock::default(),
+            changed: ChangeNotifier::default(),
+            bindings: BindingCatalog::default(),
+            restore: RestoreState::default(),
+            dns_drains: DnsDrains::default(),
+            link_caps: LinkCaps::default(),
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -135,7 +135,7 @@ impl NamespaceCatalog {
             ..CatalogEntry::default()
         };
         let catalog = Self::default();
-catalog.configured.write().insert(Namespace::iam(), iam_entry);
+        catalog.configured.write().insert(Namespace::iam(), iam_entry);
         for part in catalog.catalogs() {
             load_catalog(part, store)?;
         }
@@ -156,7 +156,11 @@ catalog.configured.write().insert(Namespace::iam(), iam_entry);
 
     /// Makes the catalog read the settings of tenants from the cluster-wide catalog.
     #[must_use]
-    pub fn with_tenants_of(self, cluster: &Self) -> Self { Self { tenants: cluster.tenants.clone(), ..self }
+    pub fn with_tenants_of(self, cluster: &Self) -> Self {
+        Self {
+            tenants: cluster.tenants.clone(),
+            ..self
+        }
     }
 
     /// Returns a clone of a namespace's configuration, or the defaults if it was never configured.
@@ -166,7 +170,11 @@ catalog.configured.write().insert(Namespace::iam(), iam_entry);
 
     /// Calls `read` with a namespace's configuration, under the read lock.
     pub fn read<T>(&self, namespace: &Namespace, read: impl FnOnce(&NamespaceConfiguration) -> T) -> T {
-        let configured = if namespace.is_whole_tenant() { self.tenants.configured.read() } else { self.configured.read() };
+        let configured = if namespace.is_whole_tenant() {
+            self.tenants.configured.read()
+        } else {
+            self.configured.read()
+        };
         let entry = configured.get(&namespace.without_generation());
         read(entry.map_or(&self.defaults, |entry| &entry.configuration))
     }

@@ -11,7 +11,9 @@ use crate::metadata::namespaces::NamespaceCatalog;
 impl NamespaceCatalog {
     /// Returns a tenant's Object Lock limit, or `None` if no cluster admin has set it.
     pub fn max_retention_days(&self, tenant: Tenant) -> Option<u32> {
-        self.tenants.retention_caps.days(tenant, self.tenant_generation(tenant))
+        self.tenants
+            .retention_caps
+            .days(tenant, self.tenant_generation(tenant))
     }
 
     /// Checks that the tenant of `bucket` may use Object Lock with a retention of `days`.

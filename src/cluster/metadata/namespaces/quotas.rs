@@ -26,13 +26,13 @@ impl NamespaceCatalog {
     /// Returns the tenants and namespaces that have a quota.
     pub fn quotas(&self) -> Vec<(Namespace, Quota)> {
         let mut found = Vec::new();
-// The tables of the engine that defines the tenants already include their quotas.
-if !Arc::ptr_eq(&self.configured, &self.tenants.configured) {
-found = quotas_in(&self.tenants.configured.read());
-found.retain(|(holder, _)| holder.is_whole_tenant());
-}
-found.extend(quotas_in(&self.configured.read()));
-found
+        // The tables of the engine that defines the tenants already include their quotas.
+        if !Arc::ptr_eq(&self.configured, &self.tenants.configured) {
+            found = quotas_in(&self.tenants.configured.read());
+            found.retain(|(holder, _)| holder.is_whole_tenant());
+        }
+        found.extend(quotas_in(&self.configured.read()));
+        found
     }
 
     /// Returns the byte quotas that apply to a namespace: its own, followed by that of its tenant.
@@ -56,7 +56,9 @@ found
 
     /// Returns the name and byte quota of a chunk owner, or `None` if the owner has no byte quota.
     pub fn quota_of_owner(&self, owner: ChunkOwner) -> Option<(Namespace, u64)> {
-        let holder = [&self.chunk_owners, &self.tenants.chunk_owners].into_iter().find_map(|owners| owners.read().get(&owner).cloned())?;
+        let holder = [&self.chunk_owners, &self.tenants.chunk_owners]
+            .into_iter()
+            .find_map(|owners| owners.read().get(&owner).cloned())?;
         let quota_bytes = self.read(&holder, |config| config.quota.bytes)?;
         Some((holder, quota_bytes))
     }
@@ -92,7 +94,11 @@ found
 }
 
 fn quotas_in(configured: &BTreeMap<Namespace, CatalogEntry>) -> Vec<(Namespace, Quota)> {
-configured.iter().map(|(namespace, entry)| (namespace.clone(), entry.configuration.quota)).filter(|(_, quota)| *quota != Quota::default()).collect()
+    configured
+        .iter()
+        .map(|(namespace, entry)| (namespace.clone(), entry.configuration.quota))
+        .filter(|(_, quota)| *quota != Quota::default())
+        .collect()
 }
 
 #[cfg(test)]
@@ -118,7 +124,7 @@ mod tests {
             ..CatalogEntry::default()
         };
         let catalog = NamespaceCatalog::default();
-catalog.configured.write().insert(name("acme/shop"), entry);
+        catalog.configured.write().insert(name("acme/shop"), entry);
         assert!(!catalog.fits_settings_limit(&name("acme/bank"), &half()));
         assert!(catalog.fits_settings_limit(&name("acme/bank"), &NamespaceConfiguration::default()));
         for other in ["acme/shop", "acme2/bank", "bank"] {
@@ -127,22 +133,22 @@ catalog.configured.write().insert(name("acme/shop"), entry);
     }
 
     #[test]
-fn engines_share_only_the_quotas_of_tenants() {
-let cluster = NamespaceCatalog::default();
-let placed = NamespaceCatalog::default().with_tenants_of(&cluster);
-let tenant = Namespace::for_tenant("acme".parse().unwrap());
-for holder in [tenant.clone(), Namespace::system()] {
-let mut entry = CatalogEntry::default();
-entry.configuration.quota.bytes = Some(1);
-cluster.configured.write().insert(holder, entry);
-}
-assert_eq!(cluster.quotas().len(), 2);
-assert_eq!(placed.quotas().len(), 1);
-assert_eq!(placed.get(&tenant).quota.bytes, Some(1));
-}
+    fn engines_share_only_the_quotas_of_tenants() {
+        let cluster = NamespaceCatalog::default();
+        let placed = NamespaceCatalog::default().with_tenants_of(&cluster);
+        let tenant = Namespace::for_tenant("acme".parse().unwrap());
+        for holder in [tenant.clone(), Namespace::system()] {
+            let mut entry = CatalogEntry::default();
+            entry.configuration.quota.bytes = Some(1);
+            cluster.configured.write().insert(holder, entry);
+        }
+        assert_eq!(cluster.quotas().len(), 2);
+        assert_eq!(placed.quotas().len(), 1);
+        assert_eq!(placed.get(&tenant).quota.bytes, Some(1));
+    }
 
-#[test]
-fn bucket_policies_are_charged_for_their_parsed_size() {
+    #[test]
+    fn bucket_policies_are_charged_for_their_parsed_size() {
         let entries = 10_000;
         let configuration = NamespaceConfiguration {
             bucket: Some(Arc::new(Bucket {

@@ -53,7 +53,7 @@ impl NamespaceCatalog {
 
     fn tenant_settings_name(&self, tenant: Option<Tenant>) -> Option<Namespace> {
         let namespace = Namespace::for_tenant(tenant?);
-let generation = self.tenants.generations.read().current(&namespace);
-Some(namespace.with_generation(generation))
+        let generation = self.tenants.generations.read().current(&namespace);
+        Some(namespace.with_generation(generation))
     }
 }

@@ -105,7 +105,7 @@ impl Copier {
             self.current = Some(echo);
         }
         let (sent, echo) = self.current?;
-echo.filter(|_| sent.tick < tick)
+        echo.filter(|_| sent.tick < tick)
     }
 
     fn heartbeat(&mut self, report: &HeartbeatReport, now: Tick) -> Heartbeat {

@@ -309,8 +309,9 @@ impl AuthKey {
     /// Verifies and decodes an access key record.
     pub fn verify(&self, id: AccessKeyId, record: &[u8]) -> Result<AccessKeyRecord, RecordError> {
         let signed = SignedKey::decode(record).map_err(|_| RecordError::Forged)?;
-        let version = self.version(signed.version);
-        let version = version.ok_or(RecordError::UnknownKeyVersion(signed.version))?;
+        let version = self
+            .version(signed.version)
+            .ok_or(RecordError::UnknownKeyVersion(signed.version))?;
         let text = signed_text(id, &signed.key);
         hmac::verify(&version.record_key, &text, &signed.proof).map_err(|_| RecordError::Forged)?;
         Ok(access_key::decode(&signed.key)?)

@@ -42,7 +42,7 @@ impl PeerHttpError {
     /// Returns the error for a stream that failed after the request was sent.
     pub(crate) fn interrupted(node: NodeId) -> Self {
         let reason = format!("request to node {node} failed: the response is incomplete");
-        Self::NoResponse(CallError::new(reason, true))
+        Self::NoResponse(CallError::after_send(reason))
     }
 }
 
@@ -89,12 +89,12 @@ pub(crate) async fn send(
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => {
                 let reason = format!("request to node {node} failed: {}", error_chain(&error));
-                return Err(CallError::new(reason, false).into());
+                return Err(CallError::not_sent(reason).into());
             }
-            Err(_) => return Err(CallError::timed_out(node, timeout, false).into()),
+            Err(_) => return Err(CallError::timed_out_unsent(node, timeout).into()),
         };
         let Ok(outcome) = timeout_at(deadline, send_head(&mut stream, head.encode())).await else {
-            return Err(CallError::timed_out(node, timeout, true).into());
+            return Err(CallError::timed_out(node, timeout).into());
         };
         match outcome.ok_or_else(|| PeerHttpError::interrupted(node))? {
             RelayOutcome::Response(_) => {

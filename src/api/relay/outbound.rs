@@ -147,7 +147,7 @@ async fn stream(
     let (_, incoming) = client::send(api, connection, &mut proxied, Arc::new(permits), timeout).await?;
     match timeout_at(deadline, collect(incoming)).await {
         Ok(response) => response.ok_or_else(|| PeerHttpError::interrupted(node)),
-        Err(_) => Err(CallError::timed_out(node, timeout, true).into()),
+        Err(_) => Err(CallError::timed_out(node, timeout).into()),
     }
 }
 

@@ -40,8 +40,9 @@ pub fn read_files(
         Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(read_error(dir, source)),
         _ => return Err(AuditError::Missing { dir }),
     };
-    let files = files.into_iter();
-    Ok(files.map(|(_, path)| fs::read(&path).map_err(|source| read_error(path, source))))
+    Ok(files
+        .into_iter()
+        .map(|(_, path)| fs::read(&path).map_err(|source| read_error(path, source))))
 }
 
 fn read_error(dir: PathBuf, source: io::Error) -> AuditError {

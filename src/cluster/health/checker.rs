@@ -166,8 +166,10 @@ impl HealthChecker {
         let takeover = peers.takeover.observe(local, peers, &self.partitions, now);
         warnings.extend(takeover.map(str::to_owned));
         warnings.extend(self.placement_warnings());
-        let conditions = self.all_conditions().into_iter();
-        let degrading = conditions.filter(|condition| condition.severity > Severity::Notice);
+        let degrading = self
+            .all_conditions()
+            .into_iter()
+            .filter(|condition| condition.severity > Severity::Notice);
         warnings.extend(degrading.map(|condition| condition.summary));
         let inputs = HealthInputs {
             is_empty,
@@ -332,8 +334,10 @@ impl HealthChecker {
     /// Returns a warning if a peer region has applied the same changes as this region but has
     /// different data. The warning names the peer with the most differing partitions.
     fn diverged(&self) -> Option<String> {
-        let peers = self.peers.iter();
-        let differing = peers.map(|peer| (peer.region(), peer.differing_partitions()));
+        let differing = self
+            .peers
+            .iter()
+            .map(|peer| (peer.region(), peer.differing_partitions()));
         let (region, count) = differing.max_by_key(|(_, count)| *count)?;
         (count > 0).then(|| {
             format!(

@@ -200,8 +200,11 @@ impl Authorizer {
             return None;
         }
         let synced_at = self.partitions.read(SYSTEM_PARTITION, |view| {
-            let peers = self.peers.voters().iter();
-            let synced_at = peers.filter_map(|peer| view.coverage.as_of(peer.region()));
+            let synced_at = self
+                .peers
+                .voters()
+                .iter()
+                .filter_map(|peer| view.coverage.as_of(peer.region()));
             // Count from startup if no peer has reported yet.
             synced_at.fold(self.access.started_at, Ord::max)
         });

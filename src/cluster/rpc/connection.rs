@@ -148,11 +148,9 @@ struct CallGuard<'a> {
 }
 
 impl CallGuard<'_> {
-    /// Removes the call from the table of pending calls. Returns whether its request may have been
-    /// sent, or `None` if the call was already removed.
-    fn cancel(&self) -> Option<bool> {
-        let call = self.queue.lock().calls.remove(&self.id)?;
-        Some(call.unsent.is_none())
+    /// Removes the call from the table of pending calls. Returns `None` if it was already removed.
+    fn cancel(&self) -> Option<Call> {
+        self.queue.lock().calls.remove(&self.id)
     }
 }
 
@@ -184,7 +182,7 @@ impl CallQueue {
     }
 
     fn not_connected(&self, cause: &str) -> CallError {
-        CallError::new(format!("node {} is not connected: {cause}", self.node), false)
+        CallError::not_sent(format!("node {} is not connected: {cause}", self.node))
     }
 
     async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> CallResult {
@@ -197,12 +195,18 @@ impl CallQueue {
         let in_time = tokio::time::timeout(timeout, &mut response_rx).await;
         let result = match in_time {
             Ok(result) => result,
-            Err(_) => match guard.cancel() {
-                Some(is_sent) => return Err(CallError::timed_out(self.node, timeout, is_sent)),
+            Err(_) => {
+                if let Some(call) = guard.cancel() {
+                    return Err(if call.unsent.is_some() {
+                        CallError::timed_out_unsent(self.node, timeout)
+                    } else {
+                        CallError::timed_out(self.node, timeout)
+                    });
+                }
                 // Completion raced with the timeout. The task that removed the call is about to
                 // send its result.
-                None => response_rx.await,
-            },
+                response_rx.await
+            }
         };
         result.expect("a removed call receives a result unless its caller canceled it")
     }
@@ -231,7 +235,7 @@ impl CallQueue {
             .filter(|_| self.permits.available_permits() >= self.reserved_permits)
             .ok_or_else(|| {
                 let reason = format!("too many requests to node {} are in flight: try again", self.node);
-                CallError::new(reason, false)
+                CallError::not_sent(reason)
             })?;
         let id = inner.next_id;
         inner.next_id = id.next();
@@ -266,10 +270,13 @@ impl CallQueue {
         };
         for call in pending.into_values() {
             let reason = format!("the connection to node {} was lost: {cause}", self.node);
+            let error = if call.unsent.is_some() {
+                CallError::not_sent(reason)
+            } else {
+                CallError::after_send(reason)
+            };
             // The caller may have stopped waiting.
-            let _ = call
-                .response_tx
-                .send(Err(CallError::new(reason, call.unsent.is_none())));
+            let _ = call.response_tx.send(Err(error));
         }
     }
 
@@ -363,7 +370,7 @@ impl CallQueue {
             };
             if let Some(call) = call {
                 let failed =
-                    |cause| CallError::new(format!("request to node {} failed: {cause}", self.node), true);
+                    |cause| CallError::after_send(format!("request to node {} failed: {cause}", self.node));
                 // The caller may have stopped waiting.
                 let _ = call.response_tx.send(result.map_err(failed));
             }
@@ -380,7 +387,7 @@ pub(super) fn check_length(len: usize) -> Result<(), CallError> {
         return Ok(());
     }
     let reason = format!("a request of {len} bytes exceeds the limit of {max}");
-    Err(CallError::new(reason, false))
+    Err(CallError::not_sent(reason))
 }
 
 #[cfg(test)]

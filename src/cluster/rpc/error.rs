@@ -217,19 +217,38 @@ pub struct CallError {
 }
 
 impl CallError {
-    pub fn new(reason: String, may_have_run: bool) -> Self {
+    /// Creates the error for a request that the peer has certainly not executed.
+    pub fn not_sent(reason: String) -> Self {
         Self {
             reason,
-            may_have_run,
+            may_have_run: false,
             is_timeout: false,
         }
     }
 
-    pub fn timed_out(node: NodeId, timeout: Duration, may_have_run: bool) -> Self {
+    /// Creates the error for a request that the peer may have received.
+    pub fn after_send(reason: String) -> Self {
+        Self {
+            reason,
+            may_have_run: true,
+            is_timeout: false,
+        }
+    }
+
+    /// Creates the error for a request whose response did not arrive in time.
+    pub fn timed_out(node: NodeId, timeout: Duration) -> Self {
         Self {
             reason: format!("no response from node {node} within {} ms", timeout.as_millis()),
-            may_have_run,
+            may_have_run: true,
             is_timeout: true,
+        }
+    }
+
+    /// Creates the error for a request that timed out before it could be sent.
+    pub fn timed_out_unsent(node: NodeId, timeout: Duration) -> Self {
+        Self {
+            may_have_run: false,
+            ..Self::timed_out(node, timeout)
         }
     }
 
@@ -237,6 +256,6 @@ impl CallError {
     /// because peers may still treat a restarted node as the leader. The request was not executed,
     /// so it is safe to retry on another node.
     pub fn starting(node: NodeId) -> Self {
-        Self::new(format!("node {node} is starting"), false)
+        Self::not_sent(format!("node {node} is starting"))
     }
 }

@@ -169,7 +169,8 @@ impl RowFetch<'_> {
     /// Returns the next chunk, or `None` after the last. Together, the chunks form a consistent
     /// snapshot.
     pub async fn next(&mut self) -> Result<Option<Bytes>, FetchRowsError> {
-        let Some(mut incoming) = self.incoming.take_if(|incoming| !incoming.is_complete()) else {
+        let unfinished = self.incoming.take_if(|incoming| !incoming.is_complete());
+        let Some(mut incoming) = unfinished else {
             return Ok(None);
         };
         let chunk = match next(self.stream.receiver.as_mut(), "rows").await? {

@@ -23,7 +23,7 @@ impl PeerConnections {
             let reason = format!(
                 "node {node} is not a peer in the local region according to this node's regions.toml"
             );
-            CallError::new(reason, false)
+            CallError::not_sent(reason)
         })
     }
 

@@ -59,22 +59,20 @@ async fn request_with_timeout(
 ) -> Result<Bytes, CallError> {
     check_length(request.len())?;
     let node = connection.peer().node;
-    let call_error = |cause: &dyn std::error::Error, may_have_run| {
-        let reason = format!("request to node {node} failed: {}", error_chain(cause));
-        CallError::new(reason, may_have_run)
-    };
+    let describe =
+        |cause: &dyn std::error::Error| format!("request to node {node} failed: {}", error_chain(cause));
     let started = Instant::now();
     let open_timeout = stall_timeout.unwrap_or(timeout);
     // Waits while the connection is at its stream limit. The request has not been sent yet.
     let opened = timeout_at(started + open_timeout, connection.open_stream()).await;
-    let opened = opened.map_err(|_| CallError::timed_out(node, open_timeout, false))?;
-    let mut stream = opened.map_err(|error| call_error(&error, false))?;
+    let opened = opened.map_err(|_| CallError::timed_out_unsent(node, open_timeout))?;
+    let mut stream = opened.map_err(|error| CallError::not_sent(describe(&error)))?;
     if let Some(stall_timeout) = stall_timeout {
         stream = detect_stall(stream, stall_timeout);
     }
     let result = timeout_at(started + timeout, exchange(&mut stream, request)).await;
-    let result = result.map_err(|_| CallError::timed_out(node, timeout, true))?;
-    let response = result.map_err(|error| call_error(&error, true))?;
+    let result = result.map_err(|_| CallError::timed_out(node, timeout))?;
+    let response = result.map_err(|error| CallError::after_send(describe(&error)))?;
     response.ok_or_else(|| CallError::starting(node))
 }
 

@@ -115,11 +115,7 @@ impl From<RpcError> for CallError {
     fn from(error: RpcError) -> Self {
         match error {
             RpcError::Call(error) => error,
-            RpcError::Decode(error) => Self {
-                reason: error.to_string(),
-                may_have_run: true,
-                is_timeout: false,
-            },
+            RpcError::Decode(error) => Self::after_send(error.to_string()),
         }
     }
 }

@@ -411,8 +411,9 @@ impl GroupTable {
         let Some(mut views) = self.lock() else {
             return Vec::new();
         };
-        let views = self.count.ids().zip(views.iter_mut());
-        views
+        self.count
+            .ids()
+            .zip(views.iter_mut())
             .filter_map(|(partition, view)| std::mem::take(&mut view.has_restarted).then_some(partition))
             .collect()
     }

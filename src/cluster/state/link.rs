@@ -250,8 +250,13 @@ impl Link {
         }
     }
 
-    /// Records the latest error, and whether the peer has paused the link.
-    pub fn record_error(&self, error: String, is_paused_by_peer: bool) {
+    /// Records the latest error, which also shows that the peer has not paused the link.
+    pub fn record_error(&self, error: String) {
+        self.record_disconnect(error, false);
+    }
+
+    /// Records why the outbound connection ended, and whether the peer has paused the link.
+    pub fn record_disconnect(&self, error: String, is_paused_by_peer: bool) {
         let mut inner = self.inner.lock();
         inner.last_error = Some(error);
         inner.is_paused_by_peer = is_paused_by_peer;

@@ -106,7 +106,7 @@ fn quarantine_reason_survives_connection_changes() {
     link.set_outbound(Some(connection()));
     assert_eq!(status(99), (true, ahead.clone()));
     link.set_outbound(None);
-    link.record_error("closed".to_owned(), false);
+    link.record_error("closed".to_owned());
     assert_eq!(status(99), (true, ahead));
     assert_eq!(status(100), (false, closed));
     link.set_outbound(Some(connection()));

@@ -315,7 +315,7 @@ impl PeerRegion {
     /// configured, and so has no link of its own.
     pub fn record_error(&self, error: &str) {
         for link in &self.links {
-            link.record_error(error.to_owned(), false);
+            link.record_error(error.to_owned());
         }
     }
 

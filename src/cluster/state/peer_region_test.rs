@@ -307,10 +307,10 @@ fn link_states_are_aggregated_by_precedence() {
         (LinkState::Quarantined, LinkState::Resync)
     );
     region.links()[0].set_needs_resync(false);
-    region.links()[0].record_error("paused there".to_owned(), true);
+    region.links()[0].record_disconnect("paused there".to_owned(), true);
     assert!(region.is_paused_at_either_end() && health_input(&region, at(100)).is_paused);
     assert_eq!(status(100), LinkState::Paused);
-    region.links()[0].record_error("gone".to_owned(), false);
+    region.links()[0].record_error("gone".to_owned());
     assert_eq!(status(100), LinkState::Up);
 }
 
@@ -402,9 +402,9 @@ fn errors_are_prefixed_by_node_unless_identical() {
     let region = two_node_region();
     let status = || view(&region, at(0)).last_error;
     assert_eq!(status(), None);
-    region.links()[1].record_error("gone".to_owned(), false);
+    region.links()[1].record_error("gone".to_owned());
     assert_eq!(status().as_deref(), Some("eu-2: gone"));
-    region.links()[0].record_error("rejected".to_owned(), false);
+    region.links()[0].record_error("rejected".to_owned());
     assert_eq!(status().as_deref(), Some("eu-1: rejected; eu-2: gone"));
     region.record_error("unknown peer");
     assert_eq!(status().as_deref(), Some("unknown peer"));

@@ -248,9 +248,9 @@ mod tests {
             |call_result, is_write| interpret_response(call_result, "n2".parse().unwrap(), is_write);
         let not_held = || rejected(RequestError::NotHeld(Box::default()));
         let not_leader = || rejected(RequestError::NotLeader { leader: None });
-        let lost = || Err(CallError::new("connection lost".to_owned(), true));
+        let lost = || Err(CallError::after_send("connection lost".to_owned()));
         for (call_result, is_write) in [
-            (Err(CallError::new("not connected".to_owned(), false)), true),
+            (Err(CallError::not_sent("not connected".to_owned())), true),
             (not_leader(), true),
             (not_held(), true),
             (not_held(), false),

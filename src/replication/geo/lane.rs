@@ -129,7 +129,7 @@ impl LaneReceipts {
             RewindReason::Poison => {
                 tracing::error!(%local, %peer, %node, %partition, %detail, "failed to apply a commit: replication of this partition stops; other \
                      partitions continue");
-                link.record_error(format!("partition {partition} stopped: {detail}"), false);
+                link.record_error(format!("partition {partition} stopped: {detail}"));
             }
             RewindReason::Full | RewindReason::Storage | RewindReason::NotLeader => {
                 tracing::debug!(%local, %peer, %node, %partition, ?reason, %detail, "deferred a commit");

@@ -103,7 +103,7 @@ impl PeerService for LinkService {
         if let Some(link) = self.peers.link(node) {
             link.set_outbound(None);
             if !reason.is_local_close() {
-                link.record_error(error_chain(reason), reason.is_paused_by_peer());
+                link.record_disconnect(error_chain(reason), reason.is_paused_by_peer());
             }
         }
         if let Some(shipper) = self.shippers.get(node) {
@@ -131,7 +131,7 @@ impl PeerService for LinkService {
 
     fn on_inbound_error(&self, node: &PeerNode, reason: &str) {
         if let Some(link) = self.peers.link(node) {
-            link.record_error(reason.to_owned(), false);
+            link.record_error(reason.to_owned());
         } else if let Some(region) = self.peers.region(&node.region) {
             region.record_error(reason);
         }

@@ -59,7 +59,7 @@ impl NodeClient {
         let response = self.connections.call(node, partition, body, timeout).await?;
         match GroupResponse::decode(&response) {
             Ok(GroupResponse::Starting) => Err(CallError::starting(node)),
-            decoded => decoded.map_err(|error| CallError::new(error.to_string(), true)),
+            decoded => decoded.map_err(|error| CallError::after_send(error.to_string())),
         }
     }
 
@@ -94,7 +94,7 @@ impl NodeClient {
             return Ok(());
         }
         let reason = format!("{member} is not connected, or its disk has been replaced");
-        Err(CallError::new(reason, false))
+        Err(CallError::not_sent(reason))
     }
 
     /// Sends an encoded [`PeerRequest`](atoll_core::format::requests::PeerRequest) to a node, even if the

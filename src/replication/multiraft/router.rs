@@ -216,12 +216,12 @@ impl Router {
                 self.client.call_group(node, partition, &request, timeout).await?
             else {
                 let reason = "the node sent an unexpected response";
-                return Err(CallError::new(reason.to_owned(), true));
+                return Err(CallError::after_send(reason.to_owned()));
             };
             Ok(response)
         });
         let (CallKind::Write(partition) | CallKind::Leader(partition)) = kind else {
-            let unreachable = || Err(CallError::new(format!("{node} is no longer reachable"), true));
+            let unreachable = || Err(CallError::after_send(format!("{node} is no longer reachable")));
             return self.while_reachable(node, call).await.unwrap_or_else(unreachable);
         };
         if let Some(result) = self.while_leading(partition, node, call.as_mut()).await {
@@ -235,7 +235,7 @@ impl Router {
                 let reason = format!(
                     "{node} stopped responding while handling the request; another node is now the leader"
                 );
-                Err(CallError::new(reason, true))
+                Err(CallError::after_send(reason))
             })
     }
 

@@ -159,7 +159,7 @@ async fn restarting_leader_reports_request_as_not_executed() {
                 .send_request(leader, kind, Bytes::new(), Duration::from_secs(5));
             assert_eq!(
                 call.await,
-                Err(CallError::new("node us-2 is starting".to_owned(), false))
+                Err(CallError::not_sent("node us-2 is starting".to_owned()))
             );
         }
     };

@@ -569,8 +569,7 @@ impl Shipper {
         for (partition, error) in &collected.failures {
             let error = error_chain(error);
             tracing::error!(own = %self.shared.local_region(), peer = %self.peer.region(), %partition, %error, "reading the log for shipping failed");
-            self.link
-                .record_error(format!("partition {partition}: {error}"), false);
+            self.link.record_error(format!("partition {partition}: {error}"));
         }
     }
 

@@ -132,10 +132,8 @@ impl ReceiptHandler {
             RewindReason::Poison => {
                 tracing::error!(own = %self.shared.local_region(), %peer, %partition, %detail, "the peer failed to apply a commit: replication of this partition stops; \
                      other partitions continue");
-                self.link.record_error(
-                    format!("{peer} has stopped partition {partition}: {detail}"),
-                    false,
-                );
+                self.link
+                    .record_error(format!("{peer} has stopped partition {partition}: {detail}"));
                 ShippingPause::Stopped(detail)
             }
         };

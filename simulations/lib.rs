@@ -1,6 +1,18 @@
 //! Deterministic simulation of whole clusters, with simulated clocks, networks and disks and a set
 //! of invariant checkers. [`main`] implements the `simulate` binary.
 //!
+//! # Design
+//!
+//! Each simulated node is the production `NodeCore`, running on simulated implementations of the
+//! ports in `atoll-runtime` (decision 0014). A seed determines the cluster, the workload and every
+//! fault. A run records its evidence, and the checkers then search that evidence for violations.
+//! Deliberate bugs, called mutations, verify that the checkers detect such violations.
+//!
+//! The same seed must produce the same run. Use only simulated time, seeded random numbers and
+//! ordered collections. `docs/internals/testing.md` explains how to run and replay seeds.
+//!
+//! # Modules
+//!
 //! | Module | Purpose |
 //! |---|---|
 //! | `runner` | Generates run parameters from seeds, executes the runs and reports the results |
@@ -15,6 +27,14 @@
 //! | [`rng`] | Seeded random number streams |
 //!
 //! The black-box tests use the public modules to check the histories of real processes.
+//!
+//! # Making changes
+//!
+//! - **A client operation:** generate it in `workload/generator.rs`, and record it in the history.
+//! - **An invariant:** add a checker to `checkers/`, or a monitor if the check needs node state.
+//! - **A feature with its own fault schedule:** add a campaign to `campaigns/`.
+//! - **A mutation:** declare it in `src/core/model/mutation.rs`, insert it with `inject_bug!`, and
+//!   list it in `runner/corpus.rs`.
 
 #![allow(
     unreachable_pub,

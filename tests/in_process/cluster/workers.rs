@@ -406,10 +406,10 @@ async fn repeated_failures_affect_health_until_the_worker_recovers() {
 #[test]
 fn documentation_lists_every_activity() {
     // Cargo runs tests from the package root.
-    let architecture = std::fs::read_to_string("docs/internals/architecture.md").unwrap();
+    let tree = std::fs::read_to_string("docs/internals/supervision.md").unwrap();
     let mut subtree = "";
     let mut leaves = BTreeSet::new();
-    for (indent, entry) in architecture.lines().filter_map(|line| line.split_once("── ")) {
+    for (indent, entry) in tree.lines().filter_map(|line| line.split_once("── ")) {
         let name = entry.split([' ', '/']).next().unwrap();
         if indent.chars().count() == 1 {
             subtree = name;

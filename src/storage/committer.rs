@@ -1,7 +1,7 @@
 //! Group commit: a single thread writes all queued write sets with one fsync, or without an fsync
 //! if no set requires one.
 //!
-//! Invariant 11 (see docs/internals/architecture.md) has two parts:
+//! Invariant 11 (see docs/internals/invariants.md) has two parts:
 //! - Sets take effect in submission order. Completions are called in that order, each exactly once.
 //! - A synced set completes with `Ok` only after a synced store write has returned. A deferred set
 //!   completes after either kind of write has returned.

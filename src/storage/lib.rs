@@ -32,7 +32,7 @@
 //!
 //! # Invariants
 //!
-//! The numbers refer to `docs/internals/architecture.md`.
+//! The numbers refer to `docs/internals/invariants.md`.
 //!
 //! - An entry is atomic (2), and writes the same bytes on every replica (18).
 //! - Write sets take effect in order, and a crash preserves a prefix of them (11). Operations with

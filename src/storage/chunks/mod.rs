@@ -5,7 +5,7 @@
 //! get, has ─────> reader ──────────────────────> index, then segment
 //! ```
 //!
-//! Invariant 23 (docs/internals/architecture.md): once a put returns, the chunk stays intact until
+//! Invariant 23 (docs/internals/invariants.md): once a put returns, the chunk stays intact until
 //! a removal that starts later. Only recovery may depend on how chunks are referenced.
 
 mod check;

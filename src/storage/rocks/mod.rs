@@ -1,7 +1,7 @@
 //! The RocksDB store. Each data directory has one database, in `db/`. Other components own the rest
 //! of the directory.
 //!
-//! Invariants (numbered as in docs/internals/architecture.md):
+//! Invariants (numbered as in docs/internals/invariants.md):
 //! - 10: an acknowledged [`Durability::Synced`] write survives any crash, or else the next open
 //!   fails.
 //! - 12: a write rejected with [`StoreError::DiskFull`] has no effect.

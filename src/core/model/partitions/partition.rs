@@ -1,6 +1,6 @@
 //! The state of one partition in one region: its log range and the changes that it has applied.
 //!
-//! Invariants, numbered as in docs/internals/architecture.md:
+//! Invariants, numbered as in docs/internals/invariants.md:
 //!
 //! 1. The local replica's entry in `vector` is the last sequence number that it issued.
 //! 2. `applied_index` covers every entry whose changes are in the rows.

@@ -133,7 +133,7 @@ fn denial(
         Resource::Namespace(_) => " for this namespace",
     };
     let (kind, advice) = match caller.principal {
-        Principal::User(user) if security.access.rules.providers.needs_mfa(user) => {
+        Principal::User(user) if security.providers().needs_mfa(user) => {
             ("user", "sign in with multi-factor authentication")
         }
         Principal::User(_) => ("user", "request access from an admin"),

@@ -85,6 +85,18 @@ pub fn withhold_keys(call: &mut AuditCall) {
     }
 }
 
+/// The access that an audited request needs.
+#[derive(Clone, Copy)]
+pub struct AuditedAccess { pub role: Role, pub writes: bool }
+
+/// The reason to audit a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum AuditReason {
+Routine,
+/// A sign-in or a denial, for example. Logged even if `audit.data` is off.
+SecurityEvent,
+}
+
 /// A request that is recorded in the audit log.
 pub struct AuditedRequest {
     log: Arc<AuditLog>,
@@ -113,13 +125,13 @@ impl AuditedRequest {
         security: &Security,
         head: &Parts,
         identity: &CallerIdentity,
-        (required, writes): (Role, bool),
-        is_security_event: bool,
+        AuditedAccess { role, writes }: AuditedAccess,
+        reason: AuditReason,
         describe: impl FnOnce() -> AuditCall,
     ) -> Option<Box<Self>> {
         let log = security.audit.as_ref()?;
-        let requires_admin = required == Role::Admin;
-        if !is_security_event && !requires_admin && !log.logs_data() {
+        let requires_admin = role == Role::Admin;
+        if reason == AuditReason::Routine && !requires_admin && !log.logs_data() {
             return None;
         }
         let address = head.extensions.get::<IpAddr>().copied();
@@ -128,7 +140,7 @@ impl AuditedRequest {
         let (caller, key_info) = match principal {
             Principal::Key(id) => (id.to_string(), security.access.name_of(id)),
             Principal::User(principal) => {
-                let grant = security.access.rules.providers.grant_of(principal);
+                let grant = security.providers().grant_of(principal);
                 let tenant = grant.and_then(|grant| grant.tenant);
                 (
                     principal.id.to_string(),
@@ -278,15 +290,9 @@ impl AuditedRequest {
 
     /// Records that the client disconnected before the response. The request may still take effect.
     pub fn disconnected(self, security: &Security) {
-        match (self.is_admitted, self.is_change) {
-            // The log already has the `requested` line.
-            (true, true) => {}
-            (true, false) => {
-                self.log
-                    .record_optional(security.clock.now(), self.call, DISCONNECTED);
-            }
-            (false, _) => self.log_throttled(security, DISCONNECTED),
-        }
+        if !self.is_admitted { self.log_throttled(security, DISCONNECTED); } else if !self.is_change {
+// For a change, the log already has the `requested` line.
+self.log.record_optional(security.clock.now(), self.call, DISCONNECTED); }
     }
 
     fn log_throttled(mut self, security: &Security, status: u16) {
@@ -311,11 +317,7 @@ impl AuditedRequest {
         }
         let now = security.clock.now();
         let status = status.as_u16();
-        match (self.is_admitted, self.is_change) {
-            (true, true) => self.log.record_outcome(now, self.call, status).await,
-            (true, false) => self.log.record_optional(now, self.call, status),
-            (false, _) => self.log_throttled(security, status),
-        }
+        if !self.is_admitted { self.log_throttled(security, status); } else if self.is_change { self.log.record_outcome(now, self.call, status).await; } else { self.log.record_optional(now, self.call, status); }
     }
 }
 
@@ -358,8 +360,9 @@ impl<'a> AuditTrail<'a> {
 
     /// Records the result of authentication.
     pub fn identify(&mut self, identity: CallerIdentity) {
-        (self.identity, self.is_authenticating) = (identity, false);
-        self.audited = self.describe(false);
+        self.identity = identity;
+self.is_authenticating = false;
+        self.audited = self.describe(AuditReason::Routine);
     }
 
     /// Logs an administrative change before it is executed. Fails like [`AuditedRequest::begin`].
@@ -375,7 +378,7 @@ impl<'a> AuditTrail<'a> {
         self.is_authenticating = false;
         let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         let audited = match self.audited.take() {
-            None if is_denied => self.describe(true),
+            None if is_denied => self.describe(AuditReason::SecurityEvent),
             audited => audited,
         };
         if let Some(audited) = audited {
@@ -383,19 +386,19 @@ impl<'a> AuditTrail<'a> {
         }
     }
 
-    fn describe(&self, is_security_event: bool) -> Option<Box<AuditedRequest>> {
+    fn describe(&self, reason: AuditReason) -> Option<Box<AuditedRequest>> {
         let security = self.security;
         let route = self.route.as_ref()?;
         let parts = self.parts;
         let role = match route.endpoint.path {
             // Dashboards poll these endpoints, so they are logged like data requests.
-            "/v1/cluster/status" | "/v1/cluster/digest" if !is_security_event => Role::Reader,
+            "/v1/cluster/status" | "/v1/cluster/digest" if reason == AuditReason::Routine => Role::Reader,
             _ => route.endpoint.required_role()?.0,
         };
-        let required = (role, route.endpoint.verb.writes());
+        let required = AuditedAccess { role, writes: route.endpoint.verb.writes() };
         let call = || describe_call(security, route, parts, self.trace);
         let mut audited =
-            AuditedRequest::new(security, parts, &self.identity, required, is_security_event, call)?;
+            AuditedRequest::new(security, parts, &self.identity, required, reason, call)?;
         let namespace = native::namespace(&audited.naming(), route, parts);
         if route.endpoint.is_in_namespace() {
             if security.encrypts_at_rest && has_values_in_url(route.endpoint.path) {
@@ -421,7 +424,7 @@ impl<'a> AuditTrail<'a> {
 impl Drop for AuditTrail<'_> {
     fn drop(&mut self) {
         let audited = if self.is_authenticating {
-            self.describe(true)
+            self.describe(AuditReason::SecurityEvent)
         } else {
             self.audited.take()
         };
@@ -453,7 +456,7 @@ fn describe_call(
         action: route.endpoint.action(),
         resource: resource(route),
         target: parts.extensions.get::<RelayTarget>().map(RelayTarget::to_string),
-        via: parts.extensions.get::<RelayedBy>().map(|by| by.0.to_string()),
+        via: parts.extensions.get::<RelayedBy>().map(|RelayedBy(node)| node.to_string()),
         request: trace.map_or_else(random, |trace| trace.trace).to_string(),
         ..AuditCall::default()
     }

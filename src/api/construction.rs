@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_services::admin::node_admin::NodeAdmin;
 use atoll_cluster::engine_state::EngineState;
 use atoll_coordinator::consistency::lookups::RemoteLookups;
 use atoll_coordinator::construction::Coordinator;
@@ -53,7 +54,10 @@ impl EngineApi {
             document: DOCUMENT.clone(),
         };
         let native = NativeApi {
-            engines: parts.engines,
+            region: state.identity.region,
+admissions: Arc::clone(&state.admissions),
+health_checker: Arc::clone(&state.health_checker),
+engines: parts.engines,
             settings,
             security,
             tracer: Arc::clone(&state.tracer),
@@ -89,6 +93,8 @@ impl EngineApiParts<'_> {
         DataApi {
             merge_handlers: Arc::clone(&self.metadata.merge_handlers),
             relay: Relay::new(Arc::clone(&self.coordinator.relay_router)),
+scope: self.state.scope.clone(),
+peers: Arc::clone(&self.state.peers),
             identity: self.state.identity,
             settings: Arc::clone(settings),
             clock: Arc::clone(&self.state.clock),
@@ -105,6 +111,7 @@ impl EngineApiParts<'_> {
     }
 
     fn cluster_api(&self, settings: &Arc<ApiSettings>, security: &Arc<Security>) -> ClusterApi {
+let NodeAdmin { packs, .. } = &*self.services.node_admin;
         ClusterApi {
             engines: Arc::clone(&self.engines),
             scope: self.state.scope.clone(),
@@ -117,7 +124,12 @@ impl EngineApiParts<'_> {
             sessions: Arc::clone(&self.coordinator.sessions),
             regions: Arc::clone(&self.coordinator.regions),
             access_keys: Arc::clone(&self.metadata.access_keys),
-            audit_heads: Arc::clone(&self.metadata.audit_heads),
+peers: Arc::clone(&self.state.peers),
+quotas: Arc::clone(&self.state.quotas),
+confirmations: Arc::clone(&self.coordinator.confirmations),
+health_checker: Arc::clone(&self.state.health_checker),
+pack_region: Arc::clone(&packs.region),
+audit_heads: Arc::clone(&self.metadata.audit_heads),
             iam: Arc::clone(&self.coordinator.iam),
             departures: Arc::clone(&self.services.departures),
             departure_survey: Arc::clone(&self.services.departure_survey),

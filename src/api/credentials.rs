@@ -69,7 +69,7 @@ impl Verified {
         };
         Self {
             caller,
-            limit: security.access.rules.anonymous_limit,
+            limit: security.rules().anonymous_limit,
         }
     }
 
@@ -146,7 +146,7 @@ pub(super) async fn authenticate(
 ) -> Result<Verified, Problem> {
     let authorization = headers::single(headers, &header::AUTHORIZATION)?;
     // Without `auth.key` the node cannot verify credentials, so they grant no extra access.
-    if let Some(auth_key) = &security.access.rules.auth_key {
+    if let Some(auth_key) = security.auth_key() {
         if let Some(authorization) = authorization {
             let token = access::bearer(authorization).ok_or_else(|| {
                 Problem::unauthenticated(format!(
@@ -195,7 +195,7 @@ async fn verify_session_token(
         Session::open(auth_key, secret).ok_or_else(session_expired)?
     } else if secret.contains('.') {
         let token = format!("{name}.{secret}");
-        security.access.rules.providers.authenticate(&token, now).await?
+        security.providers().authenticate(&token, now).await?
     } else {
         let checked = auth_key.check_login(name, secret, now);
         let until = checked.map_err(|error| Problem::unauthenticated(error.to_string()))?;
@@ -226,7 +226,7 @@ pub(super) async fn resume(security: &Security, session: Session) -> Result<Veri
 
 /// Returns the origin to put in new credentials, which is the default until all nodes can read it.
 pub(super) fn issuable(security: &Security, origin: SessionOrigin) -> SessionOrigin {
-    if security.residency.scope.global_peers.levels.active() >= FeatureLevel::V3 {
+    if security.residency.active_level() >= FeatureLevel::V3 {
         origin
     } else {
         SessionOrigin::default()

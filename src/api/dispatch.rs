@@ -10,6 +10,8 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Instant;
 
+use atoll_core::model::ids::RegionId;
+use atoll_cluster::health::checker::HealthChecker;
 use atoll_coordinator::routing::relay::RelayTarget;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::security::access::AccessKeyId;
@@ -46,6 +48,9 @@ use crate::{
 
 /// State of the native API's request pipeline, which passes each handler its part.
 pub struct NativeApi {
+pub region: RegionId,
+pub admissions: Arc<Admissions>,
+pub health_checker: Arc<HealthChecker>,
     pub engines: Arc<EngineRouter>,
     pub settings: Arc<ApiSettings>,
     pub security: Arc<Security>,
@@ -188,7 +193,7 @@ async fn run(
         }
     }
     let head_bytes = parsing::head_bytes(parts);
-    let unidentified = Scratch::for_unidentified(&api.data.admitter.admissions, head_bytes)?;
+    let unidentified = Scratch::for_unidentified(&api.admissions, head_bytes)?;
     let mut identity = CallerIdentity::ANONYMOUS;
     let checked = access::check(&api.security, &route, &parts.headers, &mut identity).await;
     trail.identify(identity);
@@ -214,7 +219,7 @@ async fn run(
         params: route.params,
         namespace: namespace.as_ref(),
         headers: &parts.headers,
-        relayed_from: parts.extensions.get::<RelayedBy>().map(|by| by.0.region),
+        relayed_from: parts.extensions.get::<RelayedBy>().map(|RelayedBy(node)| node.region),
         level: routed.level,
         trace: routed.trace,
         caller: &caller,
@@ -287,7 +292,7 @@ fn check_region(api: &NativeApi, parts: &Parts) -> Result<(), Problem> {
     let detail = format!(
         "the request arrived in {}, which differs from Atoll-Expect-Region, so nothing was changed: \
          use an endpoint of the expected region",
-        api.data.identity.region
+        api.region
     );
     Err(Problem::new(Code::WrongRegion, detail))
 }
@@ -334,7 +339,7 @@ async fn read_admin_body(
     let Some(payload) = http.endpoint.payload else {
         return Ok((Bytes::new(), None));
     };
-    let admission = match http.caller.grant.tenant {
+    let admission = match http.tenant() {
         Some(_) => api.admitter.admit(0, http.caller.usage.as_ref()),
         None => Admissions::default().admit(0, None),
     }?;

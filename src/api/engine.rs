@@ -2,14 +2,18 @@
 
 use std::sync::Arc;
 
+use atoll_coordinator::request::executor::Executor;
+use atoll_coordinator::request::admitter::Admitter;
+use atoll_cluster::metadata::authorizer::Authorizer;
 use atoll_core::model::namespaces::binding::Location;
 use atoll_runtime::supervision::Supervisor;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::Response;
+use axum::http::{HeaderValue, Response};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
+use crate::relay::Relay;
 use crate::headers::ATOLL_PLACEMENT;
 use crate::placements::Routed;
 use crate::s3::access_log::delivery;
@@ -26,6 +30,16 @@ impl EngineApi {
     pub(crate) fn location(&self) -> Location {
         self.s3.scope.name()
     }
+
+pub(crate) fn executor(&self) -> &Arc<Executor> { &self.native.data.executor }
+
+pub(crate) fn admitter(&self) -> &Admitter { &self.native.data.admitter }
+
+pub(crate) fn authorizer(&self) -> &Arc<Authorizer> { &self.native.security.authorizer }
+
+pub(crate) fn relay(&self) -> &Relay { &self.native.data.relay }
+
+pub(crate) fn region_header(&self) -> HeaderValue { self.native.region_header.clone() }
 
     /// Starts the worker that delivers S3 server access logs.
     pub fn start_access_logs(&self, supervisor: &Supervisor) {

@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use atoll_cluster::metadata::authorizer::PolicyBudget;
 use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::ids::{Namespace, RegionId};
+use atoll_core::model::ids::{Namespace, RegionId, Tenant};
 use atoll_core::model::request::{Action, Request};
 use atoll_core::model::security::policy::RequestContext;
 use atoll_core::model::trace::TraceContext;
@@ -56,6 +56,9 @@ pub struct HttpRequest<'a> {
 pub static NO_BODY: Bytes = Bytes::new();
 
 impl<'a> HttpRequest<'a> {
+/// Returns the caller's tenant.
+pub fn tenant(&self) -> Option<Tenant> { self.caller.grant.tenant }
+
     /// Builds a record or namespace request on behalf of the caller.
     ///
     /// # Errors

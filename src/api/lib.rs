@@ -1,6 +1,21 @@
 //! The HTTP API (contract v1). Translates requests into coordinator calls and their results into
 //! responses.
 //!
+//! This crate builds on `atoll_coordinator`, `atoll_objects` and `atoll_services`. `atoll_node`
+//! creates one [`EngineApi`] per engine, and serves them through one [`ApiService`].
+//!
+//! # Request flow
+//!
+//! 1. `server` accepts the connection. [`ApiService`] passes the request to the S3 or native pipeline
+//!    of the global engine.
+//! 2. `dispatch` finds the endpoint, and the [`EngineRouter`] selects the engine.
+//! 3. `access` authenticates and authorizes the caller. An administrative change is written to the
+//!    audit log before it runs.
+//! 4. The handler runs, unless the request is relayed, proxied or redirected.
+//! 5. `dispatch` converts errors and panics to problem responses, and logs the outcome.
+//!
+//! # Modules
+//!
 //! Each API has a directory: `v1` (with `data` and `cluster`), `health`, and `s3`, which uses a
 //! separate protocol and port. The other modules are shared:
 //!
@@ -19,8 +34,23 @@
 //! - `openapi`: the OpenAPI document
 //! - `server`: listeners and connections
 //!
-//! This layer is served by `node` and makes no decisions about data. A guarantee that cannot be met
-//! always produces an error, never a 2xx.
+//! # Invariants
+//!
+//! - This crate makes no decisions about data. A guarantee that cannot be met always produces an
+//!   error, never a 2xx.
+//! - A request is relayed at most once, and both nodes authorize it (decision 0076).
+//! - A client cannot avoid the audit log by disconnecting.
+//!
+//! # Making changes
+//!
+//! - **Endpoint:** add an `Endpoint` to the `ENDPOINTS` next to its handler, and list any new table in
+//!   `routes`. The entry determines routing, authorization and the OpenAPI document.
+//! - **Record operation:** add a `Handler::Write` entry to the record type's file in `v1/data`. Its
+//!   function builds the `Operation`. `v1/data/batch.rs` renders the effect.
+//! - **Admin job:** implement it in `atoll_services`, define its bodies and calls in
+//!   `atoll_client::admin`, and add its handlers to `v1/cluster`.
+//! - **Component for a handler:** add a field in `state`, and set it in `construction`.
+//! - **Error:** add a `Code` in `problem`, and map the request error to it in `errors`.
 // Proving that a future is `Send` descends through every component that it references.
 #![recursion_limit = "256"]
 
@@ -101,7 +131,7 @@ type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
 impl std::fmt::Debug for ApiService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "ApiService({})", self.global.s3.identity.region)
+        write!(f, "ApiService({})", self.global.native.region)
     }
 }
 
@@ -128,7 +158,7 @@ impl ApiService {
             return Ok(Box::pin(ready(Ok(response))));
         }
         let browser = BrowserUse::of(request.headers())?;
-        let relay = &self.global.native.data.relay;
+        let relay = self.global.relay();
         if let Some(target) = relay.target(request.uri().path(), request.headers())? {
             request.extensions_mut().insert(target);
         }
@@ -169,7 +199,7 @@ impl Service<Request> for ApiService {
             .with_header(header::CONNECTION, HeaderValue::from_static("close"))
             .with_header(
                 headers::ATOLL_REGION.clone(),
-                self.global.native.region_header.clone(),
+                self.global.region_header(),
             );
         Box::pin(ready(Ok(problem.into_response())))
     }

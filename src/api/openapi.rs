@@ -248,8 +248,8 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
         READ_PRECONDITIONS
     };
     let others = [
-        (true, "query", endpoint.query),
-        (true, "header", endpoint.headers),
+        (ALWAYS, "query", endpoint.query),
+        (ALWAYS, "header", endpoint.headers),
         (is_relayable(endpoint.path), "header", TARGET),
         (endpoint.engine.reads_placement_header(), "header", PLACEMENT),
         (endpoint.has_entity_tag(), "header", conditions),
@@ -271,6 +271,9 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
     });
     names.chain(others).collect()
 }
+
+/// The condition of a table entry that applies to every endpoint.
+const ALWAYS: bool = true;
 
 fn is_admitted(endpoint: &Endpoint) -> bool {
     endpoint.path != "/v1/topology"
@@ -298,7 +301,7 @@ fn response_headers(endpoint: &Endpoint) -> Value {
     let is_record_request =
         is_admitted && !matches!(endpoint.handler, Handler::Namespaces(..) | Handler::Feeds(..));
     let is_key_change = writes && endpoint.path.starts_with("/v1/cluster/keys");
-    add(true, "Atoll-Region", "The region that served the request");
+    add(ALWAYS, "Atoll-Region", "The region that served the request");
     add(
         is_admitted,
         "Atoll-Consistency",
@@ -404,7 +407,7 @@ fn errors(endpoint: &Endpoint) -> Vec<(Code, &'static str)> {
     let targets_cluster_item = endpoint.path.starts_with("/v1/cluster/") && endpoint.param_count > 0;
     let errors = [
         (
-            true,
+            ALWAYS,
             Code::Internal,
             "`internal`: the node failed; see its log for the cause",
         ),

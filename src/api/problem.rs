@@ -66,12 +66,14 @@ pub enum Code {
 impl Code {
     /// Returns the value of the `code` field.
     pub fn name(self) -> &'static str {
-        self.parts().0
+        let (name, ..) = self.parts();
+name
     }
 
     /// Returns the HTTP status for this code.
     pub fn status(self) -> StatusCode {
-        self.parts().1
+        let (_, status, _) = self.parts();
+status
     }
 
     #[expect(clippy::too_many_lines, reason = "a table with an entry for each code")]

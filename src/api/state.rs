@@ -4,9 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_objects::erasure_coding::region::PackRegion;
+use atoll_coordinator::namespaces::confirmations::Confirmations;
+use atoll_cluster::metadata::quotas::Quotas;
+use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::health::checker::HealthChecker;
+use atoll_auth::oidc::Providers;
+use atoll_auth::AuthKey;
 use atoll_auth::audit::AuditLog;
 use atoll_cluster::health::status::StatusReporter;
-use atoll_cluster::metadata::access::AccessCatalog;
+use atoll_cluster::metadata::access::{AccessCatalog, AccessRules};
 use atoll_cluster::metadata::authorizer::Authorizer;
 use atoll_cluster::metadata::key_usage::RateLimiter;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
@@ -98,9 +105,19 @@ pub struct Security {
     pub entropy: Arc<dyn Entropy>,
 }
 
+impl Security {
+pub fn rules(&self) -> &AccessRules { &self.access.rules }
+
+pub fn auth_key(&self) -> Option<&AuthKey> { self.access.auth_key() }
+
+pub fn providers(&self) -> &Arc<Providers> { &self.rules().providers }
+}
+
 /// State of the `/v1/data` handlers.
 pub struct DataApi {
     pub relay: Relay,
+pub scope: EngineScope,
+pub peers: Arc<PeerRegions>,
     pub identity: NodeIdentity,
     pub settings: Arc<ApiSettings>,
     pub clock: Arc<ClusterClock>,
@@ -128,6 +145,11 @@ pub struct ClusterApi {
     pub admitter: Arc<Admitter>,
     pub sessions: Arc<Sessions>,
     pub regions: Arc<ClusterRegions>,
+pub peers: Arc<PeerRegions>,
+pub quotas: Arc<Quotas>,
+pub confirmations: Arc<Confirmations>,
+pub health_checker: Arc<HealthChecker>,
+pub pack_region: Arc<PackRegion>,
     pub access_keys: Arc<AccessKeyAdmin>,
     pub audit_heads: Arc<AuditHeadPublisher>,
     pub iam: Arc<IamRecords>,

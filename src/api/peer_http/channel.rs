@@ -37,6 +37,8 @@ pub(crate) enum Side {
     Server,
 }
 
+impl Side { fn opposite(self) -> Self { match self { Self::Client => Self::Server, Self::Server => Self::Client } } }
+
 /// The admission control permits of a proxied request.
 pub(crate) struct Permits {
     pub(crate) admission: Admission,
@@ -111,8 +113,8 @@ pub(crate) fn open(
 }
 
 /// Returns the encryption context that prevents reordering and reflection of frames.
-fn context(is_from_server: bool, sequence: u64) -> [u8; 8] {
-    (sequence * 2 + u64::from(is_from_server)).to_le_bytes()
+fn context(sender: Side, sequence: u64) -> [u8; 8] {
+    (sequence * 2 + u64::from(sender == Side::Server)).to_le_bytes()
 }
 
 impl Shared {
@@ -120,7 +122,7 @@ impl Shared {
         let mut sequence = 0;
         let mut sent_bytes = 0;
         while let Some(frame) = unsent.recv().await {
-            let context = context(self.side == Side::Server, sequence);
+            let context = context(self.side, sequence);
             let sealed = self.cipher.get().seal(&context, codec::encode(&frame));
             if let ProxyFrame::Data(data) = &frame
                 && sent_bytes <= PROXY_WINDOW_BYTES
@@ -150,7 +152,7 @@ impl Shared {
             let opened = self
                 .cipher
                 .get()
-                .open(&context(self.side == Side::Client, sequence), &sealed)?;
+                .open(&context(self.side.opposite(), sequence), &sealed)?;
             let frame: ProxyFrame = codec::decode("a proxy frame", &opened).ok()?;
             sequence += 1;
             match &frame {
@@ -181,6 +183,14 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
+fn admission(&self) -> &Admission { &self.shared.permits.admission }
+
+/// Allows the other end to send `credit` more bytes.
+async fn grant(&self, credit: usize) {
+self.shared.granted.fetch_add(credit, Ordering::AcqRel);
+self.send(ProxyFrame::Credit(credit as u32)).await;
+}
+
     pub(crate) async fn send(&self, frame: ProxyFrame) -> Option<()> {
         self.queue.send(frame).await.ok()
     }
@@ -243,7 +253,7 @@ impl Incoming {
         if self.window_steps.len() * PROXY_WINDOW_STEP_BYTES >= self.growth_max {
             return 0;
         }
-        let admission = &self.outgoing.shared.permits.admission;
+        let admission = self.outgoing.admission();
         let step = if self.window_steps.is_empty() {
             admission.try_acquire(Queue::ProxyWindows)
         } else {
@@ -257,8 +267,7 @@ impl Incoming {
     async fn next(&mut self) -> io::Result<Option<Bytes>> {
         if self.ungranted >= PROXY_WINDOW_BYTES / 2 {
             let credit = std::mem::take(&mut self.ungranted) + self.grow();
-            self.outgoing.shared.granted.fetch_add(credit, Ordering::AcqRel);
-            self.outgoing.send(ProxyFrame::Credit(credit as u32)).await;
+            self.outgoing.grant(credit).await;
         }
         match self.frames.recv().await {
             Some(ProxyFrame::Data(data)) => {

@@ -43,12 +43,12 @@ async fn slow_reader_limits_the_sender_to_one_window() {
 
 #[tokio::test]
 async fn truncated_or_manipulated_bodies_fail() {
-    let seal = |is_from_server, sequence, frame: ProxyFrame| {
-        let context = context(is_from_server, sequence);
+    let seal = |sender, sequence, frame: ProxyFrame| {
+        let context = context(sender, sequence);
         StreamCipher::new(KEY).get().seal(&context, codec::encode(&frame))
     };
-    let data = |bytes| seal(true, 0, ProxyFrame::Data(vec![1; bytes].into()));
-    let last = |sequence| seal(true, sequence, ProxyFrame::End);
+    let data = |bytes| seal(Side::Server, 0, ProxyFrame::Data(vec![1; bytes].into()));
+    let last = |sequence| seal(Side::Server, sequence, ProxyFrame::End);
     for (case, frames, length) in [
         ("complete", vec![data(5), last(1)], None),
         ("truncated", vec![data(5)], None),
@@ -56,7 +56,7 @@ async fn truncated_or_manipulated_bodies_fail() {
         ("too long", vec![data(5), last(1)], Some(4)),
         ("dropped frame", vec![data(5), last(2)], None),
         ("repeated frame", vec![data(5), data(5), last(2)], None),
-        ("reflected", vec![seal(false, 0, ProxyFrame::End)], None),
+        ("reflected", vec![seal(Side::Client, 0, ProxyFrame::End)], None),
         ("forged", vec![codec::encode(&ProxyFrame::End)], None),
         ("beyond the window", vec![data(PROXY_WINDOW_BYTES), last(1)], None),
     ] {

@@ -56,7 +56,7 @@ impl From<CallError> for PeerHttpError {
 pub(crate) fn encode_request(security: &Security, parts: &Parts, body: Bytes) -> RelayedRequest {
     let mut headers = parts.headers.clone();
     let is_s3_port = parts.extensions.get::<S3Port>().is_some();
-    if security.access.rules.auth_key.is_none() && !is_s3_port {
+    if security.auth_key().is_none() && !is_s3_port {
         headers.remove(header::AUTHORIZATION);
         headers.remove(header::COOKIE);
     }

@@ -31,7 +31,7 @@ pub(crate) struct RelayedBy(pub(crate) PeerNode);
 /// Returns a cipher for each version of `auth.key`. During a rotation, the other node may have only
 /// some of these versions.
 fn ciphers(security: &Security) -> Vec<RelayCipher<'_>> {
-    RelayCipher::all(security.access.rules.auth_key.as_deref())
+    RelayCipher::all(security.auth_key())
 }
 
 /// Returns the encryption context of a request, which prevents a replay to or from another node.

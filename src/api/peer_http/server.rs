@@ -126,7 +126,7 @@ pub(crate) fn check_trust(
     }
     // Without `auth.key`, any peer can forge a relayed request, including its source address. A node
     // certificate must not suffice to administer another region (decision 0034).
-    let rules = &api.security.access.rules;
+    let rules = api.security.rules();
     let changes_cluster = path.starts_with("/v1/cluster/") && !request.method().is_safe();
     if rules.auth_key.is_none() && is_cross_region && changes_cluster {
         let detail = format!(

@@ -30,7 +30,7 @@ pub async fn serve(api: &NativeApi, from: PeerNode, mut proxied: ProxiedRequest,
     let Ok(access) = take_dependencies::<BucketAccess>(&mut proxied.request.headers) else {
         return;
     };
-    let executor = Arc::clone(&engine.native.data.executor);
+    let executor = Arc::clone(engine.executor());
     let readiness = match &access {
         Some(access) => access.prepare(&executor).await,
         None => DependencyReadiness::Ready,
@@ -99,7 +99,7 @@ fn admit(api: &NativeApi, proxied: &ProxiedRequest) -> Result<(Arc<EngineApi>, P
         return Err(RelayOutcome::NotServing);
     }
     let usage = api.security.access.usage(proxied.principal);
-    let admission = match engine.native.data.admitter.admit(0, usage.as_ref()) {
+    let admission = match engine.admitter().admit(0, usage.as_ref()) {
         Ok(admission) => admission,
         Err(RequestError::Overloaded(_)) => return Err(RelayOutcome::Overloaded),
         Err(_) => return Err(RelayOutcome::NotServing),

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_cluster::engine_state::EngineState;
 use atoll_cluster::metadata::authorizer::Authorizer;
 use atoll_coordinator::consistency::proxied::member::BucketAccess;
@@ -93,6 +94,7 @@ pub struct Remote {
 /// The node's map of running engines, and its routes to the engines in other regions.
 pub struct EngineRouter {
     residency: Residency,
+global_peers: Arc<PeerRegions>,
     pub(super) counters: Arc<NodeCounters>,
     latencies: selection::Latencies,
     last_members: switching::LastMembers,
@@ -112,7 +114,8 @@ impl EngineRouter {
                 scope: global.scope.clone(),
                 groups: Arc::clone(&global.groups),
             },
-            counters: Arc::clone(&global.counters),
+            global_peers: Arc::clone(&global.scope.global_peers),
+counters: Arc::clone(&global.counters),
             latencies: selection::Latencies::default(),
             last_members: switching::LastMembers::default(),
             recorder: Recorder::default(),
@@ -141,7 +144,7 @@ impl EngineRouter {
 
     /// Returns whether the cluster has placements.
     pub(super) fn is_active(&self) -> bool {
-        self.residency.scope.global_peers.has_placements()
+        self.global_peers.has_placements()
     }
 
     /// Returns whether the global engine stores `name` regardless of the caller's tenant. Such a
@@ -159,7 +162,7 @@ impl EngineRouter {
     }
 
     fn definition(&self, name: PlacementName) -> Option<&PlacementRecord> {
-        self.residency.scope.global_peers.list().placement(&name)
+        self.global_peers.list().placement(&name)
     }
 
     /// Returns an engine of this node, if the engine is running.
@@ -175,7 +178,7 @@ impl EngineRouter {
             Binding::Changing { .. } => return None,
         };
         let engine = self.running(location)?;
-        let authorizer = Arc::clone(&engine.native.security.authorizer);
+        let authorizer = Arc::clone(engine.authorizer());
         authorizer.groups.holds(SYSTEM_PARTITION).then_some(authorizer)
     }
 

@@ -174,7 +174,7 @@ fn check_relay(
     if let Some(remote) = api.engines.remote(engine, None)? {
         return Ok(Some(EngineRoute::Remote(remote)));
     }
-    let peer = api.data.relay.router.peers.region(&target.region);
+    let peer = api.data.peers.region(&target.region);
     let hubs = peer.map(|peer| peer.via()).unwrap_or_default();
     match hubs
         .into_iter()

@@ -147,7 +147,7 @@ impl<'a> Exchange<'a> {
         let Some((placement, access)) = remote.engine.zip(access) else {
             return Ok(members);
         };
-        let id = record_id(placement, &access.bucket, api.data.identity.region);
+        let id = record_id(placement, &access.bucket, api.region);
         let loaded = Dependencies::load(&api.cluster.iam, &id).await;
         let dependencies = loaded.map_err(|error| {
             RequestError::unavailable(format!(
@@ -181,7 +181,7 @@ impl<'a> Exchange<'a> {
     /// dependencies. Returns the remedy, or `None` if the request has no dependencies.
     fn report_blocked_failover(&self, placement: PlacementName) -> Option<String> {
         let (_, dependencies) = self.tracked.as_ref()?;
-        let checker = &self.api.cluster.inspector.status.checker;
+        let checker = &self.api.health_checker;
         for (_, change) in dependencies.frontier.iter() {
             checker
                 .monitor
@@ -244,10 +244,8 @@ impl<'a> Exchange<'a> {
         let mut cause = "the links are down or paused";
         for connection in &connections {
             let result = self.attempt(connection.as_ref(), body).await;
-            let is_rejected = matches!(result, Err(Failure::NotExecuted(_)));
-            api.engines
-                .rejections
-                .record((placement, connection.peer().region), is_rejected);
+            let attempted = (placement, connection.peer().region);
+if matches!(result, Err(Failure::NotExecuted(_))) { api.engines.rejections.record(attempted); } else { api.engines.rejections.clear(attempted); }
             cause = match result {
                 Ok(response) => return Ok(response),
                 Err(Failure::Final(problem)) => return Err(problem),
@@ -272,7 +270,7 @@ impl<'a> Exchange<'a> {
         Err(Problem::from(RequestError::unavailable(format!(
             "placement {placement} cannot be reached from {} because {cause}: nothing was changed; \
              try again, or send the request to {}{}",
-            api.data.identity.region,
+            api.region,
             regions.join(" or "),
             advice.unwrap_or_default()
         ))))
@@ -311,7 +309,7 @@ impl<'a> Exchange<'a> {
         let mut response = client::build_response(head.status, head.headers, keep, body)?;
         if head.is_open_ended {
             // A change feed would otherwise delay the shutdown of this node.
-            let admissions = Arc::clone(&self.api.data.admitter.admissions);
+            let admissions = Arc::clone(&self.api.admissions);
             let stopped = async move { admissions.stopped().await };
             response = response.map(|body| Body::from_stream(body.into_data_stream().take_until(stopped)));
             response.extensions_mut().insert(OpenEndedResponse);

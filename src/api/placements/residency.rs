@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_cluster::metadata::scope::EngineScope;
 use atoll_cluster::state::group_table::GroupTable;
 use atoll_core::model::cluster::placement::Transit;
@@ -20,6 +21,9 @@ pub struct Residency {
 }
 
 impl Residency {
+/// Returns the cluster's active feature level.
+pub fn active_level(&self) -> FeatureLevel { self.scope.global_peers.levels.active() }
+
     /// Returns the binding of a namespace, or `None` until this node has resynced the bindings.
     pub(super) fn binding(&self, namespace: &Namespace) -> Option<Binding> {
         let is_synced = self.groups.holds(SYSTEM_PARTITION);

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::placements::query_readiness;
-use atoll_coordinator::routing::relay::RelayTarget;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::errors::RequestError;
@@ -35,12 +34,9 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct Rejections(Mutex<BTreeMap<(PlacementName, RegionId), Instant>>);
 
 impl Rejections {
-    pub(super) fn record(&self, member: (PlacementName, RegionId), is_rejected: bool) {
-        if is_rejected {
-            self.0.lock().insert(member, Instant::now())
-        } else {
-            self.0.lock().remove(&member)
-        };
+    pub(super) fn record(&self, member: (PlacementName, RegionId)) { self.0.lock().insert(member, Instant::now()); }
+
+pub(super) fn clear(&self, member: (PlacementName, RegionId)) { self.0.lock().remove(&member);
     }
 }
 
@@ -73,13 +69,7 @@ impl EngineRouter {
         let Some(global) = self.running(None) else {
             return Vec::new();
         };
-        let router = &global.native.data.relay.router;
-        let mut connections = router.peers.connections(&region);
-        connections.retain(|connection| {
-            let node = Some(connection.peer().node);
-            router.connection(RelayTarget { region, node }).is_ok()
-        });
-        connections
+        global.relay().connections(region)
     }
 
     /// Returns whether the peer's region rejects requests, and rechecks that in the background.
@@ -96,7 +86,7 @@ impl EngineRouter {
             let rejections = Arc::clone(&self.rejections);
             tokio::spawn(async move {
                 if let Ok(true) = query_readiness(connection.as_ref(), id).await {
-                    rejections.record(member, false);
+                    rejections.clear(member);
                 }
             });
         }
@@ -107,7 +97,7 @@ impl EngineRouter {
     /// resyncing or has lost its quorum.
     pub(super) fn rank(&self, remote: &Remote) -> Vec<RegionId> {
         let leads = |connection: &&Arc<dyn Connection>| {
-            let link = self.residency.scope.global_peers.link(&connection.peer().into());
+            let link = self.global_peers.link(&connection.peer().into());
             link.is_some_and(|link| *link.leads() != LeadershipClaim::empty())
                 && !self.is_rejecting(remote.placement, connection)
         };

@@ -57,7 +57,7 @@ impl LastMembers {
 /// Waits until a placement engine has the writes of the other members. Skips unreachable members,
 /// so that the placement stays available during a partition.
 pub(super) async fn catch_up(engine: &EngineApi) {
-    let executor = engine.native.data.executor.as_ref();
+    let executor = engine.executor().as_ref();
     let Some(placement) = executor.scope.name() else {
         return;
     };

@@ -29,6 +29,6 @@ impl DevCluster {
         let nodes = self.0.lock();
         let matching = nodes.iter().filter(|(node, _)| target.matches(**node));
         let running = matching.filter_map(|(_, api)| api.upgrade());
-        running.min_by_key(|api| api.data.relay.router.groups.expelled().is_some())
+        running.min_by_key(|api| api.data.relay.is_expelled())
     }
 }

@@ -20,7 +20,7 @@ use crate::{NativeApi, dispatch};
 /// Serves the stream of one relayed request. Only the pipeline applies admission control, so that
 /// administrators can reach a node that is overloaded, unhealthy or resyncing.
 pub(crate) async fn serve(api: &Arc<NativeApi>, from: PeerNode, proxied: ProxiedRequest, stream: Stream) {
-    if from.region != api.data.identity.region {
+    if from.region != api.region {
         api.engines.counters.cross_region_requests.increment();
     }
     let Ok(permits) = Permits::exempt() else {

@@ -9,6 +9,8 @@ mod outbound;
 
 use std::sync::{Arc, OnceLock};
 
+use atoll_runtime::env::link::Connection;
+use atoll_core::model::ids::RegionId;
 use atoll_coordinator::routing::relay::{RelayRouter, RelayTarget};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::hubs::routes::PeerNode;
@@ -51,6 +53,18 @@ impl Relay {
     pub(super) fn active_level(&self) -> FeatureLevel {
         self.router.peers.levels.active()
     }
+
+fn is_expelled(&self) -> bool { self.router.groups.expelled().is_some() }
+
+/// Returns the connections to the responsive nodes of a region, best first.
+pub(super) fn connections(&self, region: RegionId) -> Vec<Arc<dyn Connection>> {
+let mut connections = self.router.peers.connections(&region);
+connections.retain(|connection| {
+let node = Some(connection.peer().node);
+self.router.connection(RelayTarget { region, node }).is_ok()
+});
+connections
+}
 
     pub(super) fn is_dev(&self) -> bool {
         self.dev_cluster.get().is_some()

@@ -48,7 +48,7 @@ pub fn forward<'a>(
 ) -> BoxFuture<'a, HttpResult> {
     Box::pin(async move {
         // Cluster administrators are exempt from load shedding, as for local requests.
-        let admission = if is_administrative(http) && http.caller.grant.tenant.is_none() {
+        let admission = if is_administrative(http) && http.tenant().is_none() {
             Admissions::default().admit(0, None)?
         } else {
             api.data.admitter.admit(0, http.caller.usage.as_ref())?

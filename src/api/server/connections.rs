@@ -125,7 +125,10 @@ impl Table {
     /// Returns the number of connections in a scope, and its limit.
     fn usage(&self, scope: Scope) -> (usize, usize) {
         let limit = scope.map_or(self.limits.all, |_| self.limits.per_address);
-        (self.counts.get(&scope).map_or(0, |counts| counts.total), limit)
+        (self.count(scope), limit)
+}
+
+fn count(&self, scope: Scope) -> usize { self.counts.get(&scope).map_or(0, |counts| counts.total)
     }
 
     fn full_scope(&self, network: Option<IpAddr>) -> Option<Scope> {
@@ -199,7 +202,7 @@ impl Table {
     fn log_full(&mut self, network: Option<IpAddr>) {
         if !std::mem::replace(&mut self.has_logged_full, true) {
             tracing::warn!(
-                connections = self.usage(None).0,
+                connections = self.count(None),
                 address = network.map(tracing::field::display),
                 "HTTP connection limit reached (max_connections, max_connections_per_address, \
                  ulimit -n): the client with the most connections gets 503"
@@ -350,6 +353,14 @@ impl Connections {
     }
 }
 
+/// The period for which a client address applies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClientSpan {
+Connection,
+/// Until the response is written, because the proxy reuses the connection for other clients.
+Request,
+}
+
 /// One open connection. Requests carry it in their extensions. Unregisters itself on drop.
 #[derive(Debug)]
 pub struct HttpConnection {
@@ -392,10 +403,9 @@ impl HttpConnection {
         fits
     }
 
-    /// Attributes the connection to the client address that a trusted proxy reported. If
-    /// `is_temporary` is set, the address is cleared after the response, because the proxy reuses
-    /// the connection for other clients.
-    pub(super) fn set_client(&self, address: Option<IpAddr>, is_temporary: bool) {
+    /// Attributes the connection to the client address that a trusted proxy reported.
+pub(super) fn set_client(&self, address: Option<IpAddr>, span: ClientSpan) {
+let is_temporary = span == ClientSpan::Request;
         self.has_temporary_client.store(is_temporary, Ordering::Relaxed);
         let mut table = self.port.0.lock();
         if let Some(mut entry) = table.remove(self.number) {
@@ -427,7 +437,7 @@ impl HttpConnection {
     /// Releases the state of the last request once its response has been written.
     pub(super) fn on_response_written(&self) {
         if self.has_temporary_client.load(Ordering::Relaxed) {
-            self.set_client(None, false);
+            self.set_client(None, ClientSpan::Connection);
         }
         if self.has_buffer.load(Ordering::Relaxed) && !self.progress.is_last() {
             self.has_buffer.store(false, Ordering::Relaxed);

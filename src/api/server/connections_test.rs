@@ -71,7 +71,7 @@ fn a_proxy_connection_counts_for_a_client_only_during_its_request() {
     let connections = connections(8, 1);
     let [first, second] = [(); 2].map(|()| connections.accept([127, 0, 0, 1].into()));
     for (connection, is_served) in [(&first, true), (&second, false)] {
-        connection.set_client(Some(ADDRESS), true);
+        connection.set_client(Some(ADDRESS), ClientSpan::Request);
         assert_eq!(connection.claim(VICTIM), is_served);
     }
     first.on_response_written();

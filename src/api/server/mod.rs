@@ -35,7 +35,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
 use crate::problem::{Code, Problem};
-use connections::Connections;
+use connections::{ClientSpan, Connections};
 use progress::ConnectionTimeout;
 use proxy::OriginatingClient;
 use socket::{HttpStream, Socket};
@@ -232,7 +232,7 @@ async fn identify_proxy(
     let limit = Duration::from_millis(limits::HEAD_READ_MS_MAX);
     let reported = timeout(limit, proxy::read_header(stream, proxy)).await??;
     if let Some(client) = reported {
-        conn.set_client(Some(client.address), false);
+        conn.set_client(Some(client.address), ClientSpan::Connection);
     }
     Ok(Peer {
         client: reported.unwrap_or(proxy),
@@ -278,7 +278,7 @@ fn add_extensions(
         client = proxy::forwarded_client(trusted, client, request.headers()).ok_or_else(|| {
             Problem::invalid("the proxy sent an X-Forwarded-For entry that is not an IP address")
         })?;
-        conn.set_client(Some(client.address), true);
+        conn.set_client(Some(client.address), ClientSpan::Request);
     }
     let extensions = request.extensions_mut();
     extensions.insert(client.address);

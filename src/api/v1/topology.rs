@@ -21,12 +21,12 @@ pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
 .responses(200, "The regions", json::<Topology>())];
 
 async fn get(api: &DataApi) -> HttpResult {
-    let peers = api.relay.router.peers.iter().map(|peer| peer.region());
+    let peers = api.peers.iter().map(|peer| peer.region());
     let mut regions: Vec<_> = peers.chain([api.identity.region]).collect();
     regions.sort_unstable();
     let describe = |region: RegionId| {
         let nodes = api.settings.node_urls.iter().filter(|(id, _)| *id == region);
-        let hubs = api.relay.router.peers.routing.layout.hubs_of(region);
+        let hubs = api.peers.hub_layout().hubs_of(region);
         TopologyRegion {
             hubs: hubs.iter().map(ToString::to_string).collect(),
             region: region.to_string(),
@@ -34,7 +34,7 @@ async fn get(api: &DataApi) -> HttpResult {
             endpoints: nodes.map(|(_, url)| url.clone()).collect(),
         }
     };
-    let list = api.relay.router.peers.list();
+    let list = api.peers.list();
     let placements = list.placements().iter().map(|placement| TopologyPlacement {
         name: placement.id.name.to_string(),
         regions: placement

@@ -25,6 +25,10 @@ use crate::admin::encryption::EncryptionAdmin;
 /// An engine's other regions, and whether this node is connected to each.
 pub type OtherRegions = Vec<(RegionId, bool)>;
 
+/// Whether a recovery from a lost quorum is executed or only planned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QuorumRecoveryMode { Plan, Execute }
+
 /// The recovery of all engines of a region.
 pub struct RegionRecovery {
     pub plan: RecoveryPlan,
@@ -132,7 +136,7 @@ impl NodeAdmin {
     pub async fn recover(
         &self,
         lost: &BTreeSet<NodeId>,
-        is_dry_run: bool,
+        mode: QuorumRecoveryMode,
     ) -> Result<RegionRecovery, RequestError> {
         let Some(raft) = &self.raft else {
             return Err(RequestError::Conflict(format!(
@@ -141,7 +145,7 @@ impl NodeAdmin {
                 self.identity.region
             )));
         };
-        let global = match recover_engine(raft, lost, is_dry_run).await {
+        let global = match recover_engine(raft, lost, mode).await {
             Err(RecoverError::HasQuorum) => None,
             result => Some(result.map_err(|error| recovery_error(&error))?),
         };
@@ -155,14 +159,14 @@ impl NodeAdmin {
             };
             // The engine may already have removed a lost node, or may never have added it.
             let named = lost & &raft.router.region_nodes().into_iter().collect();
-            match recover_engine(raft, &named, is_dry_run).await {
+            match recover_engine(raft, &named, mode).await {
                 Ok(plan) if plan.lost.is_empty() && plan.groups.is_empty() => {}
                 Ok(plan) => placements.push((name, plan, engine.other_regions())),
                 Err(RecoverError::HasQuorum) => {}
                 Err(error) => failures.push(format!("placement {name}: {error}")),
             }
         }
-        if !failures.is_empty() && (!is_dry_run || (global.is_none() && placements.is_empty())) {
+        if !failures.is_empty() && (mode == QuorumRecoveryMode::Execute || (global.is_none() && placements.is_empty())) {
             return Err(recovery_error(&RecoverError::Interrupted(failures.join("; "))));
         }
         let plan = match (global, placements.first()) {
@@ -170,7 +174,7 @@ impl NodeAdmin {
             (None, None) => return Err(recovery_error(&RecoverError::HasQuorum)),
             // Only placements have lost a quorum, so an ordinary removal suffices here.
             (None, Some((_, placed, _))) => {
-                if !is_dry_run {
+                if mode == QuorumRecoveryMode::Execute {
                     let removal = NodeChange::Remove { fewer_replicas: true };
                     for node in lost {
                         let removed = self.change_node(*node, removal).await;
@@ -222,12 +226,9 @@ impl NodeAdmin {
 async fn recover_engine(
     raft: &RaftHandles,
     lost: &BTreeSet<NodeId>,
-    is_dry_run: bool,
+    mode: QuorumRecoveryMode,
 ) -> Result<RecoveryPlan, RecoverError> {
-    if is_dry_run {
-        Box::pin(raft.recovery.plan(lost)).await
-    } else {
-        Box::pin(raft.recovery.recover(lost)).await
+    match mode { QuorumRecoveryMode::Plan => Box::pin(raft.recovery.plan(lost)).await, QuorumRecoveryMode::Execute => Box::pin(raft.recovery.recover(lost)).await,
     }
 }
 

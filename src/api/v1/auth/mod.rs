@@ -165,6 +165,6 @@ pub async fn handle(
         request.body = body.read(&admission, payload.label, payload.bytes_max).await?;
     }
     let parsed_bytes = parsing::head_bytes(parts) + ParsedSize::of_json(&request.body).total();
-    let _scratch = Scratch::for_unidentified(&api.data.admitter.admissions, parsed_bytes)?;
+    let _scratch = Scratch::for_unidentified(&api.admissions, parsed_bytes)?;
     handler(&request).await.map(responses::uncached)
 }

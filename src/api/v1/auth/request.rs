@@ -17,7 +17,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use bytes::Bytes;
 
 use crate::access::{self, Caller};
-use crate::audit::AuditedRequest;
+use crate::audit::{AuditReason, AuditedAccess, AuditedRequest};
 use crate::cookies;
 use crate::credentials::{self, CallerIdentity, Verified};
 use crate::problem::{Code, Problem};
@@ -38,7 +38,7 @@ impl AuthRequest<'_> {
     }
 
     pub(super) fn auth_key(&self) -> Result<&AuthKey, Problem> {
-        self.security.access.rules.auth_key.as_deref().ok_or_else(|| {
+        self.security.auth_key().ok_or_else(|| {
             Problem::invalid("sign-in requires auth.key, which this node does not have: run `atoll key init`")
         })
     }
@@ -52,7 +52,7 @@ impl AuthRequest<'_> {
     }
 
     pub(super) fn provider(&self, name: &str) -> Result<&Provider, Problem> {
-        let mut providers = self.security.access.rules.providers.interactive();
+        let mut providers = self.security.providers().interactive();
         providers
             .find(|provider| provider.config.name.as_str() == name)
             .ok_or_else(|| {
@@ -162,8 +162,7 @@ impl AuthRequest<'_> {
             security,
             self.parts,
             &identity,
-            (Role::Reader, false),
-            true,
+            AuditedAccess { role: Role::Reader, writes: false }, AuditReason::SecurityEvent,
             describe,
         );
         if let Some(mut audited) = audited {

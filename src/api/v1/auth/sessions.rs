@@ -69,7 +69,7 @@ async fn renew(request: &AuthRequest<'_>, response: &mut HeaderMap) -> Result<Ve
 }
 
 pub(super) async fn options(request: &AuthRequest<'_>) -> HttpResult {
-    let rules = &request.security.access.rules;
+    let rules = request.security.rules();
     let mut headers = HeaderMap::new();
     let signed_in = renew(request, &mut headers).await.is_ok();
     let providers = rules.providers.interactive().map(|provider| SignInProvider {
@@ -105,21 +105,21 @@ pub(super) async fn create(request: &AuthRequest<'_>) -> HttpResult {
 }
 
 async fn sign_in(request: &AuthRequest<'_>, token: Option<(&str, &str)>) -> Result<SignedIn, Problem> {
-    let token = token
+    let (prefix, secret) = token
         .ok_or_else(|| Problem::unauthenticated("the access key is malformed: enter it as ID.SECRET"))?;
-    let caller = credentials::verify_token(request.security, request.auth_key()?, token)
+    let caller = credentials::verify_token(request.security, request.auth_key()?, (prefix, secret))
         .await?
         .caller;
     let latest = request.now().plus(Duration::from_secs(limits::LOGIN_SECONDS));
     let origin = match &caller.session {
         // Otherwise a stolen cookie could be exchanged for one that survives the sign-out.
-        Some(session) if token.0 == credentials::SESSION_PREFIX => session.origin,
+        Some(session) if prefix == credentials::SESSION_PREFIX => session.origin,
         Some(session) => credentials::issuable(request.security, session.origin.exchanged()),
         None => credentials::issuable(request.security, SessionOrigin::new(request.now())),
     };
     let (parent, until) = match (caller.session, caller.principal) {
         (Some(session), _) => (session.parent.clone(), session.until.min(latest)),
-        (None, Principal::Key(id)) => (Parent::key(id, token.1), latest),
+        (None, Principal::Key(id)) => (Parent::key(id, secret), latest),
         (None, _) => return Err(Problem::internal()),
     };
     Ok(SignedIn {

@@ -36,12 +36,12 @@ pub(super) async fn heads(api: &ClusterApi) -> HttpResult {
 
 pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let query = http.query;
-    let tenant = http.caller.grant.tenant;
+    let tenant = http.tenant();
     let limit = query.limit(ENTRIES_DEFAULT, ENTRIES_MAX)?;
     // A position in the shared log would reveal the activity of other tenants.
     let sealing = tenant
         .map(|tenant| format!("audit {tenant}"))
-        .zip(api.security.access.rules.auth_key.as_deref());
+        .zip(api.security.auth_key());
     let parse = |text: &str| match &sealing {
         Some((purpose, key)) => {
             AuditCursor::parse(str::from_utf8(&token::open(key, purpose, text).ok()?).ok()?)

@@ -366,7 +366,7 @@ async fn restore_status(api: &ClusterApi) -> HttpResult {
     let (source, warnings) = Box::pin(backups.restore_source()).await;
     let mut placements = BTreeMap::new();
     for placement in api.scope.global_peers.list().placements() {
-        let is_proxied = placement.transit == Transit::Proxy && backups.access.rules.auth_key.is_some();
+        let is_proxied = placement.transit == Transit::Proxy && backups.access.auth_key().is_some();
         let is_accepted = is_proxied || placement.is_serving(&api.identity.region);
         let nodes = api.settings.node_urls.iter();
         let members = nodes.filter(|(region, _)| !is_accepted && placement.is_serving(region));

@@ -31,7 +31,7 @@ use crate::state::ClusterApi;
 pub(super) async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let id = http.query.text("id").unwrap_or_default();
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
-    let scope = http.caller.grant.tenant.map(Namespace::for_tenant);
+    let scope = http.tenant().map(Namespace::for_tenant);
     let conflict = api
         .inspector
         .conflict(scope, api.scope.unqualify(id), &admission)
@@ -172,7 +172,7 @@ impl Restore<'_> {
         let to = UploadDestination {
             bucket,
             key,
-            writer: self.http.caller.grant.tenant,
+            writer: self.http.tenant(),
             kind: UploadKind::Object { keeps_versions },
         };
         Ok(objects

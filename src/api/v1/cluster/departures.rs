@@ -182,7 +182,7 @@ async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     if is_forced {
         Box::pin(api.placements.check_eviction(region)).await?;
     } else if !http.query.flag("abandon_objects")? {
-        api.departures.check_eviction(region, successor, false).await?;
+        api.departures.check_eviction(region, successor, is_forced).await?;
         api.node_admin
             .surveyor
             .guard_abandonment(Some(region), "--abandon-objects")

@@ -34,7 +34,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Post,
         "/v1/cluster/dns/{region}/drain",
         "Removes a region from the global DNS name. The region keeps serving requests.",
-        Handler::Operators("dns.drain", |api, http| Box::pin(set_drained(api, http, true))),
+        Handler::Operators("dns.drain", |api, http| {
+            Box::pin(change_traffic(api, http, TrafficChange::Drain))
+        }),
         Reveals::Nothing,
         EngineChoice::ClusterWide,
     )
@@ -48,7 +50,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Post,
         "/v1/cluster/dns/{region}/resume",
         "Returns a drained region to the global DNS name.",
-        Handler::Operators("dns.resume", |api, http| Box::pin(set_drained(api, http, false))),
+        Handler::Operators("dns.resume", |api, http| {
+            Box::pin(change_traffic(api, http, TrafficChange::Resume))
+        }),
         Reveals::Nothing,
         EngineChoice::ClusterWide,
     )
@@ -95,7 +99,11 @@ async fn report(server: &NameServerConfig) -> NameServer {
     }
 }
 
-async fn set_drained(api: &ClusterApi, http: &HttpRequest<'_>, drained: bool) -> HttpResult {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TrafficChange { Drain, Resume }
+
+async fn change_traffic(api: &ClusterApi, http: &HttpRequest<'_>, change: TrafficChange) -> HttpResult {
+let drained = change == TrafficChange::Drain;
     let region = path::region(http.params[0])?;
     let regions = routed_regions(api);
     let drains = &api.namespaces.dns_drains;

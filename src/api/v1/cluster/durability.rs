@@ -58,7 +58,7 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
     } else {
         api.node_admin.surveyor.try_refresh().await;
     }
-    let checker = &api.inspector.status.checker;
+    let checker = &api.health_checker;
     let survey = checker
         .durability
         .survey()
@@ -114,6 +114,6 @@ pub(super) async fn check(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResul
     Ok(responses::json(&SafetyVerdict {
         safe: reasons.is_empty(),
         reasons,
-        durability: describe(api.inspector.status.checker.durability_report()),
+        durability: describe(api.health_checker.durability_report()),
     }))
 }

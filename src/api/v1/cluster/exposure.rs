@@ -38,7 +38,7 @@ pub(super) async fn fetch(
     http: &HttpRequest<'_>,
     region: RegionId,
 ) -> Option<ExposureReport> {
-    if api.regions.peers.levels.active() < FeatureLevel::V3 {
+    if api.peers.levels.active() < FeatureLevel::V3 {
         return None;
     }
     if region == api.identity.region {

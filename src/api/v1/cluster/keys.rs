@@ -177,7 +177,7 @@ async fn lock_tenant_keys<'a>(http: &'a HttpRequest<'_>) -> Option<MutexGuard<'a
 
 /// Returns the tenant that a request applies to, or `None` for the cluster level.
 pub(super) fn tenant(http: &HttpRequest<'_>) -> Result<Option<Tenant>, Problem> {
-    let caller_tenant = http.caller.grant.tenant;
+    let caller_tenant = http.tenant();
     let Some(name) = http.query.text("tenant") else {
         return Ok(caller_tenant);
     };

@@ -44,7 +44,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Post,
         "/v1/cluster/kms/keys/{name}/disable",
         "Disables a KMS key in every region.\n\nIts objects cannot be read until the key is enabled.",
-        Handler::Admins("kms.disable", |api, http| Box::pin(set_disabled(api, http, true))),
+        Handler::Admins("kms.disable", |api, http| {
+            Box::pin(change_state(api, http, KeyStateChange::Disable))
+        }),
         Reveals::Settings,
         EngineChoice::ClusterWide,
     )
@@ -54,7 +56,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Post,
         "/v1/cluster/kms/keys/{name}/enable",
         "Enables a disabled KMS key in every region.",
-        Handler::Admins("kms.enable", |api, http| Box::pin(set_disabled(api, http, false))),
+        Handler::Admins("kms.enable", |api, http| {
+            Box::pin(change_state(api, http, KeyStateChange::Enable))
+        }),
         Reveals::Settings,
         EngineChoice::ClusterWide,
     )
@@ -113,7 +117,11 @@ async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     Ok(responses::json(&describe(api, tenant, &key)))
 }
 
-async fn set_disabled(api: &ClusterApi, http: &HttpRequest<'_>, is_disabled: bool) -> HttpResult {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyStateChange { Disable, Enable }
+
+async fn change_state(api: &ClusterApi, http: &HttpRequest<'_>, change: KeyStateChange) -> HttpResult {
+let is_disabled = change == KeyStateChange::Disable;
     let tenant = tenant(http)?;
     let name = path::name(http.params[0])?;
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;

@@ -390,7 +390,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/links/{region}/pause",
         "Pauses the link to a region. The pause persists across restarts. No data is \
          lost: changes travel through a third region, or wait until the link is resumed.",
-        Handler::Operators("link.pause", |api, http| Box::pin(set_paused(api, http, true))),
+        Handler::Operators("link.pause", |api, http| {
+            Box::pin(change_link(api, http, PauseChange::Pause))
+        }),
         Reveals::Nothing,
         EngineChoice::Monitoring,
     )
@@ -399,7 +401,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Post,
         "/v1/cluster/links/{region}/resume",
         "Resumes replication to and from a region.",
-        Handler::Operators("link.resume", |api, http| Box::pin(set_paused(api, http, false))),
+        Handler::Operators("link.resume", |api, http| {
+            Box::pin(change_link(api, http, PauseChange::Resume))
+        }),
         Reveals::Nothing,
         EngineChoice::Monitoring,
     )
@@ -678,8 +682,12 @@ const BURST: Parameter = Number(
     "Maximum number of requests in a burst. Defaults to `rate`",
 );
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PauseChange { Pause, Resume }
+
 /// Pauses or resumes replication with the region named in the request path.
-async fn set_paused(api: &ClusterApi, http: &HttpRequest<'_>, is_paused: bool) -> HttpResult {
+async fn change_link(api: &ClusterApi, http: &HttpRequest<'_>, change: PauseChange) -> HttpResult {
+let is_paused = change == PauseChange::Pause;
     let peer = path::region(http.params[0])?;
     api.replication_admin.set_paused(&peer, is_paused).await?;
     Ok(responses::no_content())

@@ -179,9 +179,8 @@ async fn open(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         .write_all(vec![RestoreState::stop_expecting_data(id)])
         .await?;
     let admission = api.admitter.admit_unlimited()?;
-    let confirmations = &api.iam.executor.settings.confirmations;
     let members = placement.linked().collect();
-    let confirmed = confirmations
+    let confirmed = api.confirmations
         .confirm_in_regions(members, deadline(api, http)?, &admission)
         .await;
     confirmed.map_err(|missing| RequestError::TimedOut {

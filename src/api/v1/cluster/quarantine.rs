@@ -42,7 +42,6 @@ pub(super) async fn purge(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResul
 }
 
 async fn start(api: &ClusterApi, action: QuarantineAction) -> HttpResult {
-    let region = &api.node_admin.packs.region;
-    let quarantine = describe(region.quarantine(action).await);
+    let quarantine = describe(api.pack_region.quarantine(action).await);
     Ok(responses::json_with_status(StatusCode::ACCEPTED, &quarantine))
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_client::admin::recovery::{RecoveredGroup, Recovery};
 use atoll_core::model::consensus::lost_quorum::{GroupRecovery, RecoveryPlan};
 use atoll_core::model::ids::NodeId;
-use atoll_services::admin::node_admin::OtherRegions;
+use atoll_services::admin::node_admin::{OtherRegions, QuorumRecoveryMode};
 
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
@@ -34,16 +34,11 @@ pub(super) async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
     let executed = http.query.flag("confirm")?;
     if executed && !http.query.flag("force")? {
         // An invalid request gets its own error first.
-        api.node_admin.recover(&lost, true).await?;
+        api.node_admin.recover(&lost, QuorumRecoveryMode::Plan).await?;
         api.node_admin.surveyor.guard_abandonment(None, "--force").await?;
     }
-    let recovery = api.node_admin.recover(&lost, !executed).await?;
-    let regions = |others: &OtherRegions, is_wanted: bool| {
-        let selected = others
-            .iter()
-            .filter(|(_, is_reachable)| *is_reachable == is_wanted);
-        selected.map(|(region, _)| region.to_string()).collect()
-    };
+    let mode = if executed { QuorumRecoveryMode::Execute } else { QuorumRecoveryMode::Plan };
+let recovery = api.node_admin.recover(&lost, mode).await?;
     let describe = |plan: RecoveryPlan, others: OtherRegions| Recovery {
         region: api.identity.region.to_string(),
         executed,
@@ -54,8 +49,8 @@ pub(super) async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpRes
             .map(|member| member.node.to_string())
             .collect(),
         groups: plan.groups.iter().map(describe_group).collect(),
-        reachable_regions: regions(&others, true),
-        unreachable_regions: regions(&others, false),
+        reachable_regions: others.iter().filter(|(_, is_reachable)| *is_reachable).map(|(region, _)| region.to_string()).collect(),
+        unreachable_regions: others.iter().filter(|(_, is_reachable)| !*is_reachable).map(|(region, _)| region.to_string()).collect(),
         placements: BTreeMap::new(),
         placement_errors: Vec::new(),
     };

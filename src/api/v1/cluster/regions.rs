@@ -47,7 +47,7 @@ pub(super) async fn describe(api: &ClusterApi) -> Regions {
     let (epoch, regions) = api.region_admin.list().await;
     Regions {
         epoch: epoch.0,
-        taken_over: api.regions.peers.secondary().is_some() && api.regions.peers.takeover.is_active(),
+        taken_over: api.peers.secondary().is_some() && api.peers.takeover.is_active(),
         partitions: api.identity.partitions.get(),
         regions: regions.iter().map(describe_region).collect(),
     }

@@ -31,7 +31,7 @@ pub(super) async fn forward<R: Rpc>(
     if region == api.identity.region {
         return Ok(None);
     }
-    if api.regions.peers.region(&region).is_none() {
+    if api.peers.region(&region).is_none() {
         let cluster = api.identity.cluster;
         return Err(Problem::not_found(format!(
             "region {region} does not exist in {cluster}: see the peers in /v1/cluster/status"

@@ -19,7 +19,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Post,
         "/v1/cluster/regions/{region}/promote",
         "Makes a region a primary, which executes the writes of its clients.",
-        Handler::Operators("region.promote", |api, http| Box::pin(set_role(api, http, false))),
+        Handler::Operators("region.promote", |api, http| {
+            Box::pin(set_role(api, http, RegionRoleChange::Promote))
+        }),
         Reveals::Nothing,
         EngineChoice::ClusterWide,
     )
@@ -33,7 +35,9 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/regions/{region}/demote",
         "Makes a region a secondary, which serves reads and forwards writes, or replaces the \
          settings of a secondary. The region's homes move to a primary in the background.",
-        Handler::Operators("region.demote", |api, http| Box::pin(set_role(api, http, true))),
+        Handler::Operators("region.demote", |api, http| {
+            Box::pin(set_role(api, http, RegionRoleChange::Demote))
+        }),
         Reveals::Nothing,
         EngineChoice::ClusterWide,
     )
@@ -89,14 +93,14 @@ pub(super) fn for_new_region(
     }
 }
 
-async fn set_role(api: &ClusterApi, http: &HttpRequest<'_>, is_secondary: bool) -> HttpResult {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RegionRoleChange { Demote, Promote }
+
+async fn set_role(api: &ClusterApi, http: &HttpRequest<'_>, change: RegionRoleChange) -> HttpResult {
     let region = path::region(http.params[0])?;
     let deadline = regions::deadline(api, http)?;
-    let (secondary, is_forced) = if is_secondary {
-        (Some(settings(http)?), false)
-    } else {
-        (None, http.query.flag("force")?)
-    };
+    let secondary = match change { RegionRoleChange::Demote => Some(settings(http)?), RegionRoleChange::Promote => None };
+let is_forced = change == RegionRoleChange::Promote && http.query.flag("force")?;
     api.region_admin
         .set_role(region, secondary, is_forced, deadline)
         .await?;

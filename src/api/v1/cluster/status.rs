@@ -162,7 +162,7 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
         peer.cap_mbit = id.and_then(|id| api.namespaces.link_caps.mbit(region, id));
     }
     if region == api.identity.region {
-        add_durability(&mut status, api.inspector.status.checker.durability_report());
+        add_durability(&mut status, api.health_checker.durability_report());
     }
     Ok(responses::with_region(
         api.identity.region,

@@ -30,7 +30,7 @@ fn describe_disks(node: NodeId, report: Option<StorageReport>) -> NodeDisks {
 }
 
 pub(super) async fn get(api: &ClusterApi) -> HttpResult {
-    let region = &api.node_admin.packs.region;
+    let region = &api.pack_region;
     let (reports, reclaimable, quarantine) = tokio::join!(
         region.reports(),
         region.reclaimable(),

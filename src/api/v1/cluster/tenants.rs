@@ -45,7 +45,7 @@ pub(super) async fn reuse_name(api: &ClusterApi, tenant: Tenant) -> Result<(), R
     if !api.access_keys.is_name_retired(tenant).await? {
         return Ok(());
     }
-    let providers = &api.security.access.rules.providers;
+    let providers = api.security.providers();
     let table = if providers.rules().any(|rule| rule.grant.tenant == Some(tenant)) {
         "an [[oidc.rule]]"
     } else if api.settings.sinks.iter().any(|sink| sink.names_tenant(tenant)) {
@@ -53,7 +53,7 @@ pub(super) async fn reuse_name(api: &ClusterApi, tenant: Tenant) -> Result<(), R
     } else {
         return api
             .access_keys
-            .reuse_name(tenant, &api.inspector.executor.reader.quotas)
+            .reuse_name(tenant, &api.quotas)
             .await;
     };
     Err(RequestError::Conflict(format!(

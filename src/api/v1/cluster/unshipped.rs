@@ -100,14 +100,11 @@ fn writes(commit: &Commit, namespaces: &NamespaceCatalog) -> impl Iterator<Item 
 }
 
 fn write(Change { record, delta }: &Change, version: Version) -> Option<Map<String, Value>> {
-    let (change, fields) = match record.namespace == Namespace::iam() {
-        true if AUDIT_HEADS.contains(record) => return None,
-        true if DEPENDENCIES.contains(record) => return None,
-        // The operator needs to know that an access key changed, but not its stored form.
-        true => ("update", json!({})),
-        false if agreement::is_vote(&record.namespace, &record.key) => return None,
-        false => describe(delta)?,
-    };
+    let (change, fields) = if record.namespace == Namespace::iam() {
+if AUDIT_HEADS.contains(record) || DEPENDENCIES.contains(record) { return None; }
+// The operator needs to know that an access key changed, but not its stored form.
+("update", json!({}))
+} else if agreement::is_vote(&record.namespace, &record.key) { return None; } else { describe(delta)? };
     let mut common = json!({
         "namespace": record.namespace.without_generation().as_str(),
         "type": record.record_type.name(),

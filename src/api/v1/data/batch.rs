@@ -126,13 +126,16 @@ impl OperationEffect {
         let mut result = Self::default();
         match (effect, operation) {
             (WriteEffect::Counter { value }, Operation::AddCounter { .. } | Operation::Bounded(_)) => {
-                (result.value, result.value_text) = (Some(*value), text_if_large(*value));
+                result.value = Some(*value);
+result.value_text = text_if_large(*value);
             }
             (WriteEffect::Parts { added, removed }, Operation::UpdateSet { .. }) => {
-                (result.added, result.removed) = (Some(*added), Some(*removed));
+                result.added = Some(*added);
+result.removed = Some(*removed);
             }
             (WriteEffect::Parts { added, removed }, _) => {
-                (result.set, result.removed) = (Some(*added), Some(*removed));
+                result.set = Some(*added);
+result.removed = Some(*removed);
             }
             (
                 WriteEffect::Written

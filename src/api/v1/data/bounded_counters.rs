@@ -40,7 +40,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Get,
         KEY,
         "Reads a bounded counter.",
-        Handler::Read(BoundedCounter, |read, result| render(read, result, false)),
+        Handler::Read(BoundedCounter, |read, result| render(read, result, BoundedDetail::Value)),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -69,7 +69,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Get,
         "/v1/data/{namespace}/bounded_counters/{key}/rights",
         "Reads a bounded counter with the rights of each region.",
-        Handler::Read(BoundedCounter, |read, result| render(read, result, true)),
+        Handler::Read(BoundedCounter, |read, result| render(read, result, BoundedDetail::Rights)),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -155,7 +155,11 @@ fn reclaim(input: &OperationInput<'_>) -> Result<Operation, Problem> {
     Ok(Operation::Bounded(BoundedOperation::Reclaim { region, sold }))
 }
 
-fn render(read: &ReadContext<'_>, result: QueryResult, has_rights: bool) -> HttpResult {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BoundedDetail { Value, Rights }
+
+fn render(read: &ReadContext<'_>, result: QueryResult, detail: BoundedDetail) -> HttpResult {
+let has_rights = detail == BoundedDetail::Rights;
     let row = result.into_bounded()?;
     let ledger = row.ledger().ok_or_else(|| read.not_found())?;
     let response = responses::json(&BoundedValue {

@@ -263,7 +263,7 @@ async fn list_consumers(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
         // The logs are shared, so their size would reveal the activity of other tenants.
         consumer
             .retained_bytes
-            .take_if(|_| http.caller.grant.tenant.is_some());
+            .take_if(|_| http.tenant().is_some());
     }
     Ok(responses::json(&list))
 }

@@ -46,7 +46,7 @@ pub(super) fn invocation_idempotency(
     http: &HttpRequest<'_>,
     conditions: &ReadConditions,
 ) -> Result<Option<Idempotency>, Problem> {
-    let levels = &api.executor.forwarder.regions.peers.levels;
+    let levels = &api.peers.levels;
     let id = http.headers.get("atoll-invocation-id");
     let Some(id) = id.filter(|_| levels.active() >= FeatureLevel::V3) else {
         return Ok(None);

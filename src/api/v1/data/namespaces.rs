@@ -131,7 +131,7 @@ fn describe_settings(
     configuration: NamespaceConfiguration,
     usage: Option<Usage>,
 ) -> NamespaceSettings {
-    let catalog = &api.executor.scope.global_namespaces;
+    let catalog = &api.scope.global_namespaces;
     let allowed = catalog.bindings.allowed(name);
     let names = allowed.iter().map(|location| location_name(location).to_owned());
     NamespaceSettings {
@@ -218,7 +218,7 @@ async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
         Box::pin(cap_retention(api, &request, days.unwrap_or(0))).await?;
     }
     let location = Box::pin(placed::assign(api, &request, placement, placements)).await?;
-    if location != api.executor.scope.name() {
+    if location != api.scope.name() {
         let result = api
             .executor
             .placements
@@ -349,7 +349,7 @@ async fn render(
     }
     let mut rendered = if let Action::Read(Query::Namespaces(_)) = &request.action {
         let found = result.into_namespaces()?;
-        let inventory = Box::pin(NamespaceInventory::gather(api, http.caller.grant.tenant, found)).await;
+        let inventory = Box::pin(NamespaceInventory::gather(api, http.tenant(), found)).await;
         responses::json(&visible_namespaces(api, http, &inventory)?)
     } else {
         let configuration = result.into_configuration()?;
@@ -375,7 +375,7 @@ async fn render(
 
 /// Returns the value of `Atoll-Unreachable`, or `None` if all regions are reachable.
 fn unreachable_regions(api: &DataApi) -> Option<HeaderValue> {
-    let peers = &api.executor.settings.regions.peers;
+    let peers = &api.peers;
     let down = peers.voters().iter().filter(|peer| peers.is_down(peer));
     let names: Vec<String> = down.map(|peer| peer.region().to_string()).collect();
     HeaderValue::try_from(names.join(", "))

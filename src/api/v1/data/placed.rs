@@ -23,7 +23,7 @@ pub(super) async fn assign(
 ) -> Result<Location, Problem> {
     let router = &api.executor.placements;
     let namespace = &request.namespace;
-    let local = api.executor.scope.name();
+    let local = api.scope.name();
     let requested = match (namespace.is_whole_tenant(), placement, placements) {
         (true, None, None) => return Ok(None),
         (true, None, Some(names)) => {

@@ -227,13 +227,13 @@ fn tags<'a>(name: &str, lines: impl IntoIterator<Item = Result<&'a str, Problem>
             rest = next;
         }
     }
-    match (is_any, listed.is_empty()) {
-        (true, true) => Ok(Tags::Any),
-        (false, false) => Ok(Tags::Listed(listed)),
-        (true, false) => Err(Problem::invalid(format!(
+    match listed.len() {
+        0 if is_any => Ok(Tags::Any),
+0 => Err(malformed(name, "")),
+        _ if is_any => Err(Problem::invalid(format!(
             "{name} combines '*' with entity tags: use one or the other"
         ))),
-        (false, true) => Err(malformed(name, "")),
+        _ => Ok(Tags::Listed(listed)),
     }
 }
 

@@ -76,7 +76,8 @@ impl WriteOnly {
             Ok(output) => {
                 if let QueryResult::Written(written) = &mut output.value {
                     for result in written.outcome.iter_mut().flatten() {
-                        (result.tag, result.effect) = (None, WriteEffect::Written);
+                        result.tag = None;
+result.effect = WriteEffect::Written;
                         result.version = result.version.filter(|_| !self.hides_version);
                     }
                 }
@@ -84,7 +85,7 @@ impl WriteOnly {
             Err(RequestError::TimedOut {
                 committed: Committed::Locally { version, session },
                 ..
-            }) if self.hides_version => (*version, *session) = (None, String::new()),
+            }) if self.hides_version => { *version = None; *session = String::new(); }
             Err(_) => {}
         }
     }

@@ -89,6 +89,11 @@ pub fn withhold_keys(call: &mut AuditCall) {
 #[derive(Clone, Copy)]
 pub struct AuditedAccess { pub role: Role, pub writes: bool }
 
+impl AuditedAccess {
+/// The access of a request that only presents credentials.
+pub const AUTHENTICATION: Self = Self { role: Role::Reader, writes: false };
+}
+
 /// The reason to audit a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum AuditReason {

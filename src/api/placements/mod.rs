@@ -142,6 +142,8 @@ counters: Arc::clone(&global.counters),
         &self.residency
     }
 
+pub(super) fn count_cross_region_request(&self) { self.counters.cross_region_requests.increment(); }
+
     /// Returns whether the cluster has placements.
     pub(super) fn is_active(&self) -> bool {
         self.global_peers.has_placements()

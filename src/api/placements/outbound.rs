@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_coordinator::iam::IamRecords;
 use atoll_coordinator::consistency::proxied::member::{BucketAccess, FAILOVER_ADVICE};
 use atoll_coordinator::consistency::proxied::record::{Dependencies, DependencyUpdate, record_id};
 use atoll_core::format::codec;
@@ -22,6 +23,7 @@ use axum::http::{Response, header};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 
+use crate::EngineRouter;
 use crate::NativeApi;
 use crate::access::Caller;
 use crate::body::RequestBody;
@@ -87,6 +89,8 @@ pub async fn proxy(
 /// An admitted request that is being proxied.
 struct Exchange<'a> {
     api: &'a NativeApi,
+engines: &'a EngineRouter,
+iam: &'a Arc<IamRecords>,
     proxied: ProxiedRequest,
     is_write: bool,
     /// For an S3 request, the record of the bucket's dependencies and their value before the request.
@@ -119,7 +123,7 @@ impl<'a> Exchange<'a> {
                 .await?
         };
         Ok(Self {
-            api,
+            api, engines: &api.engines, iam: &api.cluster.iam,
             proxied: ProxiedRequest {
                 engine: remote.engine,
                 request: client::encode_request(&api.security, parts, body),
@@ -172,7 +176,7 @@ impl<'a> Exchange<'a> {
     fn set_switch_header(&mut self, member: RegionId) {
         let headers = &mut self.proxied.request.headers;
         headers.retain(|(name, _)| name != CATCH_UP_HEADER);
-        if self.api.engines.last_members.get(self.proxied.engine) != Some(member) {
+        if self.engines.last_members.get(self.proxied.engine) != Some(member) {
             headers.push((CATCH_UP_HEADER.to_owned(), "true".into()));
         }
     }
@@ -201,11 +205,9 @@ impl<'a> Exchange<'a> {
         if !update.is_needed_after(earlier) {
             return Ok(());
         }
-        let recorded = self
-            .api
-            .engines
+        let recorded = self.engines
             .recorder
-            .record(&self.api.cluster.iam, id, &update)
+            .record(self.iam, id, &update)
             .await;
         recorded.map_err(|error| {
             Failure::Final(Problem::from(RequestError::Unavailable {
@@ -292,7 +294,7 @@ if matches!(result, Err(Failure::NotExecuted(_))) { api.engines.rejections.recor
             Err(problem) = upload(&outgoing, body), if self.proxied.is_streamed => return Err(Failure::Final(problem)),
         };
         let mut head = head.ok_or(Failure::Interrupted)?;
-        self.api.engines.last_members.set(self.proxied.engine, member);
+        self.engines.last_members.set(self.proxied.engine, member);
         Box::pin(self.record(member, &mut head)).await?;
         self.response(head, incoming).ok_or(Failure::Interrupted)
     }

@@ -21,7 +21,7 @@ use crate::{NativeApi, dispatch};
 /// administrators can reach a node that is overloaded, unhealthy or resyncing.
 pub(crate) async fn serve(api: &Arc<NativeApi>, from: PeerNode, proxied: ProxiedRequest, stream: Stream) {
     if from.region != api.region {
-        api.engines.counters.cross_region_requests.increment();
+        api.engines.count_cross_region_request();
     }
     let Ok(permits) = Permits::exempt() else {
         return;

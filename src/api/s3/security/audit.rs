@@ -2,10 +2,9 @@
 //! requests that are rejected at any stage, including signature verification in s3s.
 
 use atoll_auth::audit::AuditCall as AuditedCall;
-use atoll_core::model::security::access::Role;
 use axum::http::{StatusCode, header};
 
-use crate::audit::AuditedRequest;
+use crate::audit::{AuditReason, AuditedAccess, AuditedRequest};
 use crate::credentials::CallerIdentity;
 use crate::endpoints::Verb;
 use crate::s3::objects::lock::BYPASS_HEADER;
@@ -44,7 +43,7 @@ impl Call {
     ) -> Option<Box<AuditedRequest>> {
         let operation = requested.operation.as_str();
         let writes = Verb::from_method(&self.head.method).is_none_or(Verb::writes);
-        let needed = (permission(operation, false).role(), writes);
+        let needed = AuditedAccess { role: permission(operation, false).role(), writes };
         let describe = || {
             let form = self.form.get().filter(|_| operation == "PostObject");
             let key = requested.key.as_deref().or_else(|| form?.get("key"));
@@ -55,13 +54,14 @@ impl Call {
         };
         let is_security_event =
             is_denied || operation == "PutObjectAcl" || self.head.headers.contains_key(BYPASS_HEADER);
+let reason = if is_security_event { AuditReason::SecurityEvent } else { AuditReason::Routine };
         let security = &self.api.security;
         let mut audited = AuditedRequest::new(
             security,
             &self.head,
             identity,
             needed,
-            is_security_event,
+            reason,
             describe,
         )?;
         if let Some(name) = &requested.bucket {
@@ -133,13 +133,12 @@ impl Call {
             }
         };
         let security = &self.api.security;
-        let needed = (Role::Reader, false);
+        let needed = AuditedAccess::AUTHENTICATION;
         let mut audited = AuditedRequest::new(
             security,
             &self.head,
             &CallerIdentity::ANONYMOUS,
-            needed,
-            true,
+            needed, AuditReason::SecurityEvent,
             describe,
         )?;
         audited.confine(security, None);

@@ -13,7 +13,7 @@ use atoll_auth::oidc::OidcError;
 use atoll_auth::session::{Parent, SessionOrigin};
 use atoll_auth::temporary::TemporaryKey;
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{Principal, Role};
+use atoll_core::model::security::access::{Principal};
 use atoll_core::model::security::policy::Policy;
 use atoll_runtime::admission::Admissions;
 use atoll_runtime::env::clock::format_wall_time;
@@ -26,7 +26,7 @@ use ring::digest::{SHA256, digest};
 use s3s::route::S3Route;
 use s3s::{Body, HttpRequest, S3ErrorCode, S3Request, S3Response};
 
-use crate::audit::AuditedRequest;
+use crate::audit::{AuditReason, AuditedAccess, AuditedRequest};
 use crate::credentials::{self, CallerIdentity};
 use crate::s3::protocol::errors::{self, S3Error, S3Result, error};
 use crate::s3::protocol::{checksums, forms};
@@ -317,8 +317,8 @@ async fn audit(
         ..call.audited_call(format!("sts.{action}"))
     };
     let security = &call.api.security;
-    let needed = (Role::Reader, false);
-    let mut audited = AuditedRequest::new(security, &call.head, identity, needed, true, describe);
+    let needed = AuditedAccess::AUTHENTICATION;
+    let mut audited = AuditedRequest::new(security, &call.head, identity, needed, AuditReason::SecurityEvent, describe);
     if let (Some(audited), Some(key)) = (&mut audited, key) {
         let until = format_wall_time(key.until);
         audited.begin(security, &[("until", until.as_str())]).await?;

@@ -7,7 +7,7 @@ use atoll_auth::audit::AuditCall;
 use atoll_auth::oidc::{Provider, Refresh, SignedIn};
 use atoll_auth::session::{SessionOrigin, Ticket as _};
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{Role, SessionOwner};
+use atoll_core::model::security::access::SessionOwner;
 use atoll_core::model::security::network::network_of;
 use atoll_core::model::time::hlc::WallTime;
 use atoll_runtime::env::clock::Clock as _;
@@ -162,7 +162,7 @@ impl AuthRequest<'_> {
             security,
             self.parts,
             &identity,
-            AuditedAccess { role: Role::Reader, writes: false }, AuditReason::SecurityEvent,
+            AuditedAccess::AUTHENTICATION, AuditReason::SecurityEvent,
             describe,
         );
         if let Some(mut audited) = audited {

@@ -241,7 +241,7 @@ impl EventStream {
                 self.options.format.append(
                     &mut output,
                     None,
-                    &ChangeJson::new(event, namespace, self.feed.feeds.placement),
+                    &ChangeJson::new(event, namespace, self.feed.placement()),
                 );
             }
         }

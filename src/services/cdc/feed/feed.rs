@@ -8,6 +8,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::model::cluster::placement::PlacementId;
 use atoll_cluster::state::log_watchers::Watch;
 use atoll_core::format::log_requests::{LogFilter, LogPage, LogRequest};
 use atoll_core::model::causality::vector::{Dot, VersionVector};
@@ -75,6 +76,9 @@ pub struct Feed {
 }
 
 impl Feed {
+/// Returns the placement whose changes the feed reads, or `None` in the global engine.
+pub fn placement(&self) -> Option<PlacementId> { self.feeds.placement }
+
     /// Opens a feed. The namespace in `selector` needs no generation. `memory` is charged for the
     /// feed and for the `request_bytes` that the caller keeps with it.
     ///

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_services::admin::node_admin::NodeAdmin;
 use atoll_cluster::engine_state::EngineState;
 use atoll_coordinator::consistency::lookups::RemoteLookups;
 use atoll_coordinator::construction::Coordinator;
@@ -11,6 +10,7 @@ use atoll_core::config::ClusterConfig;
 use atoll_core::model::limits;
 use atoll_core::model::objects::lifecycle::Day;
 use atoll_objects::{MissingObjects, Objects};
+use atoll_services::admin::node_admin::NodeAdmin;
 use atoll_services::cluster_metadata::ClusterMetadata;
 use atoll_services::construction::ServiceLayer;
 
@@ -55,9 +55,9 @@ impl EngineApi {
         };
         let native = NativeApi {
             region: state.identity.region,
-admissions: Arc::clone(&state.admissions),
-health_checker: Arc::clone(&state.health_checker),
-engines: parts.engines,
+            admissions: Arc::clone(&state.admissions),
+            health_checker: Arc::clone(&state.health_checker),
+            engines: parts.engines,
             settings,
             security,
             tracer: Arc::clone(&state.tracer),
@@ -93,8 +93,8 @@ impl EngineApiParts<'_> {
         DataApi {
             merge_handlers: Arc::clone(&self.metadata.merge_handlers),
             relay: Relay::new(Arc::clone(&self.coordinator.relay_router)),
-scope: self.state.scope.clone(),
-peers: Arc::clone(&self.state.peers),
+            scope: self.state.scope.clone(),
+            peers: Arc::clone(&self.state.peers),
             identity: self.state.identity,
             settings: Arc::clone(settings),
             clock: Arc::clone(&self.state.clock),
@@ -111,7 +111,7 @@ peers: Arc::clone(&self.state.peers),
     }
 
     fn cluster_api(&self, settings: &Arc<ApiSettings>, security: &Arc<Security>) -> ClusterApi {
-let NodeAdmin { packs, .. } = &*self.services.node_admin;
+        let NodeAdmin { packs, .. } = &*self.services.node_admin;
         ClusterApi {
             engines: Arc::clone(&self.engines),
             scope: self.state.scope.clone(),
@@ -124,12 +124,12 @@ let NodeAdmin { packs, .. } = &*self.services.node_admin;
             sessions: Arc::clone(&self.coordinator.sessions),
             regions: Arc::clone(&self.coordinator.regions),
             access_keys: Arc::clone(&self.metadata.access_keys),
-peers: Arc::clone(&self.state.peers),
-quotas: Arc::clone(&self.state.quotas),
-confirmations: Arc::clone(&self.coordinator.confirmations),
-health_checker: Arc::clone(&self.state.health_checker),
-pack_region: Arc::clone(&packs.region),
-audit_heads: Arc::clone(&self.metadata.audit_heads),
+            peers: Arc::clone(&self.state.peers),
+            quotas: Arc::clone(&self.state.quotas),
+            confirmations: Arc::clone(&self.coordinator.confirmations),
+            health_checker: Arc::clone(&self.state.health_checker),
+            pack_region: Arc::clone(&packs.region),
+            audit_heads: Arc::clone(&self.metadata.audit_heads),
             iam: Arc::clone(&self.coordinator.iam),
             departures: Arc::clone(&self.services.departures),
             departure_survey: Arc::clone(&self.services.departure_survey),
@@ -169,6 +169,11 @@ audit_heads: Arc::clone(&self.metadata.audit_heads),
             regions: Arc::clone(&self.coordinator.regions),
             kms_keys: Arc::clone(&self.metadata.kms_keys),
             replicas: Arc::clone(&self.coordinator.replicas),
+            access: Arc::clone(&security.access),
+            authorizer: Arc::clone(&security.authorizer),
+            executor: Arc::clone(&self.coordinator.executor),
+            peers: Arc::clone(&self.state.peers),
+            replicator: Arc::clone(&self.objects.records.replicator),
             lookups: RemoteLookups {
                 executor: Arc::clone(&self.coordinator.executor),
                 peers: Arc::clone(&self.state.peers),

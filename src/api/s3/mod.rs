@@ -1,19 +1,62 @@
 //! The S3-compatible API.
 //!
-//! The `s3s` crate parses requests, verifies signatures and serializes responses. Its types do not
-//! leave this module. `guard` rejects unsafe requests that s3s would accept, `auth` and `access`
-//! authenticate and authorize, and `body` and `checksums` verify data integrity.
+//! The `s3s` crate parses requests, verifies signatures and serializes responses (decision 0041).
+//! This module adds authorization, integrity checks and the operations. It stores object data
+//! through `atoll_objects`, and reads and writes records through `atoll_coordinator`.
 //!
-//! ```text
-//! request ─> guard::check ─> s3s ─> auth, access ─> operations
-//! operations ─> buckets, objects, reading, listing, copy, tags, multipart
-//! ```
+//! # Request flow
 //!
-//! A request that s3s cannot parse in its signed form is rewritten and dispatched again
-//! (`rewriting`). `sts` issues temporary credentials.
+//! 1. `handle` creates a `Call`, which holds all state of the request. Each request gets a new s3s
+//!    service, so that every hook and operation has direct access to its `Call`.
+//! 2. `security::guard` rejects unsafe requests that s3s would accept.
+//! 3. `request::routing` forwards the request if another engine stores the bucket.
+//! 4. s3s verifies the signature with a secret from `security::auth`. If s3s cannot parse the
+//!    request in its signed form, `protocol::rewriting` dispatches an equivalent request.
+//! 5. `security::access` admits and authorizes the request.
+//! 6. `operations` calls a handler, which uses `Call::query` and `Call::write`.
+//! 7. `protocol::corrections` patches the response, and the audit and access logs record it.
 //!
-//! A new s3s service is built for each request, so that every operation has direct access to its
-//! `Call`.
+//! # Modules
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | `operations`, `table` | Each operation with its permission and handler |
+//! | `buckets`, `objects`, `multipart` | The handlers |
+//! | `request` | `Call`, routing, consistency levels and SDK retries |
+//! | `security` | Signatures, policies, ACLs, STS and auditing |
+//! | `protocol` | Bodies, checksums, forms, headers, XML and errors |
+//! | `access_log` | Server access logs |
+//! | `state` | The components that the handlers use |
+//!
+//! # Invariants
+//!
+//! - Data is verified and durable before a record refers to it, and stays pinned until then.
+//! - Policy conditions receive only the values that the operation uses (decision 0051).
+//! - The bucket's home region evaluates the conditions of a client's write (decision 0052).
+//! - All attempts of an SDK call derive the same idempotency keys (decision 0105).
+//!
+//! # Making changes
+//!
+//! To add an **operation**:
+//!
+//! 1. Write its handler, and add an entry to `operations.rs` with the permission that it requires
+//!    and the data that it reveals. Declare a new permission in
+//!    `src/core/model/security/policy/permission.rs`.
+//! 2. Open the bucket with `Call::bucket`. If authorization depends on the body, list the operation
+//!    in `DEFERRED_AUTHORIZATION` and use `Call::bucket_for`. `AccessAttempt::context` selects the
+//!    headers and parameters that policies can test.
+//! 3. If it writes to an object, wrap the handler in `recover` and implement `Replay` for its output.
+//! 4. Add a new subresource to `RESOURCES` in `access_log/record.rs`, and test the operation in
+//!    `tests/in_process/s3/`.
+//!
+//! To add a **bucket setting**, follow the example of default encryption:
+//!
+//! 1. Name its document in `src/core/model/objects/bucket.rs`, and add a `Document` variant in
+//!    `buckets/documents.rs`. Replication and backups handle documents of any name.
+//! 2. Add the get, put and delete operations, using `Call::document`, `Call::set_document` and
+//!    `Call::remove`. Validate the document before storing it.
+//! 3. Read the setting from `OpenBucket::settings` where it applies. Older nodes ignore it, so
+//!    require a feature level if that would be unsafe.
 
 pub mod access_log;
 pub mod buckets;
@@ -65,22 +108,25 @@ pub use crate::s3::security::guard::PRESIGNED_SECONDS_MAX;
 #[derive(Debug, Clone, Copy)]
 pub struct S3Port;
 
-/// s3s configurations for regular requests (index 0) and forms (index 1).
-static S3S_CONFIGS: LazyLock<[Arc<dyn S3ConfigProvider>; 2]> = LazyLock::new(|| {
-    [false, true].map(|is_form| -> Arc<dyn S3ConfigProvider> {
-        let mut config = S3Config::default();
-        config.xml_max_body_size = limits::S3_DOCUMENT_BYTES_MAX;
-        config.post_object_max_file_size = limits::S3_FORM_BYTES_MAX as u64;
-        config.form_max_field_size = limits::S3_FORM_FIELDS_BYTES_MAX;
-        config.form_max_fields_size = limits::S3_FORM_FIELDS_BYTES_MAX;
-        if is_form {
-            // A form's policy sets its expiration, so the usual 15-minute skew limit does not
-            // apply.
-            config.presigned_url_max_skew_time_secs = PRESIGNED_SECONDS_MAX;
-        }
-        Arc::new(StaticConfigProvider::new(Arc::new(config)))
-    })
+/// The s3s configuration for all requests except forms.
+static REQUEST_CONFIG: LazyLock<Arc<dyn S3ConfigProvider>> =
+    LazyLock::new(|| with_limits(S3Config::default()));
+
+/// The s3s configuration for forms. A form's policy sets its expiration, so the usual 15-minute skew
+/// limit does not apply.
+static FORM_CONFIG: LazyLock<Arc<dyn S3ConfigProvider>> = LazyLock::new(|| {
+    let mut config = S3Config::default();
+    config.presigned_url_max_skew_time_secs = PRESIGNED_SECONDS_MAX;
+    with_limits(config)
 });
+
+fn with_limits(mut config: S3Config) -> Arc<dyn S3ConfigProvider> {
+    config.xml_max_body_size = limits::S3_DOCUMENT_BYTES_MAX;
+    config.post_object_max_file_size = limits::S3_FORM_BYTES_MAX as u64;
+    config.form_max_field_size = limits::S3_FORM_FIELDS_BYTES_MAX;
+    config.form_max_fields_size = limits::S3_FORM_FIELDS_BYTES_MAX;
+    Arc::new(StaticConfigProvider::new(Arc::new(config)))
+}
 
 /// Handles one S3 request.
 pub(super) async fn handle(api: Arc<S3Api>, request: Request) -> Result<Response<Body>, Infallible> {
@@ -156,10 +202,10 @@ async fn respond(call: &Arc<Call>) -> Response<Body> {
     }
     loop {
         let response = serve(call).await;
-        let is_rejected = response.status() == StatusCode::FORBIDDEN;
         // A form signed with a rotated key's previous secret is rejected. It cannot be retried,
         // because its body was consumed to find the signature.
-        if !is_rejected || !call.body.is_untouched() || !call.signer.lock().try_next() {
+        let has_next_secret = call.body.is_untouched() && call.advance_secret(response.status());
+        if !has_next_secret {
             return match call.document.get() {
                 // The request passed all checks. Run it again with the rewritten document.
                 Some(_) => serve(call).await,
@@ -209,7 +255,12 @@ fn service_builder(call: &Arc<Call>) -> S3ServiceBuilder {
     let mut builder = S3ServiceBuilder::new(Operations(Arc::clone(call)));
     builder.set_auth(SecretProvider(Arc::clone(call)));
     builder.set_access(Access(Arc::clone(call)));
-    builder.set_config(Arc::clone(&S3S_CONFIGS[usize::from(forms::is_form(&call.head))]));
+    let config = if forms::is_form(&call.head) {
+        &*FORM_CONFIG
+    } else {
+        &*REQUEST_CONFIG
+    };
+    builder.set_config(Arc::clone(config));
     if let Some(domain) = call.domain() {
         builder.set_host(Domain(domain.to_owned()));
     }
@@ -288,7 +339,7 @@ fn skips_continue(headers: &HeaderMap) -> bool {
 
 /// Adds headers that make browsers sandbox a stored web page in an opaque origin. Applies to every
 /// response, because a node cannot detect whether a proxy serves the admin API under the same host
-/// name (decision record 0051).
+/// name (decision 0051).
 fn sandbox(headers: &mut HeaderMap) {
     headers.insert(
         header::X_CONTENT_TYPE_OPTIONS,

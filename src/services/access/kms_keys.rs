@@ -81,6 +81,11 @@ async fn step<T>(work: impl Future<Output = Result<T, RequestError>>) -> Result<
 }
 
 impl KmsKeys {
+    /// Counts a request that was rejected because its encryption key is wrong or unusable.
+    pub fn count_rejection(&self) {
+        self.counters.sse_key_rejections.increment();
+    }
+
     /// Lists a tenant's keys from this node's replica, or only the secrets of the key `name`.
     pub async fn list(
         &self,

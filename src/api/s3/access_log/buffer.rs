@@ -23,6 +23,14 @@ const TENANT_RESERVED_BYTES: usize = 256 << 10;
 /// delaying the others.
 const ROUND_BATCHES_MAX: usize = 8;
 
+/// The batches that are eligible for a delivery round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BatchSelection {
+    Due,
+    /// Includes the batches that are not due yet, for the flush at shutdown.
+    All,
+}
+
 /// Identifies the records that can share a log object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct AccessLogStream {
@@ -124,9 +132,10 @@ impl AccessLogBuffer {
         }
     }
 
-    /// Returns the due batches for one round. With `is_flush`, every batch is due. The batches stay
-    /// in the buffer until [`Self::finish`], so a canceled round loses nothing.
-    pub(super) fn round(&self, is_flush: bool) -> Vec<Arc<AccessLogBatch>> {
+    /// Returns the batches for one round. The batches stay in the buffer until [`Self::finish`], so
+    /// a canceled round loses nothing.
+    pub(super) fn round(&self, selection: BatchSelection) -> Vec<Arc<AccessLogBatch>> {
+        let is_flush = selection == BatchSelection::All;
         let now = Instant::now();
         let mut round = Vec::new();
         for TenantBatches { open, sealed, .. } in self.state.lock().tenants.values_mut() {
@@ -201,14 +210,18 @@ mod tests {
         let buffer = AccessLogBuffer::new(&ObjectsOptions::default(), Arc::default());
         push(&buffer, "acme", "a\n");
         push(&buffer, "acme", "b\n");
-        assert!(buffer.round(false).is_empty());
+        assert!(buffer.round(BatchSelection::Due).is_empty());
         tokio::time::sleep(buffer.interval).await;
-        let batch = buffer.round(false).remove(0);
+        let batch = buffer.round(BatchSelection::Due).remove(0);
         assert_eq!(batch.records, 2);
-        assert_eq!(buffer.round(false).len(), 1, "a canceled round is repeated");
+        assert_eq!(
+            buffer.round(BatchSelection::Due).len(),
+            1,
+            "a canceled round is repeated"
+        );
         buffer.finish(&batch, Some(Instant::now() + Duration::from_secs(1)));
-        assert!(buffer.round(false).is_empty());
-        assert_eq!(buffer.round(true).len(), 1);
+        assert!(buffer.round(BatchSelection::Due).is_empty());
+        assert_eq!(buffer.round(BatchSelection::All).len(), 1);
         buffer.finish(&batch, None);
         assert_eq!(buffer.next_due(), None);
     }
@@ -224,6 +237,6 @@ mod tests {
         }
         push(&buffer, "acme", "kept\n");
         assert_eq!(buffer.counts().overflowed.get(), tenants as u64);
-        assert_eq!(buffer.round(true).len(), tenants + 1);
+        assert_eq!(buffer.round(BatchSelection::All).len(), tenants + 1);
     }
 }

@@ -22,7 +22,7 @@ use futures_util::future::join_all;
 use futures_util::stream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::s3::access_log::buffer::{AccessLogBatch, AccessLogStream};
+use crate::s3::access_log::buffer::{AccessLogBatch, AccessLogStream, BatchSelection};
 use crate::s3::objects::encryption::Protection;
 use crate::s3::protocol::checksums::{Algorithm, BodyHasher};
 use crate::s3::state::S3Api;
@@ -40,45 +40,54 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Starts the worker that delivers the batches as they become due.
 pub fn start(api: Arc<S3Api>, supervisor: &Supervisor) {
     let schedule = Schedule::every(IDLE_INTERVAL);
-    supervisor.spawn_worker(Spec::new("access-logs"), schedule, move || {
-        Deliverer(Arc::clone(&api))
+    supervisor.spawn_worker(Spec::new("access-logs"), schedule, move || Deliverer {
+        api: Arc::clone(&api),
     });
 }
 
 /// Delivers all buffered records before the engine stops. Gives up at the first failure.
 pub async fn flush(api: &S3Api, deadline: Instant) {
     let has_records = || api.access_logs.next_due().is_some();
-    let flushing = async { while has_records() && deliver_round(api, true).await.is_ok() {} };
+    let flushing = async {
+        while has_records() {
+            let delivered = deliver_round(api, BatchSelection::All).await;
+            if delivered.is_err() {
+                break;
+            }
+        }
+    };
     let _ = timeout_at(deadline.min(Instant::now() + FLUSH_TIMEOUT), flushing).await;
     if has_records() {
         tracing::warn!(node = %api.identity.node, "discarded access log records that could not be delivered before stopping");
     }
 }
 
-struct Deliverer(Arc<S3Api>);
+struct Deliverer {
+    api: Arc<S3Api>,
+}
 
 impl Worker for Deliverer {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
-        if let Err(error) = deliver_round(&self.0, false).await {
+        if let Err(error) = deliver_round(&self.api, BatchSelection::Due).await {
             // Run again at once. The idle interval would delay the batches of all other targets.
-            self.0.access_logs.changed.notify_one();
+            self.api.access_logs.changed.notify_one();
             return Err(external(error));
         }
-        let next_due = self.0.access_logs.next_due();
+        let next_due = self.api.access_logs.next_due();
         Ok(next_due.map_or(Next::Scheduled, |due| {
             Next::After(due.saturating_duration_since(Instant::now()))
         }))
     }
 
     async fn notified(&mut self) {
-        self.0.access_logs.changed.notified().await;
+        self.api.access_logs.changed.notified().await;
     }
 }
 
 /// Attempts to deliver one round of batches. Returns an error if any attempt failed temporarily.
-async fn deliver_round(api: &S3Api, is_flush: bool) -> Result<(), RequestError> {
+async fn deliver_round(api: &S3Api, selection: BatchSelection) -> Result<(), RequestError> {
     let _delivering = api.access_logs.delivering.lock().await;
-    let batches = api.access_logs.round(is_flush);
+    let batches = api.access_logs.round(selection);
     let attempts = batches.iter().map(|batch| Box::pin(attempt(api, batch)));
     join_all(attempts).await.into_iter().collect()
 }
@@ -161,7 +170,14 @@ async fn put(
     let protection = Protection::from_bucket_default(api, (bucket, settings), &admission).await?;
     let stored = api
         .objects
-        .store_sealed(&to, Some(size), body, protection.sealer(0), on_data, &admission)
+        .store_sealed(
+            &to,
+            Some(size),
+            body,
+            protection.object_sealer(),
+            on_data,
+            &admission,
+        )
         .await;
     let stored = stored.map_err(|failure| match failure {
         StoreFailure::Region(error) => error,

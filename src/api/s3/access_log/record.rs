@@ -319,10 +319,9 @@ impl Call {
             .as_ref()
             .map(|(_, identity)| identity.principal);
         let claimed = || AccessKeyId::parse(&self.key_in_head()?).map(Principal::Key);
-        let access = &self.api.security.access;
         let tenant = match verified.or_else(claimed)? {
-            Principal::Key(id) => access.grant_of(id)?.tenant,
-            Principal::User(user) => access.rules.providers.grant_of(user)?.tenant,
+            Principal::Key(id) => self.api.access.grant_of(id)?.tenant,
+            Principal::User(user) => self.api.security.providers().grant_of(user)?.tenant,
             Principal::Anonymous | Principal::Operator | Principal::Store => None,
         };
         let (name, _) = self.bucket_and_key();
@@ -344,7 +343,7 @@ impl Call {
             let policy = self.api.namespaces.policy(bucket);
             let budget = PolicyBudget::default();
             let identity = (caller.principal, Some(&caller.grant));
-            let authorizer = &self.api.security.authorizer;
+            let authorizer = &self.api.authorizer;
             let is_denied = authorizer.evaluate(&budget, identity, &context, |requester| {
                 !requester.is_allowed(&request, policy.as_ref())
             });

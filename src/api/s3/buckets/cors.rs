@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use s3s::dto::{CORSConfiguration, CORSRule};
 
+use crate::s3::buckets::documents::Document;
 use crate::s3::protocol::errors::{S3Error, custom_error, invalid_request};
 use crate::s3::protocol::headers::{add_header, header_text};
 use crate::s3::protocol::xml;
@@ -114,16 +115,17 @@ impl Call {
     pub(in crate::s3) fn claimed_tenant(&self) -> Option<Tenant> {
         let key = guard::parameter(&self.head, "X-Amz-Credential")
             .and_then(|credential| AccessKeyId::parse(credential.split('/').next()?));
-        self.api.security.access.name_of(key?)?.1
+        let (_, tenant) = self.api.access.name_of(key?)?;
+        tenant
     }
 
     async fn cors_rules(&self) -> Option<CORSConfiguration> {
         let bucket = self.target_bucket()?;
-        let document = bucket.documents.get("cors")?;
+        let document = bucket.documents.get(Document::Cors.name())?;
         if document.len() > THROTTLED_RULES_BYTES_MIN {
             match self.authorized.get() {
                 Some(authorized) => authorized.admission.throttle().await,
-                None => self.api.security.access.throttle_anonymous().await,
+                None => self.api.access.throttle_anonymous().await,
             }
         }
         xml::from_xml(document).ok()
@@ -181,7 +183,7 @@ pub(in crate::s3) async fn preflight(call: &Call) -> Result<Response<Body>, S3Er
 /// Adds CORS headers to a response if a bucket rule matches the request.
 pub(in crate::s3) async fn allow(call: &Call, response: &mut Response<Body>) {
     // A cache must not serve a response without CORS headers to an origin that a rule allows.
-    let has_rules = |bucket: Arc<Bucket>| bucket.documents.contains_key("cors");
+    let has_rules = |bucket: Arc<Bucket>| bucket.documents.contains_key(Document::Cors.name());
     if call.head.method.is_safe()
         && call.authorized.get().is_some()
         && call.target_bucket().is_some_and(has_rules)

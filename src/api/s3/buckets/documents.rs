@@ -40,7 +40,7 @@ pub(in crate::s3) enum Document {
 }
 
 impl Document {
-    fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Self::Cors => "cors",
             Self::Encryption => bucket::ENCRYPTION,

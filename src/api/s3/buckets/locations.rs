@@ -101,8 +101,8 @@ pub(in crate::s3) fn home(api: &S3Api, location: Location, constraint: Option<&s
     })
 }
 
-/// Returns the buckets of a tenant, or of all tenants. An unavailable placement contributes the
-/// names that its buckets have claimed, which may include deleted buckets.
+/// Returns the buckets of a tenant, or of all tenants. If a placement is unavailable, its buckets
+/// are listed from the global name bindings, which may still include deleted buckets.
 pub(in crate::s3) async fn buckets(
     api: &S3Api,
     tenant: Option<Tenant>,

@@ -160,9 +160,10 @@ impl Call {
 
 /// Returns the validated location constraint of a CreateBucket request, if it has one.
 fn location_constraint(configuration: Option<CreateBucketConfiguration>) -> Result<Option<String>, S3Error> {
-    let location = configuration.and_then(|configuration| configuration.location_constraint);
-    let location = location.map(|location| location.as_str().to_owned());
-    let location = location.filter(|location| !location.is_empty());
+    let location = configuration
+        .and_then(|configuration| configuration.location_constraint)
+        .map(|location| location.as_str().to_owned())
+        .filter(|location| !location.is_empty());
     // HeadBucket returns the location in a header.
     let is_valid =
         |name: &String| name.len() <= LOCATION_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_graphic());
@@ -331,7 +332,7 @@ pub(in crate::s3) async fn list(
             bucket_region: bucket.location.clone(),
         })
     };
-    let authorizer = &call.api.security.authorizer;
+    let authorizer = &call.api.authorizer;
     let identity = (caller.principal, Some(&caller.grant));
     let buckets = authorizer.evaluate(&call.policy_budget, identity, context, |requester| {
         buckets

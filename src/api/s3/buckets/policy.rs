@@ -1,4 +1,4 @@
-//! Bucket policy operations. Policy evaluation is in `model/policy`.
+//! Bucket policy operations. Policy evaluation is in `core/model/security/policy`.
 
 use atoll_core::model::objects::bucket;
 use atoll_core::model::security::policy::Policy;

@@ -23,7 +23,8 @@ use s3s::{S3ErrorCode, S3Response};
 use crate::s3::buckets::lifecycle;
 use crate::s3::multipart::combined;
 use crate::s3::multipart::uploads::{
-    UploadHead, all_parts, map_missing_upload, remove_rows, row, rows, upload_bucket, write_parts,
+    HEAD_ROW, NO_PART, UploadHead, all_parts, map_missing_upload, remove_rows, row, rows, upload_bucket,
+    write_parts,
 };
 use crate::s3::objects::conditions::RequestPreconditions;
 use crate::s3::objects::encryption::{Protection, Purpose, customer_key_required};
@@ -218,7 +219,7 @@ pub(in crate::s3) async fn complete(
         .ok_or_else(|| malformed_xml("you must specify at least one part"))?;
     // Only the last part can be small enough to have its data stored inline.
     let last = requested.last().and_then(|last| last.part_number);
-    let last = last.and_then(|last| u32::try_from(last).ok()).unwrap_or(0);
+    let last = last.and_then(|last| u32::try_from(last).ok()).unwrap_or(NO_PART);
     let (initiated, mut parts) = match all_parts(call, &bucket, &key, &id, last).await {
         Err(err) if *err.code() == S3ErrorCode::NoSuchUpload => {
             return replay_completion(call, &bucket, &key, &requested, input)
@@ -227,16 +228,16 @@ pub(in crate::s3) async fn complete(
         }
         found => found?,
     };
-    call.check_upload(&bucket, &key, &initiated.1)?;
-    acl::check_upload(&bucket.settings, &initiated.1)?;
-    lock::check_upload(call, &bucket, initiated.1.lock())?;
+    call.check_upload(&bucket, &key, &initiated.object)?;
+    acl::check_upload(&bucket.settings, &initiated.object)?;
+    lock::check_upload(call, &bucket, initiated.object.lock())?;
     let conditions = RequestPreconditions::for_target(call, &call.head.headers);
     let target = call.bucket().await?;
     let condition = conditions.for_write(call, (&target, &key), None).await?;
-    let protection = Protection::unlock_parts(call, &bucket, &initiated.1, &mut parts).await?;
-    check_key_for_checksums(call, &protection, &initiated.1, &requested)?;
-    let selected = select_parts(&requested, &parts, &initiated.1)?;
-    let mut version = build_version(&initiated.1, &selected, &input)?;
+    let protection = Protection::unlock_parts(call, &bucket, &initiated.object, &mut parts).await?;
+    check_key_for_checksums(call, &protection, &initiated.object, &requested)?;
+    let selected = select_parts(&requested, &parts, &initiated.object)?;
+    let mut version = build_version(&initiated.object, &selected, &input)?;
     let destination = call.destination(&bucket, &key);
     let admission = &call.authorized().admission;
     let stored = call.api.objects.join(&destination, &selected, admission).await?;
@@ -272,7 +273,7 @@ pub(in crate::s3) async fn abort(
     let id = input.upload_id.as_str();
     let mut bucket = upload_bucket(call, id).await?;
     let key = key(&input.key)?;
-    let (upload, parts) = all_parts(call, &bucket, &key, id, 0).await?;
+    let (upload, parts) = all_parts(call, &bucket, &key, id, NO_PART).await?;
     let (finalizer, rows) = UploadFinalizer::new(id, upload, &parts)?;
     finalizer
         .abort(call, &mut bucket, &key)
@@ -314,7 +315,7 @@ impl<'a> UploadFinalizer<'a> {
     /// Aborts the upload. The removal runs in the region responsible for completing the upload,
     /// which prevents a race with a concurrent completion.
     async fn abort(mut self, call: &Call, bucket: &mut OpenBucket, key: &Key) -> Result<(), S3Error> {
-        if self.upload.1.etag == HOME_ONLY_ETAG {
+        if self.upload.object.etag == HOME_ONLY_ETAG {
             self.hand_over_to_home(call, bucket, key).await?;
             bucket.at_home = true;
         }
@@ -331,7 +332,7 @@ impl<'a> UploadFinalizer<'a> {
         version: ObjectVersion,
         condition: Precondition,
     ) -> Result<Written, S3Error> {
-        if condition == Precondition::None && self.upload.1.etag != HOME_ONLY_ETAG {
+        if condition == Precondition::None && self.upload.object.etag != HOME_ONLY_ETAG {
             let written = write_version(call, bucket, key, version, condition, self.removal()?).await;
             return written.map_err(map_concurrent_mark);
         }
@@ -356,12 +357,15 @@ impl<'a> UploadFinalizer<'a> {
         key: &Key,
     ) -> Result<(), S3Error> {
         let home = call.api.namespaces.get(&bucket.name).home_region;
-        let (written, upload) = &mut self.upload;
+        let UploadHead {
+            written,
+            object: upload,
+        } = &mut self.upload;
         if upload.etag != HOME_ONLY_ETAG && bucket.region != home {
             let unmarked = Precondition::Matches(vec![upload.etag.clone()]);
             Arc::make_mut(upload).etag = HOME_ONLY_ETAG.to_owned();
             let mark = Operation::UpdateUpload {
-                set: vec![(row(self.id, 0)?, Arc::clone(upload))],
+                set: vec![(row(self.id, HEAD_ROW)?, Arc::clone(upload))],
                 remove: Vec::new(),
             };
             let marked = call.write(bucket, key, vec![(unmarked, mark)]).await;
@@ -381,9 +385,9 @@ impl<'a> UploadFinalizer<'a> {
     /// upload or handed it over to the home region. This ensures that an upload yields at most one
     /// object.
     fn removal(&self) -> Result<[(Precondition, Operation); 2], S3Error> {
-        let head = row(self.id, 0)?;
+        let head = row(self.id, HEAD_ROW)?;
         let others = self.rows.iter().filter(|row| **row != head).cloned().collect();
-        let is_same = Precondition::Matches(vec![self.upload.1.etag.clone()]);
+        let is_same = Precondition::Matches(vec![self.upload.object.etag.clone()]);
         let removals = [(is_same, vec![head]), (Precondition::None, others)];
         Ok(removals.map(|(condition, remove)| {
             let set = Vec::new();
@@ -475,7 +479,14 @@ async fn replay_completion(
     let admission = &call.authorized().admission;
     objects.join(&destination, &parts, admission).await?;
     // This write is a no-op, but waits for other regions as the original write did.
-    write_parts(call, bucket, key, Vec::new(), vec![row(&input.upload_id, 0)?]).await?;
+    write_parts(
+        call,
+        bucket,
+        key,
+        Vec::new(),
+        vec![row(&input.upload_id, HEAD_ROW)?],
+    )
+    .await?;
     let confirming = objects.confirm_replication(&bucket.name, key, &current.version, call.level(), timeout);
     Box::pin(confirming).await?;
     let object = (key.as_str(), current.version.size, &current.tags[..]);

@@ -8,7 +8,7 @@ use s3s::dto::{
     ListPartsInput, ListPartsOutput, MultipartUpload, Part,
 };
 
-use crate::s3::multipart::uploads::{open, upload_bucket};
+use crate::s3::multipart::uploads::{NO_PART, PartSelection, open, upload_bucket};
 use crate::s3::objects::encryption::Protection;
 use crate::s3::objects::listing::{self, NameEncoder, PageParams, cursor_after};
 use crate::s3::protocol::checksums;
@@ -98,9 +98,14 @@ pub(in crate::s3) async fn parts(
         .part_number_marker
         .and_then(|after| u32::try_from(after).ok())
         .unwrap_or(0);
-    let ((_, head), mut view) = open(call, &bucket, &key, &input.upload_id, (after, limit, 0)).await?;
-    Protection::unlock_parts(call, &bucket, &head, &mut view.parts).await?;
-    let checksum = checksums::stored(&head.checksums);
+    let selection = PartSelection {
+        after,
+        limit,
+        part_with_data: NO_PART,
+    };
+    let (head, mut view) = open(call, &bucket, &key, &input.upload_id, selection).await?;
+    Protection::unlock_parts(call, &bucket, &head.object, &mut view.parts).await?;
+    let checksum = checksums::stored(&head.object.checksums);
     Ok(S3Response::new(ListPartsOutput {
         checksum_algorithm: checksum
             .map(|(algorithm, ..)| ChecksumAlgorithm::from(algorithm.name().to_uppercase())),
@@ -112,7 +117,7 @@ pub(in crate::s3) async fn parts(
         initiator: Some(initiator(&bucket)),
         max_parts: i32::try_from(limit).ok(),
         owner: Some(owner(&bucket.settings.owner)),
-        storage_class: Some(head.storage().class.to_string().into()),
+        storage_class: Some(head.object.storage().class.to_string().into()),
         bucket: Some(input.bucket),
         key: Some(input.key),
         upload_id: Some(input.upload_id),

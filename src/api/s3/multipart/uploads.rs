@@ -44,9 +44,26 @@ const ROWS_PER_REMOVAL_MAX: usize = limits::OPERATIONS_PER_REQUEST_MAX - 2;
 
 const UPLOAD_MISSING: &str = "the specified upload does not exist: it may have been completed or aborted";
 
-/// The metadata row of a multipart upload: the row's version and the metadata of the object to
-/// create.
-pub(in crate::s3) type UploadHead = (Version, Arc<ObjectVersion>);
+/// The part number under which an upload's head row is stored.
+pub(in crate::s3) const HEAD_ROW: u32 = 0;
+
+/// Selects no part when reading an upload with the data of one part.
+pub(in crate::s3) const NO_PART: u32 = 0;
+
+/// The metadata row of a multipart upload.
+pub(in crate::s3) struct UploadHead {
+    pub(in crate::s3) written: Version,
+    /// The metadata of the object to create.
+    pub(in crate::s3) object: Arc<ObjectVersion>,
+}
+
+/// Selects up to `limit` parts that follow part number `after`.
+pub(in crate::s3) struct PartSelection {
+    pub(in crate::s3) after: u32,
+    pub(in crate::s3) limit: usize,
+    /// The part to return [with its data](ObjectQuery::Upload), or [`NO_PART`].
+    pub(in crate::s3) part_with_data: u32,
+}
 
 fn no_such_upload(detail: &str) -> S3Error {
     error(S3ErrorCode::NoSuchUpload, detail)
@@ -88,29 +105,31 @@ pub(in crate::s3) async fn upload_bucket(call: &Call, id: &str) -> Result<OpenBu
     })
 }
 
-/// Reads an in-progress upload and up to `limit` parts after part number `after`. Part number
-/// `part_with_data` is returned [with its data](ObjectQuery::Upload).
+/// Reads an in-progress upload and the selected parts.
 pub(in crate::s3) async fn open(
     call: &Call,
     bucket: &OpenBucket,
     key: &Key,
     id: &str,
-    (after, limit, part_with_data): (u32, usize, u32),
+    selection: PartSelection,
 ) -> Result<(UploadHead, UploadView), S3Error> {
     let query = ObjectQuery::Upload {
         bucket: bucket.name.clone(),
         key: key.clone(),
         id: id.to_owned(),
-        after,
-        limit,
-        inline_part: part_with_data,
+        after: selection.after,
+        limit: selection.limit,
+        inline_part: selection.part_with_data,
     };
     if !query.is_bounded() || bucket.settings.is_foreign_upload(id) {
         return Err(no_such_upload(UPLOAD_MISSING));
     }
     let view = call.query(bucket, query).await?.into_upload()?;
-    let upload = view.initiated.clone();
-    Ok((upload.ok_or_else(|| no_such_upload(UPLOAD_MISSING))?, view))
+    let (written, object) = view
+        .initiated
+        .clone()
+        .ok_or_else(|| no_such_upload(UPLOAD_MISSING))?;
+    Ok((UploadHead { written, object }, view))
 }
 
 /// Updates the rows of an upload. Returns the entity tag of the row, if exactly one was written.
@@ -160,8 +179,9 @@ pub(in crate::s3) async fn create(
     bucket.region = call.api.regions.new_upload_region(&bucket.name, &key);
     let id = new_id(call, &bucket);
     let upload = (UPLOAD.to_owned(), id.clone());
-    let headers = stored_headers(&call.head.headers).into_iter().chain(acl_header);
-    let headers = headers
+    let headers = stored_headers(&call.head.headers)
+        .into_iter()
+        .chain(acl_header)
         .chain(lock_header)
         .chain(storage_class::requested(&call.head.headers)?.to_headers())
         .chain(encryption::policy_headers(&call.head.headers));
@@ -180,7 +200,7 @@ pub(in crate::s3) async fn create(
     };
     // Fail now rather than after all parts are uploaded.
     check_version(&pending)?;
-    let head = (row(&id, 0)?, Arc::new(pending));
+    let head = (row(&id, HEAD_ROW)?, Arc::new(pending));
     let tag = write_parts(call, &bucket, &key, vec![head], Vec::new()).await?;
     let id = tag.filter(|tag| !tag.is_empty()).unwrap_or(id);
     let output = CreateMultipartUploadOutput {
@@ -218,7 +238,13 @@ impl PartWriter {
             })?;
         let bucket = upload_bucket(call, id).await?;
         let key = key(name)?;
-        let ((_, upload), next) = open(call, &bucket, &key, id, (u32::from(number) - 1, 1, 0)).await?;
+        let selection = PartSelection {
+            after: u32::from(number) - 1,
+            limit: 1,
+            part_with_data: NO_PART,
+        };
+        let (head, next) = open(call, &bucket, &key, id, selection).await?;
+        let upload = head.object;
         let replaced = next.parts.first().filter(|part| part.number == u32::from(number));
         call.check_upload(&bucket, &key, &upload)?;
         let algorithm = checksums::stored(&upload.checksums).map(|(algorithm, ..)| algorithm);
@@ -379,8 +405,12 @@ pub(in crate::s3) async fn all_parts(
     part_with_data: u32,
 ) -> Result<(UploadHead, Vec<UploadPartView>), S3Error> {
     let read_page = |after: u32| async move {
-        let page = (after, limits::OBJECT_LISTING_MAX, part_with_data);
-        let (upload, page) = open(call, bucket, key, id, page).await?;
+        let selection = PartSelection {
+            after,
+            limit: limits::OBJECT_LISTING_MAX,
+            part_with_data,
+        };
+        let (upload, page) = open(call, bucket, key, id, selection).await?;
         let bytes: usize = page.parts.iter().map(|part| part.part.size_bytes()).sum();
         call.authorized().admission.count_body(bytes)?;
         Ok::<_, S3Error>((upload, page))
@@ -417,7 +447,7 @@ pub(in crate::s3) async fn remove_rows(
 /// Splits an upload's row keys into batches that each fit in one write. The head row is in the
 /// first batch, so the first write ends the upload.
 pub(in crate::s3) fn rows(id: &str, parts: &[UploadPartView]) -> Result<Vec<Vec<SubKey>>, S3Error> {
-    let numbers = std::iter::once(0).chain(parts.iter().map(|part| part.number));
+    let numbers = std::iter::once(HEAD_ROW).chain(parts.iter().map(|part| part.number));
     let rows: Vec<SubKey> = numbers.map(|number| row(id, number)).collect::<Result<_, _>>()?;
     Ok(rows
         .chunks(ROWS_PER_REMOVAL_MAX)

@@ -92,7 +92,7 @@ impl RequestPreconditions {
     ///
     /// The store compares only entity tags. For other conditions, this method reads the object and
     /// evaluates them itself. The write is then conditional on the entity tag that was read
-    /// (decision record 0052).
+    /// (decision 0052).
     ///
     /// # Errors
     /// 412 if a condition is false, or 404 if `If-Match` is set and the object does not exist.

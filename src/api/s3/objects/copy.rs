@@ -61,7 +61,7 @@ impl Source {
     }
 
     /// Returns whether the source has this bucket and key.
-    fn is_at(&self, bucket: &OpenBucket, key: &Key) -> bool {
+    fn is_same_object(&self, bucket: &OpenBucket, key: &Key) -> bool {
         self.bucket.name == bucket.name && self.key == *key
     }
 }
@@ -108,9 +108,17 @@ pub(in crate::s3) async fn source(call: &Call) -> Result<Source, S3Error> {
     // A copy never returns 304, so every failed condition is a 412.
     checked.map_err(|_| precondition_failed())?;
     storage_class::check_readable(call, &view.version)?;
-    let object = (&*bucket_name, key.as_str(), id.as_ref().map(SubKey::as_str));
-    call.audit_object("s3.GetObject", object, StatusCode::OK);
-    call.log_copy_source(&reader.api, (&bucket.name, object.1, object.2), view.version.size);
+    let version = id.as_ref().map(SubKey::as_str);
+    call.audit_object(
+        "s3.GetObject",
+        (&*bucket_name, key.as_str(), version),
+        StatusCode::OK,
+    );
+    call.log_copy_source(
+        &reader.api,
+        (&bucket.name, key.as_str(), version),
+        view.version.size,
+    );
     Ok(Source {
         bucket,
         key,
@@ -283,7 +291,7 @@ async fn store(
         requested.filter(|requested| Some(*requested) != existing)
     };
     let to = call.destination(bucket, key);
-    if requested.is_none() && source.is_at(bucket, key) {
+    if requested.is_none() && source.is_same_object(bucket, key) {
         let parts = [Arc::clone(&source.view.version)];
         let admission = &call.authorized().admission;
         return Ok(call.api.objects.join(&to, &parts, admission).await?);
@@ -297,10 +305,19 @@ async fn store(
             sums.update(bytes);
         }
     };
-    let stored = store_range(call, source, &to, 0..copy.size, protection.sealer(0), update_sums).await?;
+    let stored = store_range(
+        call,
+        source,
+        &to,
+        0..copy.size,
+        protection.object_sealer(),
+        update_sums,
+    )
+    .await?;
     if let Some(algorithm) = requested {
         let mut digests = sums.finish();
-        (copy.etag, copy.checksums) = (digests.etag(), digests.take_stored(algorithm));
+        copy.etag = digests.etag();
+        copy.checksums = digests.take_stored(algorithm);
         copy.part_sizes.clear();
     }
     Ok(stored)
@@ -315,7 +332,7 @@ async fn write_condition(
 ) -> Result<Precondition, S3Error> {
     let conditions = RequestPreconditions::for_target(call, &call.head.headers);
     let condition = conditions.for_write(call, (bucket, key), None).await?;
-    if condition != Precondition::None || !source.is_at(bucket, key) || source.has_version_id {
+    if condition != Precondition::None || !source.is_same_object(bucket, key) || source.has_version_id {
         return Ok(condition);
     }
     // The copy must not bring back the source after a concurrent write or delete.
@@ -353,7 +370,7 @@ pub(in crate::s3) async fn copy(
         .iter()
         .all(|side| side.encryption == Encryption::None);
     let is_unchanged = changes.is_empty() && is_plain && lock_header.is_none();
-    if source.is_at(&bucket, &key) && is_unchanged && !source.has_version_id {
+    if source.is_same_object(&bucket, &key) && is_unchanged && !source.has_version_id {
         let detail = "this copy request is illegal because it is trying to copy an object to itself without changing the object's metadata, tags, storage class, checksum or encryption";
         return Err(invalid_request(detail));
     }

@@ -35,6 +35,10 @@ use crate::s3::request::call::{Call, OpenBucket};
 use crate::s3::state::S3Api;
 use crate::server::Encrypted;
 
+const CUSTOMER_KEY_BYTES: usize = 32;
+/// Length of a random entity tag, which equals the length of an MD5.
+const ETAG_BYTES: usize = 16;
+
 const KMS_KEY_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CUSTOMER_ALGORITHM_HEADER: &str = "x-amz-server-side-encryption-customer-algorithm";
 const CUSTOMER_MD5_HEADER: &str = "x-amz-server-side-encryption-customer-key-md5";
@@ -118,7 +122,10 @@ impl CustomerKey {
                 detail,
             ));
         }
-        let key = STANDARD.decode(key).ok().filter(|key| key.len() == 32);
+        let key = STANDARD
+            .decode(key)
+            .ok()
+            .filter(|key| key.len() == CUSTOMER_KEY_BYTES);
         let key =
             key.ok_or_else(|| invalid_argument("the customer-provided key must be 32 bytes in base64"))?;
         if STANDARD.encode(Md5::checksum(&key)) != md5 {
@@ -192,7 +199,7 @@ fn kms_error(call: &Call, cause: KmsError) -> S3Error {
         KmsError::Disabled(_) => "KMS.DisabledException",
         KmsError::Destroyed(_) => "KMS.KMSInvalidStateException",
     };
-    call.api.kms_keys.counters.sse_key_rejections.increment();
+    call.api.kms_keys.count_rejection();
     custom_error(code, StatusCode::BAD_REQUEST, cause.to_string())
 }
 
@@ -361,7 +368,7 @@ impl Protection {
                 }
             }
             (None, Some(key)) => Some(key.secret.unwrap_key(&envelope.wrapped_key).ok_or_else(|| {
-                call.api.kms_keys.counters.sse_key_rejections.increment();
+                call.api.kms_keys.count_rejection();
                 invalid_argument(
                     "the customer-provided key is not the key that the object was encrypted with",
                 )
@@ -386,7 +393,12 @@ impl Protection {
         self.encryption.envelope().is_some()
     }
 
-    /// Returns the sealer for part `number`, or for an object without parts if `number` is 0.
+    /// Returns the sealer for an object without parts.
+    pub(in crate::s3) fn object_sealer(&self) -> Option<Sealer> {
+        self.sealer(0)
+    }
+
+    /// Returns the sealer for part `number`.
     pub(in crate::s3) fn sealer(&self, number: u16) -> Option<Sealer> {
         self.data_key.as_ref().map(|key| Sealer::new(key, number))
     }
@@ -410,7 +422,7 @@ impl Protection {
     pub(in crate::s3) fn seal_object(&self, version: &mut ObjectVersion, stored: &Stored) {
         self.seal(version, Vec::from_iter(stored.segment));
         if self.is_sealed() {
-            version.etag = format!("{}-1", HEXLOWER.encode(&random::<16>()));
+            version.etag = format!("{}-1", HEXLOWER.encode(&random::<ETAG_BYTES>()));
         }
     }
 
@@ -418,8 +430,9 @@ impl Protection {
     pub(in crate::s3) fn seal_part(&self, part: &mut ObjectVersion, stored: &Stored) {
         self.seal(part, Vec::from_iter(stored.segment));
         if let Encryption::Sealed(envelope) = &mut part.encryption {
-            (envelope.kms_key, envelope.wrapped_key) = (None, Vec::new());
-            part.etag = HEXLOWER.encode(&random::<16>());
+            envelope.kms_key = None;
+            envelope.wrapped_key = Vec::new();
+            part.etag = HEXLOWER.encode(&random::<ETAG_BYTES>());
         }
     }
 

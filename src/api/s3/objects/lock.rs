@@ -28,6 +28,12 @@ use crate::s3::protocol::headers::{add_header, format_time, header_text};
 use crate::s3::request::call::{Call, LAST_SECOND, OpenBucket, key, version_id};
 use crate::s3::security::permissions::AccessAttempt;
 
+const HOLD_ON: &str = "ON";
+const HOLD_OFF: &str = "OFF";
+
+/// The latest retain-until date, in Unix milliseconds.
+const LAST_MILLISECOND: u64 = LAST_SECOND * 1000 + 999;
+
 const MODE_HEADER: &str = "x-amz-object-lock-mode";
 const DATE_HEADER: &str = "x-amz-object-lock-retain-until-date";
 const HOLD_HEADER: &str = "x-amz-object-lock-legal-hold";
@@ -153,7 +159,7 @@ fn parse_retention(mode: Option<&str>, date: Option<&Timestamp>) -> Result<Optio
         .ok_or("the retain-until date must be between the years 1970 and 9999")?;
     // Rounds to the nearest millisecond, because the conversion to a float is inexact.
     let millis = WallTime::from_micros(500).plus(since_epoch).as_millis();
-    let until = WallTime::from_millis(millis.min(LAST_SECOND * 1000 + 999));
+    let until = WallTime::from_millis(millis.min(LAST_MILLISECOND));
     Ok(Some(Retention { mode, until }))
 }
 
@@ -183,14 +189,14 @@ pub(in crate::s3) fn check_upload(call: &Call, bucket: &OpenBucket, lock: Lock) 
 
 fn parse_hold(status: &str) -> Result<bool, &'static str> {
     match status {
-        "ON" => Ok(true),
-        "OFF" => Ok(false),
+        HOLD_ON => Ok(true),
+        HOLD_OFF => Ok(false),
         _ => Err("the legal hold status must be ON or OFF"),
     }
 }
 
 fn hold_status(is_on: bool) -> &'static str {
-    if is_on { "ON" } else { "OFF" }
+    if is_on { HOLD_ON } else { HOLD_OFF }
 }
 
 /// Parses the lock that an upload requests.
@@ -223,7 +229,7 @@ pub(in crate::s3) fn condition_values(lock: Lock, now: WallTime) -> Vec<(Conditi
         ]);
     }
     if lock.has_legal_hold {
-        values.push((ConditionKey::LockLegalHold, hold_status(true).to_owned()));
+        values.push((ConditionKey::LockLegalHold, HOLD_ON.to_owned()));
     }
     values
 }
@@ -265,7 +271,7 @@ pub(in crate::s3) fn add_headers(
         add_header(headers, DATE_HEADER, &format_wall_time(until));
     }
     if lock.has_legal_hold && may_read(Permission::GetObjectLegalHold) {
-        add_header(headers, HOLD_HEADER, hold_status(true));
+        add_header(headers, HOLD_HEADER, HOLD_ON);
     }
 }
 
@@ -360,7 +366,7 @@ pub(in crate::s3) async fn retention(
         )
     };
     let Retention { mode, until } = target.view.version.lock().retention.ok_or_else(missing)?;
-    let since_epoch = Duration::from_millis(until.as_millis().min(LAST_SECOND * 1000 + 999));
+    let since_epoch = Duration::from_millis(until.as_millis().min(LAST_MILLISECOND));
     Ok(S3Response::new(GetObjectRetentionOutput {
         retention: Some(ObjectLockRetention {
             mode: Some(mode.name().to_owned().into()),

@@ -155,8 +155,9 @@ async fn add_replication_status(
     view: &ObjectView,
     headers: &mut HeaderMap,
 ) {
-    let replicator = &call.api.objects.records.replicator;
-    if replicator.peers.is_empty() || replicator.peers.levels.active() < FeatureLevel::V3 {
+    let replicator = &call.api.replicator;
+    let peers = &call.api.peers;
+    if peers.is_empty() || peers.levels.active() < FeatureLevel::V3 {
         return;
     }
     let record = RecordId {
@@ -167,7 +168,7 @@ async fn add_replication_status(
     let row = record.sub_row(view.id.clone());
     let status = if !exposure::is_replicated(replicator, row, view.written).await {
         "PENDING"
-    } else if view.written.region == replicator.identity.region {
+    } else if view.written.region == call.api.identity.region {
         "COMPLETED"
     } else {
         "REPLICA"

@@ -235,7 +235,7 @@ pub(in crate::s3) async fn put(
         to: call.destination(&bucket, &key),
         length: input.content_length,
         algorithm: None,
-        sealer: protection.sealer(0),
+        sealer: protection.object_sealer(),
     };
     let (stored, mut digests, algorithm) = store(call, upload, body, &request).await?;
     let mut version = ObjectVersion {

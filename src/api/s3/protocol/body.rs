@@ -20,6 +20,10 @@ use crate::s3::protocol::errors::{self, S3Error};
 use crate::s3::protocol::forms;
 use crate::s3::request::call::Call;
 
+/// Bytes of a buffered body to decode at a time. Keeps the list of decoded chunks short, even if the
+/// client sends tiny chunks.
+const DECODING_STEP_BYTES: usize = 4096;
+
 /// Maximum number of buffered bytes passed to s3s at a time. In a form upload, s3s rescans the
 /// fields that precede the file each time it receives data. It also rejects any piece larger than
 /// the size limit for those fields.
@@ -53,8 +57,7 @@ pub(in crate::s3) fn decode_chunks(
     }
     let mut reframer = Reframer::new(Framing::Removed);
     let mut content = Vec::new();
-    // Decode 4 KiB at a time to keep `chunks` short, even if the client sends tiny chunks.
-    for piece in body.chunks(4096) {
+    for piece in body.chunks(DECODING_STEP_BYTES) {
         let mut chunks = Vec::new();
         reframer.feed(body.slice_ref(piece), &mut chunks)?;
         content.extend(chunks.concat());

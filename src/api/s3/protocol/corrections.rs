@@ -66,13 +66,16 @@ pub(in crate::s3) async fn correct(call: &Call, response: &mut Response<Body>) -
     if is_policy_violation(&document) {
         *response.status_mut() = StatusCode::FORBIDDEN;
     }
-    let corrected = match is_error {
-        true if sts::is_sts_request(call) => sts::as_error(&document, status, &call.id),
-        true => with_request_id(&call.qualify_error(&document), &call.id),
-        false if is_attributes => without_quotes(&document),
-        false => location
+    let corrected = if is_error && sts::is_sts_request(call) {
+        sts::as_error(&document, status, &call.id)
+    } else if is_error {
+        with_request_id(&call.qualify_error(&document), &call.id)
+    } else if is_attributes {
+        without_quotes(&document)
+    } else {
+        location
             .and_then(|url| post_response(&document, &url))
-            .unwrap_or(document),
+            .unwrap_or(document)
     };
     let code = corrected
         .split_once("<Code>")

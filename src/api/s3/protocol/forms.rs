@@ -123,10 +123,7 @@ pub(in crate::s3) fn admit_file(call: &Call) -> S3Result<Admission> {
     let signer = call.signer.lock();
     let (principal, usage) = match &signer.holder {
         Some(verified) => (verified.caller.principal, verified.caller.usage.as_ref()),
-        None => (
-            Principal::Anonymous,
-            Some(&call.api.security.access.anonymous_usage),
-        ),
+        None => (Principal::Anonymous, Some(&call.api.access.anonymous_usage)),
     };
     call.claim_connection(principal, usage)?;
     call.admit(usage)
@@ -241,7 +238,7 @@ impl<'a> Fields<'a> {
         let text = text.utf8_chunks().next()?.valid();
         let first = text.strip_prefix("\r\n").unwrap_or(text).split("\r\n").next()?;
         let delimiter = format!("\r\n{first}\r\n");
-        let mut offset = text.find(first)? + first.len() + 2;
+        let mut offset = text.find(first)? + first.len() + "\r\n".len();
         let mut values = Vec::new();
         for part in text.get(offset..)?.split(&delimiter) {
             let (head, value) = part.split_once("\r\n\r\n")?;
@@ -251,7 +248,7 @@ impl<'a> Fields<'a> {
                     boundary: first,
                     values,
                     file_name,
-                    len: offset + head.len() + 4,
+                    len: offset + head.len() + "\r\n\r\n".len(),
                 });
             }
             values.push((name.to_ascii_lowercase(), value));

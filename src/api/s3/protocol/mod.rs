@@ -4,6 +4,7 @@ pub(super) mod body;
 pub(super) mod checksums;
 pub(super) mod chunked;
 pub(super) mod corrections;
+pub(super) mod document_body;
 pub(super) mod errors;
 pub(super) mod forms;
 pub mod headers;

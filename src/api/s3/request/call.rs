@@ -238,6 +238,12 @@ impl Call {
         (bucket.to_owned(), key.to_owned())
     }
 
+    /// Returns the decoded key of the request, which can be empty.
+    pub(in crate::s3) fn object_key(&self) -> String {
+        let (_, key) = self.bucket_and_key();
+        key
+    }
+
     /// Returns the destination for the bytes of a new object version.
     pub(in crate::s3) fn destination<'a>(
         &self,
@@ -351,7 +357,7 @@ impl Call {
                 Err(RequestError::unavailable(reason).into())
             }
             None => {
-                api.objects.records.executor.confirm_restored().await?;
+                api.executor.confirm_restored().await?;
                 Err(no_such_bucket())
             }
         }
@@ -368,7 +374,7 @@ impl Call {
         if self.api.scope.placement.is_some()
             && matches!(&request.action, Action::Write(transaction) if transaction.is_conditional())
         {
-            let executor = &self.api.objects.records.executor;
+            let executor = &self.api.executor;
             let proxied = self.head.extensions.get::<BucketAccess>();
             Box::pin(prepare_conditional_write(executor, &request.namespace, proxied)).await?;
         }
@@ -393,7 +399,7 @@ impl Call {
             ..request
         };
         let caller = &authorized.caller;
-        let revocations = &self.api.security.access.revocations;
+        let revocations = &self.api.access.revocations;
         if let Some(session) = &caller.session
             && revocations.contains(caller.grant.tenant, session.parent.owner(), session.origin)
         {
@@ -402,10 +408,7 @@ impl Call {
             ));
         }
         // The key may have expired or been revoked while a large body was being received.
-        self.api
-            .security
-            .authorizer
-            .authorize(&request, &self.recheck_budget)?;
+        self.api.authorizer.authorize(&request, &self.recheck_budget)?;
         Ok(request)
     }
 
@@ -456,7 +459,8 @@ impl Call {
         key: &Key,
         writes: Vec<(Precondition, Operation)>,
     ) -> Result<Vec<Applied>, S3Error> {
-        Ok(self.write_with_versioning(bucket, key, writes).await?.0)
+        let (applied, _) = self.write_with_versioning(bucket, key, writes).await?;
+        Ok(applied)
     }
 
     /// Checks that the caller may read the object if any precondition compares its entity tag. Such
@@ -501,7 +505,7 @@ impl Call {
         self.authorize_conditions(bucket, key, &writes).await?;
         if self.invocation.is_some() && self.recorded_invocation().is_none() {
             // A new cluster is about to activate the feature level that records outcomes.
-            let barriers = &self.api.objects.records.executor.forwarder.barriers;
+            let barriers = &self.api.executor.barriers;
             Box::pin(barriers.is_enabled(self.step_timeout())).await;
         }
         let deadline = Instant::now() + self.step_timeout();

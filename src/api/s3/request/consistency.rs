@@ -244,7 +244,7 @@ impl Call {
             principal: Principal::Operator,
             ..Request::new(bucket.name.clone(), Action::Read(Query::Objects(query)))
         };
-        let local = Box::pin(lookups.executor.execute(&read, admission)).await.result;
+        let local = Box::pin(self.api.executor.execute(&read, admission)).await.result;
         if local.is_ok_and(|output| !is_miss(&read, &output.value)) {
             return Ok(());
         }

@@ -98,7 +98,7 @@ impl Invocation {
 
     async fn catch_up(&self, call: &Call, retry: &Retry<'_>) -> Vec<RegionId> {
         // `DeleteObjects` has no key in its URL, and needs all partitions.
-        let key = Key::new(&call.bucket_and_key().1).ok();
+        let key = Key::new(&call.object_key()).ok();
         let missing = self.missing_regions.get_or_init(|| retry.catch_up(key.as_ref()));
         missing.await.clone()
     }
@@ -117,7 +117,7 @@ impl Call {
 
     /// Returns the invocation if every node supports implicit idempotency keys.
     pub(in crate::s3) fn recorded_invocation(&self) -> Option<&Invocation> {
-        let levels = &self.api.regions.peers.levels;
+        let levels = &self.api.peers.levels;
         self.invocation
             .as_ref()
             .filter(|_| levels.active() >= FeatureLevel::V3)
@@ -125,7 +125,7 @@ impl Call {
 
     fn retry<'a>(&'a self, namespace: &'a Namespace) -> Retry<'a> {
         Retry {
-            executor: &self.api.objects.records.executor,
+            executor: &self.api.executor,
             admission: &self.authorized().admission,
             namespace,
         }
@@ -273,13 +273,15 @@ pub(in crate::s3) async fn replay<T: Replay>(call: &Call, written: Written) -> S
 /// Returns the checksum and the encryption headers of the object or part that an earlier attempt
 /// wrote, unless it has been removed. Outcomes omit checksums, which are secret for encrypted data.
 async fn describe_original(call: &Call, written: &Written) -> Option<(Checksum, HeaderMap)> {
-    let key = Key::new(&call.bucket_and_key().1).ok()?;
+    let key = Key::new(&call.object_key()).ok()?;
     if guard::parameter(&call.head, "partNumber").is_some() {
         let id = guard::parameter(&call.head, "uploadId")?;
         let bucket = uploads::upload_bucket(call, &id).await.ok()?;
-        let (upload, mut parts) = uploads::all_parts(call, &bucket, &key, &id, 0).await.ok()?;
+        let (upload, mut parts) = uploads::all_parts(call, &bucket, &key, &id, uploads::NO_PART)
+            .await
+            .ok()?;
         parts.retain(|part| Some(part.written) == written.timestamp);
-        let protection = Protection::unlock_parts(call, &bucket, &upload.1, &mut parts)
+        let protection = Protection::unlock_parts(call, &bucket, &upload.object, &mut parts)
             .await
             .ok()?;
         return Some((
@@ -310,7 +312,7 @@ pub(in crate::s3) async fn recover<T: Replay>(
         Err(error) if depends_on_data(&error) => error,
         result => return result,
     };
-    let key = call.bucket_and_key().1;
+    let key = call.object_key();
     let written = Box::pin(earlier_success(call, &key)).await?.ok_or(error)?;
     Ok(replay(call, written).await)
 }
@@ -360,7 +362,7 @@ pub(in crate::s3) async fn recover_without_bucket(call: &Call) -> S3Result<Optio
         .and_then(|authorized| authorized.bucket.as_ref())
         && let Some(keyed) = call.settings_idempotency(&api.namespaces.settings_name(bucket))
     {
-        let store = &api.objects.records.executor.settings.settings_store;
+        let store = &api.executor.settings_store;
         if store.is_retry(Some(&keyed)).await? {
             let mut response = Response::new(Body::empty());
             if call.head.method == Method::DELETE || guard::parameter(&call.head, "policy").is_some() {
@@ -422,13 +424,14 @@ async fn stored_success(
         return Ok(None);
     }
     let retry = call.retry(bucket);
-    let missing = match (
-        invocation.is_retry,
-        invocation.has_submitted.load(Ordering::Relaxed),
-    ) {
-        (false, true) => return Ok(None),
-        (true, false) => invocation.catch_up(call, &retry).await,
-        _ => Vec::new(),
+    let has_submitted = invocation.has_submitted.load(Ordering::Relaxed);
+    if has_submitted && !invocation.is_retry {
+        return Ok(None);
+    }
+    let missing = if invocation.is_retry && !has_submitted {
+        invocation.catch_up(call, &retry).await
+    } else {
+        Vec::new()
     };
     match retry
         .stored_outcome(&key, invocation.idempotency(bucket, key.as_str(), position, step))

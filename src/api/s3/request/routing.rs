@@ -55,7 +55,9 @@ pub(in crate::s3) async fn forward(call: &Arc<Call>) -> S3Result<Option<Response
     let mut remote = match call.api.engines.route(current, engines, routed).await? {
         None => {
             // Signatures are verified again during execution, together with the body.
-            call.signer.lock().holder.take_if(|_| is_signable);
+            if is_signable {
+                call.signer.lock().holder = None;
+            }
             return Ok(None);
         }
         Some(EngineRoute::Local(engine)) => {
@@ -185,7 +187,8 @@ async fn verify_signature(call: &Arc<Call>) -> S3Result<Option<Response<Body>>> 
         if response.status().is_success() {
             return Ok(None);
         }
-        if response.status() != StatusCode::FORBIDDEN || !call.signer.lock().try_next() {
+        let has_next_secret = call.advance_secret(response.status());
+        if !has_next_secret {
             return Ok(Some(response.map(Body::new)));
         }
     }

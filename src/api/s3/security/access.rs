@@ -12,7 +12,6 @@ use atoll_auth::audit::AuditCall as AuditedCall;
 use atoll_cluster::metadata::key_usage::KeyUsage;
 use atoll_core::model::causality::session::Consistency;
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::ObjectQuery;
 use atoll_core::model::objects::object::{ObjectVersion, UPLOAD};
 use atoll_core::model::request::{Action, Query, Request};
@@ -21,28 +20,26 @@ use atoll_core::model::security::access::{Grant, Principal, Role};
 use atoll_core::model::security::policy::{self, ConditionKey, Permission, Policy, RequestContext};
 use atoll_runtime::admission::Admission;
 use atoll_runtime::admission::scratch::Scratch;
-use axum::http::{HeaderMap, Method};
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use s3s::S3ErrorCode;
 use s3s::access::{S3Access, S3AccessContext};
 
 use crate::access::{self, Caller};
+use crate::audit::AuditReason;
 use crate::credentials::{CallerIdentity, Verified};
-use crate::parsing::{self, ParsedSize};
+use crate::parsing;
 use crate::peer_http::RelayedBy;
 use crate::problem::Code;
-use crate::s3::buckets::documents;
 use crate::s3::objects::{lock, tags};
-use crate::s3::protocol::body::decode_chunks;
-use crate::s3::protocol::checksums::{BodyHasher, ExpectedDigests, check_length};
+use crate::s3::protocol::document_body::check_document;
 use crate::s3::protocol::errors::{S3Error, error, malformed_xml};
 use crate::s3::protocol::forms::FormFields;
 use crate::s3::protocol::headers::header_text;
-use crate::s3::protocol::xml;
 use crate::s3::request::call::{Authorized, Call, OpenBucket, key, no_such_bucket, no_such_key, version_id};
 use crate::s3::security::guard;
-use crate::s3::security::permissions::{AccessAttempt, RequestedOperation, permission, set_upload_values};
+use crate::s3::security::permissions::{
+    AccessAttempt, RequestedOperation, set_upload_values, supports_versions,
+};
 use crate::s3::table;
 use crate::server;
 
@@ -71,7 +68,7 @@ impl Call {
         access_request: &policy::AccessRequest<'_>,
         context: &RequestContext,
     ) -> Result<bool, S3Error> {
-        let authorizer = &self.api.security.authorizer;
+        let authorizer = &self.api.authorizer;
         let identity = (caller.principal, Some(&caller.grant));
         let allowed = authorizer.evaluate(&self.policy_budget, identity, context, |requester| {
             let is_within = |policy| requester.is_allowed_by_session_policy(access_request, policy);
@@ -146,10 +143,7 @@ impl Call {
             Box::pin(self.pull_bucket(attempt.bucket, admission)).await?;
         }
         let mut context = attempt.context(&self.head);
-        if matches!(
-            attempt.operation,
-            "PutObject" | "PostObject" | "CopyObject" | "CreateMultipartUpload"
-        ) {
+        if attempt.describes_new_object() {
             let requested = lock::from_headers(attempt.headers.unwrap_or(&self.head.headers))?;
             context
                 .values
@@ -281,7 +275,7 @@ impl Call {
         let namespaces = &self.api.namespaces;
         let exists = namespaces.read(attempt.bucket, |config| config.bucket.is_some());
         if self.api.settings.s3_global_names && !exists && attempt.operation != "CreateBucket" {
-            let restored = self.api.objects.records.executor.confirm_restored().await;
+            let restored = self.api.executor.confirm_restored().await;
             return restored.map_or_else(S3Error::from, |()| no_such_bucket());
         }
         if let Some(name) = attempt.key
@@ -462,8 +456,7 @@ impl Call {
                 let version = guard::parameter(&self.head, "versionId");
                 // Operations without version support act on the current version and ignore
                 // `versionId`.
-                let supports_versions = permission(operation, true) != permission(operation, false);
-                let version = version.filter(|_| supports_versions);
+                let version = version.filter(|_| supports_versions(operation));
                 let sets_tags = matches!(operation, "PutObject" | "CreateMultipartUpload");
                 let tags = header_text(&self.head.headers, "x-amz-tagging").filter(|_| sets_tags);
                 let tags = tags::from_header(tags)?;
@@ -534,7 +527,8 @@ pub(in crate::s3) struct Access(pub(in crate::s3) Arc<Call>);
 impl Access {
     fn authorize<'a>(&'a self, cx: &'a mut S3AccessContext<'_>) -> BoxFuture<'a, s3s::S3Result<()>> {
         Box::pin(async move {
-            if self.0.document.get().is_some() {
+            let Self(call) = self;
+            if call.document.get().is_some() {
                 // Second pass with a rewritten document. The request is already authorized.
                 return Ok(());
             }
@@ -544,10 +538,9 @@ impl Access {
                 bucket: path.get_bucket_name().map(str::to_owned),
                 key: path.get_object_key().map(str::to_owned),
             };
-            let call = &self.0;
             let mut identity = CallerIdentity::ANONYMOUS;
             let decision = call.authorize_request(&requested, &mut identity).await;
-            let mut audited = call.audited(&requested, &identity, false);
+            let mut audited = call.audited(&requested, &identity, AuditReason::Routine);
             call.trail.lock().identified = Some((requested.clone(), identity));
             let mut audit_result = Ok(());
             if let Some(audited) = audited.as_mut().filter(|_| decision.is_ok()) {
@@ -596,81 +589,4 @@ impl S3Access for Access {
     ) -> BoxFuture<'f, s3s::S3Result<()>> {
         self.authorize(cx)
     }
-}
-
-/// Reads a request body that holds an XML or JSON document, and verifies its integrity. Returns a
-/// replacement body if s3s cannot parse the original.
-async fn check_document(
-    call: &Call,
-    admission: &Admission,
-    operation: &str,
-) -> Result<Option<Bytes>, S3Error> {
-    let body = call.body.read(admission, limits::S3_DOCUMENT_BYTES_MAX).await?;
-    let decoding = Scratch::for_request(admission, 3 * body.len())?;
-    let (decoded, trailers) = decode_chunks(&call.head.headers, &body)?.unzip();
-    drop(decoding);
-    let body = decoded.clone().unwrap_or(body);
-    verify_document(call, operation, &body, trailers.as_ref())?;
-    // The limit is inclusive.
-    let tags = body.iter().filter(|byte| **byte == b'<').count();
-    if tags > limits::S3_DOCUMENT_TAGS_MAX {
-        return Err(malformed_xml("the XML document has too many elements"));
-    }
-    if tags > limits::S3_THROTTLED_TAGS_MIN {
-        admission.throttle().await;
-    }
-    call.body
-        .start_parsing(ParsedSize::of_s3_document(&body, tags).charge(admission)?);
-    let document = std::str::from_utf8(&body).ok();
-    let readable = document.and_then(xml::normalize_xml).unwrap_or_default();
-    // Escaping can grow text sixfold. The limit is inclusive.
-    if readable.len() > limits::S3_DOCUMENT_BYTES_MAX {
-        let detail =
-            "the XML document is too large after expanding CDATA sections: split it into several requests";
-        return Err(error(S3ErrorCode::EntityTooLarge, detail));
-    }
-    let rewritten_bytes = readable.len() + decoded.as_ref().map_or(0, Bytes::len);
-    if rewritten_bytes > 0 {
-        admission.count_body(rewritten_bytes)?;
-    }
-    if operation == "CreateBucket" {
-        let text = if readable.is_empty() {
-            document.unwrap_or_default()
-        } else {
-            readable.as_str()
-        };
-        documents::read_initial_tags(call, text)?;
-    }
-    // s3s cannot parse an `aws-chunked` document, so return the decoded body. s3s still verifies
-    // the chunk signatures in `rewriting`.
-    Ok((!readable.is_empty()).then(|| Bytes::from(readable)).or(decoded))
-}
-
-/// Verifies a buffered request body against every digest that the client sent. s3s verifies only
-/// the payload hash, and reports a mismatch as an internal error.
-fn verify_document(
-    call: &Call,
-    operation: &str,
-    body: &[u8],
-    trailers: Option<&HeaderMap>,
-) -> Result<(), S3Error> {
-    let headers = &call.head.headers;
-    let expected = match operation {
-        "CompleteMultipartUpload" => ExpectedDigests::without_checksum(headers)?,
-        _ => ExpectedDigests::from_headers(headers)?,
-    };
-    // If the operation takes a document, an empty body may be the result of tampering.
-    let takes_document = matches!(call.head.method, Method::PUT | Method::POST)
-        && !matches!(
-            operation,
-            "CopyObject" | "UploadPartCopy" | "CreateMultipartUpload"
-        );
-    if body.is_empty() && !takes_document {
-        return Ok(());
-    }
-    check_length(headers, None, body.len() as u64)?;
-    let expected = expected.with_payload_hash(headers);
-    let mut sums = BodyHasher::new(expected.algorithms());
-    sums.update(body);
-    expected.check(&mut sums.finish(), trailers)
 }

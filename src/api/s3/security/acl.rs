@@ -118,11 +118,11 @@ fn from_headers(
             grants.push((right, grantee(settings, kind, name.trim_matches('"'))?));
         }
     }
-    match (text(headers, ACL), grants.is_empty()) {
-        ("", true) => Ok(None),
-        ("", false) => build_acl(owner, grants).map(Some),
-        (name, true) => canned(owner, name).map(Some),
-        (_, false) => Err(invalid_request(
+    match text(headers, ACL) {
+        "" if grants.is_empty() => Ok(None),
+        "" => build_acl(owner, grants).map(Some),
+        name if grants.is_empty() => canned(owner, name).map(Some),
+        _ => Err(invalid_request(
             "specifying both a canned ACL and grants in headers is not allowed",
         )),
     }

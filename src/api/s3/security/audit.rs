@@ -10,7 +10,7 @@ use crate::endpoints::Verb;
 use crate::s3::objects::lock::BYPASS_HEADER;
 use crate::s3::protocol::headers::header_text;
 use crate::s3::request::call::Call;
-use crate::s3::security::permissions::{RequestedOperation, permission};
+use crate::s3::security::permissions::{RequestedOperation, base_permission};
 use crate::s3::security::{guard, sts};
 
 /// The audit state of one S3 request.
@@ -39,11 +39,14 @@ impl Call {
         &self,
         requested: &RequestedOperation,
         identity: &CallerIdentity,
-        is_denied: bool,
+        reason: AuditReason,
     ) -> Option<Box<AuditedRequest>> {
         let operation = requested.operation.as_str();
         let writes = Verb::from_method(&self.head.method).is_none_or(Verb::writes);
-        let needed = AuditedAccess { role: permission(operation, false).role(), writes };
+        let needed = AuditedAccess {
+            role: base_permission(operation).role(),
+            writes,
+        };
         let describe = || {
             let form = self.form.get().filter(|_| operation == "PostObject");
             let key = requested.key.as_deref().or_else(|| form?.get("key"));
@@ -52,18 +55,14 @@ impl Call {
                 ..self.audited_call(format!("s3.{operation}"))
             }
         };
-        let is_security_event =
-            is_denied || operation == "PutObjectAcl" || self.head.headers.contains_key(BYPASS_HEADER);
-let reason = if is_security_event { AuditReason::SecurityEvent } else { AuditReason::Routine };
+        let is_security_event = operation == "PutObjectAcl" || self.head.headers.contains_key(BYPASS_HEADER);
+        let reason = if is_security_event {
+            AuditReason::SecurityEvent
+        } else {
+            reason
+        };
         let security = &self.api.security;
-        let mut audited = AuditedRequest::new(
-            security,
-            &self.head,
-            identity,
-            needed,
-            reason,
-            describe,
-        )?;
+        let mut audited = AuditedRequest::new(security, &self.head, identity, needed, reason, describe)?;
         if let Some(name) = &requested.bucket {
             let own = audited.naming().namespace(name).ok();
             audited.confine(security, own.map(|own| self.resolve_bucket(own, name)).as_ref());
@@ -100,7 +99,9 @@ let reason = if is_security_event { AuditReason::SecurityEvent } else { AuditRea
             _ => status == StatusCode::FORBIDDEN,
         };
         let audited = trail.audited.or_else(|| match trail.identified {
-            Some((requested, identity)) if is_denied => self.audited(&requested, &identity, true),
+            Some((requested, identity)) if is_denied => {
+                self.audited(&requested, &identity, AuditReason::SecurityEvent)
+            }
             None if status.is_client_error() => {
                 let claimed = trail.claimed_key.or_else(|| self.key_in_head());
                 let has_credentials =
@@ -138,7 +139,8 @@ let reason = if is_security_event { AuditReason::SecurityEvent } else { AuditRea
             security,
             &self.head,
             &CallerIdentity::ANONYMOUS,
-            needed, AuditReason::SecurityEvent,
+            needed,
+            AuditReason::SecurityEvent,
             describe,
         )?;
         audited.confine(security, None);

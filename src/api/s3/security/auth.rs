@@ -11,6 +11,7 @@ use atoll_auth::temporary::{self, CredentialTokenError, TemporaryKey};
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use atoll_core::model::security::access::AccessKeyId;
 use atoll_runtime::env::clock::Clock as _;
+use axum::http::StatusCode;
 use futures_util::future::BoxFuture;
 use s3s::S3ErrorCode;
 use s3s::auth::{S3Auth, SecretKey};
@@ -37,10 +38,18 @@ pub(in crate::s3) struct Signer {
 impl Signer {
     /// Advances to the access key's next secret. Returns `true` if signature verification failed
     /// with the current secret and there is another secret to try.
-    pub(in crate::s3) fn try_next(&mut self) -> bool {
+    fn try_next(&mut self) -> bool {
         let is_mismatch = self.holder.take().is_some();
         self.attempt += 1;
         is_mismatch && std::mem::take(&mut self.has_next)
+    }
+}
+
+impl Call {
+    /// Selects the access key's next secret if `status` resulted from a signature mismatch. Returns
+    /// whether the signature must be verified again.
+    pub(in crate::s3) fn advance_secret(&self, status: StatusCode) -> bool {
+        status == StatusCode::FORBIDDEN && self.signer.lock().try_next()
     }
 }
 
@@ -50,17 +59,18 @@ pub(in crate::s3) struct SecretProvider(pub(in crate::s3) Arc<Call>);
 impl SecretProvider {
     fn find_secret<'a>(&'a self, access_key: &'a str) -> BoxFuture<'a, s3s::S3Result<SecretKey>> {
         Box::pin(async move {
-            self.0.trail.lock().claimed_key = Some(access_key.to_owned());
-            if let Some(token) = token(&self.0) {
-                return Ok(temporary_secret(&self.0, access_key, &token).await?);
+            let Self(call) = self;
+            call.trail.lock().claimed_key = Some(access_key.to_owned());
+            if let Some(token) = token(call) {
+                return Ok(temporary_secret(call, access_key, &token).await?);
             }
             if access_key.starts_with(temporary::ID_PREFIX) {
                 let detail = "temporary credentials require a session token: send it in x-amz-security-token";
                 return Err(errors::error(S3ErrorCode::InvalidToken, detail).into());
             }
-            let security = &self.0.api.security;
+            let security = &call.api.security;
             let unknown = |detail: &str| errors::error(S3ErrorCode::InvalidAccessKeyId, detail);
-            if security.access.rules.auth_key.is_none() {
+            if security.access.auth_key().is_none() {
                 // Without `auth.key` the node cannot verify access keys, so they grant no access.
                 return if access_key == ANONYMOUS_ID {
                     Ok(SecretKey::from(ANONYMOUS_SECRET))
@@ -86,7 +96,7 @@ impl SecretProvider {
             };
             let found = find_key(security, id, lookup).await.map_err(S3Error::from)?;
             let (holder, mut secrets) = found.ok_or_else(unknown_key)?;
-            let mut signer = self.0.signer.lock();
+            let mut signer = call.signer.lock();
             // A secret may have expired since the last attempt, but at least one remains.
             let attempt = signer.attempt.min(secrets.len() - 1);
             signer.has_next = attempt + 1 < secrets.len();
@@ -122,7 +132,7 @@ fn token(call: &Call) -> Option<Cow<'_, str>> {
 /// an access key secret that is no longer valid.
 async fn temporary_secret(call: &Call, id: &str, token: &str) -> S3Result<SecretKey> {
     let security = &call.api.security;
-    let auth_key = security.access.rules.auth_key.as_deref();
+    let auth_key = security.access.auth_key();
     let (key, secret) = TemporaryKey::read(auth_key, (id, token), security.clock.now()).map_err(|err| {
         let code = match err {
             CredentialTokenError::Expired => S3ErrorCode::ExpiredToken,

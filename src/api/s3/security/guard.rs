@@ -18,6 +18,9 @@ use crate::s3::protocol::checksums::{Algorithm, HASH_HEADER};
 use crate::s3::protocol::errors::{S3Error, error, invalid_argument, invalid_request, not_implemented};
 use crate::s3::protocol::headers::{format_time, header_text, pad_day};
 
+const DATE_WITHOUT_ZONE_BYTES: usize = "Tue, 22 Dec 2026 07:45:00".len();
+const COMPACT_TIME_BYTES: usize = "20261222T074500".len();
+
 /// Prefix of a Signature Version 4 `Authorization` header. The trailing space matters: s3s accepts
 /// any algorithm name, which could contain a decoy `SignedHeaders`.
 const ALGORITHM: &str = "AWS4-HMAC-SHA256 ";
@@ -130,9 +133,9 @@ pub(in crate::s3) fn check(parts: &Parts) -> Result<(), S3Error> {
     }
     check_utf8(&parts.headers)?;
     check_repeated(&parts.headers)?;
-    let auth_header = parts.headers.get_all(header::AUTHORIZATION);
-    let mut auth_header = auth_header.iter().map(HeaderValue::as_bytes);
-    let (auth_header, other) = (auth_header.next(), auth_header.next());
+    let mut auth_headers = parts.headers.get_all(header::AUTHORIZATION).iter();
+    let auth_header = auth_headers.next().map(HeaderValue::as_bytes);
+    let is_repeated = auth_headers.next().is_some();
     let is_presigned = parameter(parts, "X-Amz-Signature").is_some();
     let is_v2 = ["Signature", "AWSAccessKeyId"]
         .iter()
@@ -143,7 +146,7 @@ pub(in crate::s3) fn check(parts: &Parts) -> Result<(), S3Error> {
         return Err(invalid_request(detail));
     }
     let signed = match auth_header {
-        Some(_) if is_presigned || other.is_some() => {
+        Some(_) if is_presigned || is_repeated => {
             let detail = "only one authorization mechanism is allowed: use either the query string or one \
                  Authorization header";
             return Err(invalid_argument(detail));
@@ -308,10 +311,10 @@ pub(in crate::s3) fn signing_time(headers: &HeaderMap) -> Option<HeaderValue> {
     // The format is `Tue, 22 Dec 2026 07:45:00 GMT`. Some clients write the zone as `-0000`. Any
     // other offset fails signature verification.
     let date = pad_day(header_text(headers, header::DATE)?);
-    let date = date.get(..25)?;
+    let date = date.get(..DATE_WITHOUT_ZONE_BYTES)?;
     let date = Timestamp::parse(TimestampFormat::HttpDate, &format!("{date} GMT")).ok()?;
     let text = format_time(&date, TimestampFormat::DateTime)?.replace(['-', ':'], "");
-    HeaderValue::from_str(&format!("{}Z", text.get(..15)?)).ok()
+    HeaderValue::from_str(&format!("{}Z", text.get(..COMPACT_TIME_BYTES)?)).ok()
 }
 
 /// Rejects headers for unsupported features. Ignoring them would let a client assume that its data

@@ -54,12 +54,29 @@ fn parse_permission(name: &str) -> Option<Permission> {
 
 /// Returns the permission that an operation requires.
 pub(in crate::s3) fn permission(operation: &str, has_version_id: bool) -> Permission {
+    if has_version_id {
+        version_permission(operation)
+    } else {
+        base_permission(operation)
+    }
+}
+
+/// Returns whether an operation can address a specific object version.
+pub(in crate::s3) fn supports_versions(operation: &str) -> bool {
+    version_permission(operation) != base_permission(operation)
+}
+
+/// Returns the permission that an operation requires with a version ID.
+fn version_permission(operation: &str) -> Permission {
+    let base = base_permission(operation);
+    let name = base.to_string().replace("Object", "ObjectVersion");
+    parse_permission(name.trim_start_matches("s3:")).unwrap_or(base)
+}
+
+/// Returns the permission that an operation requires without a version ID.
+pub(in crate::s3) fn base_permission(operation: &str) -> Permission {
     let declared = table::all().find(|declared| declared.name == operation);
     match declared.and_then(|declared| declared.permission) {
-        Some(permission) if has_version_id => {
-            let name = permission.to_string().replace("Object", "ObjectVersion");
-            parse_permission(name.trim_start_matches("s3:")).unwrap_or(permission)
-        }
         Some(permission) => permission,
         // Unimplemented operations have no permission of their own. Fall back to a permission on
         // bucket settings, so callers that have it get `NotImplemented` instead of `AccessDenied`.
@@ -102,10 +119,18 @@ impl<'a> AccessAttempt<'a> {
         permission(self.operation, self.version.is_some())
     }
 
+    /// Returns whether the request's headers set the attributes of a new object.
+    pub(in crate::s3) fn describes_new_object(&self) -> bool {
+        matches!(
+            self.operation,
+            "PutObject" | "PostObject" | "CopyObject" | "CreateMultipartUpload"
+        )
+    }
+
     /// Collects the request's values for evaluating policy conditions.
     ///
     /// A header or parameter is included only if the operation uses it. Otherwise a client could
-    /// satisfy a condition by sending a value that has no effect (decision record 0051).
+    /// satisfy a condition by sending a value that has no effect (decision 0051).
     pub(in crate::s3) fn context(&self, head: &Parts) -> RequestContext {
         use ConditionKey::{Acl, Delimiter, MaxKeys, MetadataDirective, Prefix, StorageClass};
         let used: &[ConditionKey] = match self.operation {
@@ -146,10 +171,7 @@ impl<'a> AccessAttempt<'a> {
                 .chain(tag_values(self.tags))
                 .chain(self.lock.iter().cloned()),
         );
-        if matches!(
-            self.operation,
-            "PutObject" | "PostObject" | "CopyObject" | "CreateMultipartUpload"
-        ) {
+        if self.describes_new_object() {
             let requested = encryption::policy_headers(headers);
             context.values.extend(encryption::condition_values(&requested));
         }
@@ -230,7 +252,7 @@ mod tests {
             ("PutPublicAccessBlock", Role::Admin),
             ("RenameObject", Role::Admin),
         ] {
-            assert_eq!(permission(operation, false).role(), role, "{operation}");
+            assert_eq!(base_permission(operation).role(), role, "{operation}");
         }
     }
 

@@ -13,7 +13,7 @@ use atoll_auth::oidc::OidcError;
 use atoll_auth::session::{Parent, SessionOrigin};
 use atoll_auth::temporary::TemporaryKey;
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{Principal};
+use atoll_core::model::security::access::Principal;
 use atoll_core::model::security::policy::Policy;
 use atoll_runtime::admission::Admissions;
 use atoll_runtime::env::clock::format_wall_time;
@@ -86,7 +86,8 @@ pub(in crate::s3) async fn handle(call: &Arc<Call>) -> S3Result<Response<axum::b
             .call(request)
             .await
             .map_err(|_| errors::internal())?;
-        if response.status() != StatusCode::FORBIDDEN || !call.signer.lock().try_next() {
+        let has_next_secret = call.advance_secret(response.status());
+        if !has_next_secret {
             return Ok(response.map(axum::body::Body::new));
         }
     }
@@ -113,12 +114,7 @@ async fn web_identity_key(
     let security = &call.api.security;
     let token = parameters.remove("WebIdentityToken").unwrap_or_default();
     // SDKs send the content of the token file, including any trailing newline.
-    let session = security
-        .access
-        .rules
-        .providers
-        .authenticate(token.trim(), call.now())
-        .await;
+    let session = security.providers().authenticate(token.trim(), call.now()).await;
     let session = session.map_err(|cause| {
         let (code, status) = match cause {
             OidcError::Invalid(_) | OidcError::Rejected(_) => {
@@ -318,7 +314,14 @@ async fn audit(
     };
     let security = &call.api.security;
     let needed = AuditedAccess::AUTHENTICATION;
-    let mut audited = AuditedRequest::new(security, &call.head, identity, needed, AuditReason::SecurityEvent, describe);
+    let mut audited = AuditedRequest::new(
+        security,
+        &call.head,
+        identity,
+        needed,
+        AuditReason::SecurityEvent,
+        describe,
+    );
     if let (Some(audited), Some(key)) = (&mut audited, key) {
         let until = format_wall_time(key.until);
         audited.begin(security, &[("until", until.as_str())]).await?;
@@ -329,7 +332,7 @@ async fn audit(
 
 /// Issues the credentials and builds the response document.
 fn issue_credentials(call: &Call, action: &str, key: &TemporaryKey) -> String {
-    let credentials = key.issue(call.api.security.access.rules.auth_key.as_deref());
+    let credentials = key.issue(call.api.access.auth_key());
     let user = match &key.parent {
         Some(Parent::User(user)) => format!(
             "<SubjectFromWebIdentityToken>{}</SubjectFromWebIdentityToken><AssumedRoleUser>\

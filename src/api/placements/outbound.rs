@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_coordinator::iam::IamRecords;
 use atoll_coordinator::consistency::proxied::member::{BucketAccess, FAILOVER_ADVICE};
 use atoll_coordinator::consistency::proxied::record::{Dependencies, DependencyUpdate, record_id};
+use atoll_coordinator::iam::IamRecords;
 use atoll_core::format::codec;
 use atoll_core::format::relay::{ProxiedRequest, ProxiedResponse};
 use atoll_core::model::cluster::feature_level::FeatureLevel;
@@ -23,7 +23,6 @@ use axum::http::{Response, header};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 
-use crate::EngineRouter;
 use crate::NativeApi;
 use crate::access::Caller;
 use crate::body::RequestBody;
@@ -89,8 +88,8 @@ pub async fn proxy(
 /// An admitted request that is being proxied.
 struct Exchange<'a> {
     api: &'a NativeApi,
-engines: &'a EngineRouter,
-iam: &'a Arc<IamRecords>,
+    engines: &'a EngineRouter,
+    iam: &'a Arc<IamRecords>,
     proxied: ProxiedRequest,
     is_write: bool,
     /// For an S3 request, the record of the bucket's dependencies and their value before the request.
@@ -123,7 +122,9 @@ impl<'a> Exchange<'a> {
                 .await?
         };
         Ok(Self {
-            api, engines: &api.engines, iam: &api.cluster.iam,
+            api,
+            engines: &api.engines,
+            iam: &api.cluster.iam,
             proxied: ProxiedRequest {
                 engine: remote.engine,
                 request: client::encode_request(&api.security, parts, body),
@@ -205,10 +206,7 @@ impl<'a> Exchange<'a> {
         if !update.is_needed_after(earlier) {
             return Ok(());
         }
-        let recorded = self.engines
-            .recorder
-            .record(self.iam, id, &update)
-            .await;
+        let recorded = self.engines.recorder.record(self.iam, id, &update).await;
         recorded.map_err(|error| {
             Failure::Final(Problem::from(RequestError::Unavailable {
                 reason: format!(
@@ -247,7 +245,11 @@ impl<'a> Exchange<'a> {
         for connection in &connections {
             let result = self.attempt(connection.as_ref(), body).await;
             let attempted = (placement, connection.peer().region);
-if matches!(result, Err(Failure::NotExecuted(_))) { api.engines.rejections.record(attempted); } else { api.engines.rejections.clear(attempted); }
+            if matches!(result, Err(Failure::NotExecuted(_))) {
+                api.engines.rejections.record(attempted);
+            } else {
+                api.engines.rejections.clear(attempted);
+            }
             cause = match result {
                 Ok(response) => return Ok(response),
                 Err(Failure::Final(problem)) => return Err(problem),

@@ -13,7 +13,6 @@ use atoll_node::placements::PlacementEngine;
 use atoll_node::{EngineStorage, NodeHooks, PlacementStorage, StartError};
 use atoll_runtime::env::clock::Clock;
 use atoll_runtime::env::store::{Family, Store as _};
-use atoll_runtime::wait::wait_until;
 use atoll_storage::{ExpectedIdentity, check_or_create};
 use serde_json::json;
 

@@ -73,7 +73,7 @@ fn progress(pending: &PendingData) -> String {
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::cluster::exposure::TransferBacklog;
+    use atoll_client::admin::exposure::PendingData;
 
     use super::*;
 
@@ -81,8 +81,8 @@ mod tests {
     fn only_a_current_measurement_reports_safety() {
         for (is_current, expected) in [(true, "no data"), (false, "may exist")] {
             let exposure = Exposure {
-                outgoing: TransferBacklog::default().into(),
-                incoming: TransferBacklog::default().into(),
+                outgoing: PendingData::default(),
+                incoming: PendingData::default(),
                 unmeasured_partitions: 0,
                 is_current,
             };

@@ -266,7 +266,7 @@ fn as_json(survey: &Survey, comparison: &DigestComparison) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::cluster::exposure::TransferBacklog;
+    use atoll_client::admin::exposure::PendingData;
 
     use super::*;
     use crate::client::ClientError;
@@ -305,13 +305,13 @@ mod tests {
             (true, 1, 0, false),
             (true, 0, 1, false),
         ] {
-            let incoming = TransferBacklog {
+            let incoming = PendingData {
                 bytes,
-                ..TransferBacklog::default()
+                ..PendingData::default()
             };
             let measured = Exposure {
-                outgoing: TransferBacklog::default().into(),
-                incoming: incoming.into(),
+                outgoing: PendingData::default(),
+                incoming,
                 unmeasured_partitions: 0,
                 is_current,
             };

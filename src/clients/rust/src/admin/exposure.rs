@@ -18,7 +18,7 @@ pub struct Exposure {
 }
 
 /// Data that is waiting to cross between regions.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PendingData {
     /// Size before compression and deduplication.

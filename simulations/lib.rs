@@ -162,20 +162,23 @@ pub fn main() -> ExitCode {
         None => None,
     };
     let nodes = arguments.nodes;
-    let campaign = match arguments.rollbacks {
-        true => Campaign::Rollbacks,
-        false if arguments.lost_quorums => Campaign::LostQuorums,
-        false if arguments.splits => Campaign::Splits,
-        false if arguments.regions => Campaign::Regions,
-        false if arguments.handoffs => Campaign::Handoffs,
-        false if arguments.locks => Campaign::Locks,
-        false if arguments.packs => Campaign::Packs,
-        false if arguments.procedures => Campaign::Procedures,
-        false if arguments.upgrades => Campaign::Upgrades,
-        false if arguments.tickets => Campaign::Tickets,
-        false if arguments.departures => Campaign::Departures,
-        false => Campaign::Faults { nodes },
-    };
+    let flags = [
+        (arguments.rollbacks, Campaign::Rollbacks),
+        (arguments.lost_quorums, Campaign::LostQuorums),
+        (arguments.splits, Campaign::Splits),
+        (arguments.regions, Campaign::Regions),
+        (arguments.handoffs, Campaign::Handoffs),
+        (arguments.locks, Campaign::Locks),
+        (arguments.packs, Campaign::Packs),
+        (arguments.procedures, Campaign::Procedures),
+        (arguments.upgrades, Campaign::Upgrades),
+        (arguments.tickets, Campaign::Tickets),
+        (arguments.departures, Campaign::Departures),
+    ];
+    let campaign = flags
+        .into_iter()
+        .find_map(|(is_set, campaign)| is_set.then_some(campaign))
+        .unwrap_or(Campaign::Faults { nodes });
     let passed = match arguments.seed {
         seed if arguments.scenario.is_some() => {
             let name = arguments.scenario.unwrap_or_default();

@@ -53,7 +53,8 @@ pub fn params(seed: u64) -> RunParams {
     let nodes = if seed.is_multiple_of(3) { 3 } else { 1 };
     let mut params = RunParams::draw_with_nodes(seed, nodes);
     params.regions = rng.between(2, if nodes == 1 { 4 } else { 3 });
-    (params.churn, params.workload.home_writes) = (None, false);
+    params.churn = None;
+    params.workload.home_writes = false;
     params.faults = Faults {
         crash: rng.sometimes(50, 3),
         cut: rng.sometimes(30, 2),

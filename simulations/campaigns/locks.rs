@@ -56,8 +56,12 @@ const RECENT: usize = 8;
 pub fn params(seed: u64) -> RunParams {
     let rng = Rng::new(seed, "locks");
     let mut params = RunParams::draw_with_nodes(seed, if seed.is_multiple_of(3) { 3 } else { 1 });
-    (params.regions, params.churn, params.duration) = (3, None, 30 * SECOND);
-    (params.clock_error_ms, params.drift_ppm, params.has_locks) = (50, 0, true);
+    params.regions = 3;
+    params.churn = None;
+    params.duration = 30 * SECOND;
+    params.clock_error_ms = 50;
+    params.drift_ppm = 0;
+    params.has_locks = true;
     params.faults = Faults {
         crash: rng.sometimes(60, 1),
         cut: rng.between(1, 2),

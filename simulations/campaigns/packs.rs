@@ -47,9 +47,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub fn params(seed: u64) -> RunParams {
     let rng = Rng::new(seed, "packs");
     let mut params = RunParams::draw_with_nodes(seed, [5, 3, 4, 1][seed as usize % 4]);
-    (params.regions, params.churn, params.duration) = (rng.between(1, 2), None, 20 * SECOND);
-    (params.has_packs, params.uploaders, params.garbage_grace) = (true, 3, Some(GRACE));
-    (params.partitions, params.scrub_interval) = (params.partitions.min(8), 3 * SECOND);
+    params.regions = rng.between(1, 2);
+    params.churn = None;
+    params.duration = 20 * SECOND;
+    params.has_packs = true;
+    params.uploaders = 3;
+    params.garbage_grace = Some(GRACE);
+    params.partitions = params.partitions.min(8);
+    params.scrub_interval = 3 * SECOND;
     let has_links = params.regions > 1 || params.nodes > 1;
     params.faults = Faults {
         crash: rng.between(1, 5),

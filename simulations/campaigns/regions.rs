@@ -36,7 +36,8 @@ pub fn params(seed: u64) -> RunParams {
     let rng = Rng::new(seed, "joining regions");
     let nodes = if seed.is_multiple_of(4) { 3 } else { 1 };
     let mut params = RunParams::draw_with_nodes(seed, nodes);
-    (params.churn, params.duration) = (None, Duration::from_secs(20));
+    params.churn = None;
+    params.duration = Duration::from_secs(20);
     (params.regions, params.joining_regions) = match nodes {
         1 if seed % 2 == 1 => (5, 2),
         1 => *rng.pick(&[(2, 1), (3, 1), (3, 2), (4, 1), (5, 2)]),

@@ -119,7 +119,8 @@ pub fn run(params: &RunParams, world: &mut World, chaos: &mut Chaos) -> usize {
                     task.await;
                     finished.fetch_add(1, Ordering::Relaxed);
                 });
-                (started, next) = (started + 1, next + ARRIVAL_INTERVAL);
+                started += 1;
+                next += ARRIVAL_INTERVAL;
             }
             chaos.act(world);
             world.step();
@@ -129,11 +130,13 @@ pub fn run(params: &RunParams, world: &mut World, chaos: &mut Chaos) -> usize {
     let check_settled = |world: &World| {
         let pending = started - finished.load(Ordering::Relaxed);
         let nodes = world.members_serving()?;
-        match nodes.iter().any(|(_, node)| node.peers.takeover.is_active()) {
-            false if pending == 0 => check_converged(world),
-            is_active => Err(format!(
+        let is_active = nodes.iter().any(|(_, node)| node.peers.takeover.is_active());
+        if !is_active && pending == 0 {
+            check_converged(world)
+        } else {
+            Err(format!(
                 "{pending} clients are waiting; takeover active: {is_active}"
-            )),
+            ))
         }
     };
     let deadline = world.now() + params.settle_time;

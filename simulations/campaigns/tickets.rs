@@ -53,7 +53,9 @@ pub enum Sale {
 pub fn params(seed: u64) -> RunParams {
     let rng = Rng::new(seed, "tickets");
     let mut params = RunParams::draw_with_nodes(seed, if seed.is_multiple_of(3) { 3 } else { 1 });
-    (params.regions, params.churn, params.duration) = (3, None, 25 * SECOND);
+    params.regions = 3;
+    params.churn = None;
+    params.duration = 25 * SECOND;
     params.faults = Faults {
         crash: rng.between(1, 3),
         cut: rng.between(1, 3),

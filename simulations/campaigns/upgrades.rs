@@ -51,7 +51,9 @@ const DOWNGRADES_MAX: u32 = 3;
 pub fn params(seed: u64) -> RunParams {
     let nodes = [5, 1, 3, 1, 1, 1, 3, 1][(seed % 8) as usize];
     let mut params = fault_params(seed, nodes).with_feeds();
-    (params.is_upgrade, params.churn, params.duration) = (true, None, Duration::from_secs(30));
+    params.is_upgrade = true;
+    params.churn = None;
+    params.duration = Duration::from_secs(30);
     if Rng::new(seed, "upgrade faults").percent(30) {
         params.faults = Faults::default();
     }

@@ -215,10 +215,12 @@ impl Sums {
     fn at(operations: &[&Operation], read: &Operation) -> Self {
         Self::new(operations, |add| {
             let is_known = add.response().is_some() && add.region == read.region && is_before(add, read);
-            match is_known || add.id == read.id {
-                true => Inclusion::Included,
-                false if is_before(read, add) => Inclusion::Excluded,
-                false => Inclusion::Uncertain,
+            if is_known || add.id == read.id {
+                Inclusion::Included
+            } else if is_before(read, add) {
+                Inclusion::Excluded
+            } else {
+                Inclusion::Uncertain
             }
         })
     }

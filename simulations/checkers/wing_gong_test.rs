@@ -153,7 +153,8 @@ fn writes_apply_in_rank_order() {
         attempt(10, 11, Step::Read(Some(1))),
     ];
     assert_eq!(verdict(&attempts), Verdict::Linearizable);
-    (attempts[0].rank, attempts[1].rank) = (Some(1), Some(2));
+    attempts[0].rank = Some(1);
+    attempts[1].rank = Some(2);
     assert!(is_not_linearizable(&attempts));
 }
 

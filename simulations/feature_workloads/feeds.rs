@@ -102,7 +102,9 @@ impl Consumer {
                 self.recorder
                     .event(format_args!("feed cursor expired: {}", text("detail")));
                 self.recorder.reached("feed cursor expired");
-                (self.cursor, self.received, self.rows) = (None, None, BTreeMap::new());
+                self.cursor = None;
+                self.received = None;
+                self.rows = BTreeMap::new();
             }
             (_, Some(429 | 500..)) => {}
             _ => self

@@ -279,7 +279,9 @@ impl Uploads {
 
     /// Verifies every object in every region and returns the referenced chunks.
     pub fn verify(&self, params: &RunParams, world: &mut World) -> Result<BTreeSet<ChunkId>, String> {
-        let (objects, regions, tick) = (self.0.lock().clone(), world.regions(), params.tick);
+        let objects = self.0.lock().clone();
+        let regions = world.regions();
+        let tick = params.tick;
         let read = run_client_task(world, RESPONSE_TIMEOUT * 4, move |gateway| async move {
             read_all(&gateway, &regions, &objects, tick).await
         });
@@ -288,7 +290,8 @@ impl Uploads {
 
     /// Deletes every object, and retries until each delete is acknowledged.
     pub fn delete_all(&self, params: &RunParams, world: &mut World) {
-        let (objects, tick) = (self.0.lock().clone(), params.tick);
+        let objects = self.0.lock().clone();
+        let tick = params.tick;
         run_client_task(world, RESPONSE_TIMEOUT * 4, move |gateway| async move {
             for object in objects {
                 let delete = || {

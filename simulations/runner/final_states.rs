@@ -14,7 +14,8 @@ use crate::world::{CallResult, Membership, World};
 
 /// Collects every region's final state. Failure to inspect a region is a violation.
 pub fn gather(world: &mut World, history: &History) -> BTreeMap<RegionId, FinalRegion> {
-    let (records, delay): (Vec<RecordId>, Duration) = (history.records().into_iter().collect(), world.tick);
+    let records: Vec<RecordId> = history.records().into_iter().collect();
+    let delay: Duration = world.tick;
     let mut final_reads = Vec::new();
     // Reads are sequential, and each takes a few ticks.
     let count = u32::try_from(records.len()).unwrap_or(u32::MAX);

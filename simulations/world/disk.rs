@@ -316,7 +316,8 @@ impl SimDisk {
     pub fn crash(&self) -> CrashedWrite {
         let (unsynced, landed, deferred) = {
             let mut state = self.state.lock();
-            (state.failure, state.stray_rows_removed) = (None, 0);
+            state.failure = None;
+            state.stray_rows_removed = 0;
             state.is_powered_off = false;
             let deferred = std::mem::take(&mut state.deferred);
             (state.unsynced.take(), state.landed.take(), deferred)

@@ -293,7 +293,8 @@ impl World {
         let node = self.node_mut(site);
         let process = Process::boot(&mut node.machine, rng);
         let requests = process.requests.clone();
-        (node.process, node.boot) = (Some(process), Some(boot));
+        node.process = Some(process);
+        node.boot = Some(boot);
         self.endpoints.lock().open.insert(site, requests);
     }
 

@@ -11,7 +11,7 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_net::certificates::{CertificateDir, CertificateFiles, NodeCertificates, NodeName};
 use atoll_runtime::env::error_chain;
-use atoll_services::admin::configuration::{ConfigProvider, ConfigurationView};
+use atoll_services::admin::configuration::{ConfigProvider, ConfigurationView, ReloadMode};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -39,7 +39,7 @@ struct PendingConfig {
     version: String,
     config: ClusterConfig,
     certificates: NodeCertificates,
-    new_incarnation: bool,
+    mode: ReloadMode,
     auth_key: Option<Vec<[u8; 32]>>,
 }
 
@@ -107,10 +107,13 @@ impl ConfigFile {
         }
     }
 
-    /// Returns whether the pending reload must start a new incarnation.
-    pub fn requests_new_incarnation(&self) -> bool {
+    /// Returns the mode of the pending reload.
+    pub fn reload_mode(&self) -> ReloadMode {
         let state = self.state.lock();
-        state.pending.as_ref().is_some_and(|next| next.new_incarnation)
+        state
+            .pending
+            .as_ref()
+            .map_or(ReloadMode::KeepIncarnation, |next| next.mode)
     }
 
     /// Records the result of applying the pending configuration. On error, the previous
@@ -158,7 +161,7 @@ impl ConfigFile {
         Ok(())
     }
 
-    fn try_reload(&self, members: &[String], new_incarnation: bool) -> Result<(), String> {
+    fn try_reload(&self, members: &[String], mode: ReloadMode) -> Result<(), String> {
         let config = (self.load)().map_err(|error| error_chain(&error))?;
         self.check_new_secret_files(&config)?;
         let local = NodeName {
@@ -191,7 +194,7 @@ impl ConfigFile {
         validation.map_err(|error| error.to_string())?;
         let version = version_of(&config);
         // Skip the reload if nothing has changed.
-        if new_incarnation
+        if mode == ReloadMode::NewIncarnation
             || version != state.version
             || state.certificates.as_ref() != Some(&certificates)
             || state.auth_key != auth_key
@@ -200,7 +203,7 @@ impl ConfigFile {
                 version,
                 config,
                 certificates,
-                new_incarnation,
+                mode,
                 auth_key,
             });
             self.reload_requested.notify_one();
@@ -221,8 +224,8 @@ impl ConfigProvider for ConfigFile {
         }
     }
 
-    fn reload(&self, members: &[String], new_incarnation: bool) -> Result<ConfigurationView, RequestError> {
-        match self.try_reload(members, new_incarnation) {
+    fn reload(&self, members: &[String], mode: ReloadMode) -> Result<ConfigurationView, RequestError> {
+        match self.try_reload(members, mode) {
             Ok(()) => Ok(self.view()),
             Err(error) => {
                 self.state.lock().error = Some(error.clone());

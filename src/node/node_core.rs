@@ -12,7 +12,7 @@ use atoll_core::config::ClusterConfig;
 use atoll_core::model::errors::RequestError;
 use atoll_objects::construction::ObjectLayer;
 use atoll_replication::partition::PartitionHandle;
-use atoll_services::admin::configuration::ConfigurationView;
+use atoll_services::admin::configuration::{ConfigurationView, ReloadMode};
 use atoll_services::cluster_metadata::ClusterMetadata;
 use atoll_services::construction::ServiceLayer;
 use atoll_storage::Identity;
@@ -165,7 +165,9 @@ impl NodeCore {
 
     /// Reloads the configuration.
     pub fn reload_configuration(&self) -> Result<ConfigurationView, RequestError> {
-        self.services().node_admin.reload_configuration(false)
+        self.services()
+            .node_admin
+            .reload_configuration(ReloadMode::KeepIncarnation)
     }
 
     /// Makes health probes report that the node should receive no traffic. Incoming requests are

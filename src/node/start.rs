@@ -20,7 +20,7 @@ use atoll_runtime::env::error_chain;
 use atoll_runtime::env::link::Network as _;
 use atoll_runtime::env::store::{Store, StoreError};
 use atoll_runtime::supervision::Supervisor;
-use atoll_services::admin::configuration::ConfigProvider;
+use atoll_services::admin::configuration::{ConfigProvider, ReloadMode};
 use atoll_services::admin::encryption::EncryptionAdmin;
 use atoll_storage::{
     CommitterThread, DirectoryFingerprint, DiskOwner, Disks, FileChunks, FileShards, Identity, RocksStore,
@@ -198,12 +198,12 @@ impl Node {
     /// Applies a new configuration by gracefully stopping and rebuilding the node's components. The
     /// process, store and HTTP listener stay up, and requests are queued in the meantime. The
     /// caller must have checked that the change is safe for the stored data
-    /// ([`ClusterConfig::validate_reload`]). `new_incarnation` has the effect of
+    /// ([`ClusterConfig::validate_reload`]). [`ReloadMode::NewIncarnation`] has the effect of
     /// [`NodeOptions::new_incarnation`].
     ///
     /// After an error, the node may not be serving. The caller can then reload the previous
     /// configuration.
-    pub async fn reload(&mut self, cluster: &ClusterConfig, new_incarnation: bool) -> Result<(), StartError> {
+    pub async fn reload(&mut self, cluster: &ClusterConfig, mode: ReloadMode) -> Result<(), StartError> {
         let access = access_rules(cluster, &self.resources.options, self.http_address)?;
         if let Some(running) = &self.components
             && let Some(auth_key) = &access.auth_key
@@ -230,7 +230,7 @@ impl Node {
             fence.close().await?;
             self.unflushed = None;
         }
-        if new_incarnation {
+        if mode == ReloadMode::NewIncarnation {
             self.resources.force_new_incarnation().await?;
         }
         let network = rebind(cluster, &self.resources.options, &self.resources.supervisor).await?;

@@ -49,10 +49,15 @@ pub fn failure_params(seed: u64, regions: u64) -> RunParams {
         ..RunParams::draw(seed)
     };
     let workload = &mut params.workload;
-    (workload.clients, workload.think_time) = (12, Duration::from_millis(200));
-    (workload.registers, workload.counters, workload.strong) = (4, 2, 1);
-    (workload.tokens, workload.roaming_percent) = (true, 50);
-    (workload.majority_percent, workload.home_crash_percent) = (20, 0);
+    workload.clients = 12;
+    workload.think_time = Duration::from_millis(200);
+    workload.registers = 4;
+    workload.counters = 2;
+    workload.strong = 1;
+    workload.tokens = true;
+    workload.roaming_percent = 50;
+    workload.majority_percent = 20;
+    workload.home_crash_percent = 0;
     params
 }
 

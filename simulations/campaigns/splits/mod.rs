@@ -121,8 +121,11 @@ pub fn params(seed: u64) -> RunParams {
         ..drawn
     };
     if seed <= CYCLE {
-        (params.regions, params.loss_permille, params.workload.handovers) = (1, 0, 0);
-        (params.faults, params.duration) = (Faults::default(), Duration::from_secs(15));
+        params.regions = 1;
+        params.loss_permille = 0;
+        params.workload.handovers = 0;
+        params.faults = Faults::default();
+        params.duration = Duration::from_secs(15);
     } else if rng.percent(50) {
         // Heavy faults often postpone the split until the cluster has been healed.
         params.faults = Faults::default();
@@ -138,11 +141,13 @@ pub fn params(seed: u64) -> RunParams {
         }
         Case::Rollback => {
             params.rollback = Some(Rollback::ACROSS_SPLIT);
-            (params.faults, params.workload.home_writes) = (Faults::default(), false);
+            params.faults = Faults::default();
+            params.workload.home_writes = false;
         }
         Case::NineNodes => {
             params.churn = Some(Churn::growth(BALANCED_NODES));
-            (params.partitions, params.duration) = (16, Duration::from_secs(40));
+            params.partitions = 16;
+            params.duration = Duration::from_secs(40);
         }
     }
     params.with_activity_panics()

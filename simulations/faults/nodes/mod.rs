@@ -450,10 +450,12 @@ impl NodeOperator {
             .iter()
             .any(|operator| operator.region == site.region && operator.desired.roles.len() == 1);
         let allows_fewer_replicas = verb == "remove" && self.rng.percent(FEWER_REPLICAS_PERCENT);
-        let option = match (allows_fewer_replicas, keeps_one_node) {
-            (true, true) => "?fewer_replicas=true&force=true",
-            (true, false) => "?fewer_replicas=true",
-            (false, _) => "",
+        let option = if !allows_fewer_replicas {
+            ""
+        } else if keeps_one_node {
+            "?fewer_replicas=true&force=true"
+        } else {
+            "?fewer_replicas=true"
         };
         let request = Request::post(format!("/v1/cluster/nodes/{}/{verb}{option}", site.node))
             .body(Body::empty())

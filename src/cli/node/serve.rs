@@ -11,6 +11,7 @@ use atoll_core::config::{ClusterConfig, ConfigError, HostPort};
 use atoll_core::model::ids::{NameError, NodeId, RegionId};
 use atoll_node::{ConfigFile, Node, NodeOptions, StartError};
 use atoll_runtime::env::error_chain;
+use atoll_services::admin::configuration::ReloadMode;
 use clap::Args;
 use clap::builder::OsStringValueParser;
 
@@ -219,7 +220,7 @@ async fn reload_or_roll_back(
 ) -> Result<bool, StartError> {
     let id = node.id();
     tracing::info!(node = %id, "regions.toml or the certificates have changed; requests are paused during the reload");
-    let Err(error) = node.reload(next, file.requests_new_incarnation()).await else {
+    let Err(error) = node.reload(next, file.reload_mode()).await else {
         tracing::info!(node = %id, "reloaded regions.toml and the certificates");
         warn_if_unencrypted(next, id);
         file.record(Ok(()));
@@ -229,7 +230,7 @@ async fn reload_or_roll_back(
     tracing::error!(node = %id, error = reason, "cannot apply the new regions.toml or certificates; rolling back to the previous regions.toml");
     // A rejected auth.key has changed nothing, and would be rejected again.
     if !matches!(error, StartError::AuthKeyInUse(_)) {
-        node.reload(previous, false).await?;
+        node.reload(previous, ReloadMode::KeepIncarnation).await?;
     }
     file.record(Err(reason));
     Ok(false)

@@ -8,19 +8,25 @@ use atoll_core::model::health::RegionState;
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
 use atoll_core::model::limits;
 use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::replication::resync::ResyncProgress;
 use atoll_runtime::admission::Admissions;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::link::TlsCredentialStatus;
 use atoll_runtime::env::store::DiskSpace;
-use atoll_runtime::supervision::ActivityStatus;
-use atoll_storage::NodeChunks;
+use atoll_runtime::supervision::{ActivityStatus, Registry};
+use atoll_storage::{Database, NodeChunks};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::health::checker::HealthChecker;
+use crate::health::monitor::HealthMonitor;
 use crate::health::overview::{Leaderless, RegionNodeStatus};
+use crate::state::group_table::GroupTable;
+use crate::state::identity::NodeIdentity;
 use crate::state::local_replica::LocalReplica;
-use crate::state::partition_table::PurgeBacklog;
+use crate::state::partition_table::{PartitionTable, PurgeBacklog};
 use crate::state::peer_region::PeerRegion;
+use crate::state::peer_regions::PeerRegions;
 use crate::state::peer_view::{LinkState, PeerView};
 
 /// The state of a node and its links.
@@ -112,6 +118,15 @@ pub struct HealthView {
 /// Builds the reports for `status`, health probes and metrics.
 pub struct StatusReporter {
     pub checker: Arc<HealthChecker>,
+    pub identity: NodeIdentity,
+    pub clock: Arc<ClusterClock>,
+    pub database: Database,
+    pub monitor: Arc<HealthMonitor>,
+    pub peers: Arc<PeerRegions>,
+    pub groups: Arc<GroupTable>,
+    pub partitions: Arc<PartitionTable>,
+    pub workers: Registry,
+    pub resync_progress: Arc<Mutex<ResyncProgress>>,
     pub admissions: Arc<Admissions>,
     pub chunks: Arc<NodeChunks>,
     pub local_replica: Arc<LocalReplica>,
@@ -120,14 +135,13 @@ pub struct StatusReporter {
 impl StatusReporter {
     /// Returns the status of this node and its links.
     pub fn status(&self, credentials: TlsCredentialStatus, requests: RequestTotals) -> StatusView {
-        let checker = &self.checker;
-        let report = checker.check();
-        let region = checker.overview();
-        let health = checker.monitor.region_health(&report, checker.clock.tick());
-        let resync = checker.resync_progress.lock().counts();
+        let report = self.checker.check();
+        let region = self.checker.overview();
+        let health = self.monitor.region_health(&report, self.clock.tick());
+        let resync = self.resync_progress.lock().counts();
         // Operators wait for this count to reach zero before they stop a removed node.
         let mut missing_chunks = self.chunks.backlog().estimated_count();
-        for (_, engine) in checker.placements.running() {
+        for (_, engine) in self.checker.placements.running() {
             missing_chunks += engine.chunks.backlog().estimated_count();
         }
         let stored = self.chunks.stored().usage();
@@ -137,25 +151,25 @@ impl StatusReporter {
             .checked_div(stored.chunks)
             .unwrap_or(limits::CHUNK_BYTES_MAX as u64);
         StatusView {
-            cluster: checker.identity.cluster,
-            region: checker.identity.region,
+            cluster: self.identity.cluster,
+            region: self.identity.region,
             incarnation: self.local_replica.replica_for(SYSTEM_PARTITION).incarnation.0,
-            node: checker.identity.node,
+            node: self.identity.node,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             state: health.state,
             state_for_ms: report.state_for_ms,
             reasons: health.reasons,
-            partitions: checker.identity.partitions.get(),
-            log_bytes: checker.partitions.log_bytes(),
+            partitions: self.identity.partitions.get(),
+            log_bytes: self.partitions.log_bytes(),
             missing_chunks,
             missing_bytes: missing_chunks.saturating_mul(chunk_bytes),
-            purge: checker.partitions.purge_backlog(),
+            purge: self.partitions.purge_backlog(),
             credentials,
             nodes: region.nodes,
             leaderless: region.leaderless,
             peers: self.peers(),
             placements: self.placements(),
-            disk: checker.database.store.disk_space(),
+            disk: self.database.store.disk_space(),
             resync: resync.map(|(done, total)| ResyncStatus { done, total }),
             requests,
         }
@@ -170,16 +184,16 @@ impl StatusReporter {
         for (name, _) in (self.checker.pending_placements)() {
             report
                 .unmeasured
-                .insert(name.to_string(), self.checker.partitions.ids().collect());
+                .insert(name.to_string(), self.partitions.ids().collect());
         }
         report
     }
 
     fn engine_exposure(&self, placement: String) -> ExposureReport {
-        if self.checker.peers.is_empty() {
+        if self.peers.is_empty() {
             return ExposureReport::default();
         }
-        let partitions = &self.checker.partitions;
+        let partitions = &self.partitions;
         let changes = partitions.applied_changes();
         let state = self.chunks.exposure();
         let unmeasured = partitions
@@ -212,7 +226,7 @@ impl StatusReporter {
 
     /// Returns the supervised activities, including those of the node's placement engines.
     pub fn workers(&self) -> Vec<ActivityStatus> {
-        let mut workers = self.checker.workers.snapshot();
+        let mut workers = self.workers.snapshot();
         for (name, engine) in self.checker.placements.running() {
             workers.extend(engine.workers().into_iter().map(|worker| ActivityStatus {
                 path: format!("placement/{name}/{}", worker.path),
@@ -225,19 +239,18 @@ impl StatusReporter {
 
     /// Returns the state of the other regions as observed by this node.
     pub fn peers(&self) -> Vec<PeerView> {
-        let checker = &self.checker;
-        let now = checker.clock.tick();
-        let timeout_ms = checker.peers.timeout_ms();
-        let epoch = checker.peers.current();
-        let local_region = checker.identity.region;
+        let now = self.clock.tick();
+        let timeout_ms = self.peers.timeout_ms();
+        let epoch = self.peers.current();
+        let local_region = self.identity.region;
         let view = |(index, peer): (usize, &Arc<PeerRegion>)| {
-            let mut view = peer.view(local_region, &checker.partitions, now, timeout_ms);
+            let mut view = peer.view(local_region, &self.partitions, now, timeout_ms);
             let data_lag_ms = self.chunks.exposure().report.lag_behind(view.region);
             view.lag_ms = view.lag_ms.max(data_lag_ms);
             // A connection can stay open for a while after its peer has failed.
             if view.link == LinkState::Up
                 && index < epoch.voters().len()
-                && checker.monitor.is_unresponsive(index)
+                && self.monitor.is_unresponsive(index)
             {
                 view.state = RegionState::Unhealthy;
             }
@@ -249,19 +262,18 @@ impl StatusReporter {
     /// Returns the health report for probes. A degraded region should still receive traffic. A
     /// recovering region should not, but serves any requests that arrive.
     pub fn health(&self) -> HealthView {
-        let checker = &self.checker;
-        let report = checker.check();
+        let report = self.checker.check();
         let is_leaving = self.admissions.is_draining();
         let is_stopping = self.admissions.is_stopping();
-        let region = checker.monitor.region_health(&report, checker.clock.tick());
+        let region = self.monitor.region_health(&report, self.clock.tick());
         let mut reasons = region.reasons;
         if is_stopping {
             reasons.push("this node is shutting down".to_owned());
         } else if is_leaving {
             reasons.push("this node is about to shut down: stop sending requests to it".to_owned());
         }
-        let expelled = checker.groups.expelled();
-        let is_fenced = checker.peers.list().is_fenced(&checker.identity.region);
+        let expelled = self.groups.expelled();
+        let is_fenced = self.peers.list().is_fenced(&self.identity.region);
         let is_serving = !is_leaving && !is_stopping && !is_fenced && expelled.is_none();
         reasons.extend(expelled);
         HealthView {

@@ -59,8 +59,15 @@ pub async fn fetch_digest(
         sums,
         has_differed,
     };
+    request_digest(connection, &request).await
+}
+
+async fn request_digest(
+    connection: &Arc<dyn Connection>,
+    request: &Message,
+) -> Result<(VersionVector, Vec<(LeafId, u64)>), FetchRowsError> {
     let exchange = async {
-        let mut stream = open(connection.as_ref(), &request).await?;
+        let mut stream = open(connection.as_ref(), request).await?;
         match next(stream.receiver.as_mut(), "a digest").await? {
             Message::Digest { vector, leaves } => Ok((vector, leaves)),
             other => Err(FetchRowsError::from(response_error(other))),
@@ -74,7 +81,12 @@ pub async fn fetch_digest(
 /// Notifies a peer that it sent invalid rows, so that it scrubs the partition immediately instead
 /// of within the hour. Delivery is best effort: the next fetch shows whether it worked.
 pub async fn report_corruption(connection: &Arc<dyn Connection>, partition: PartitionId) {
-    let _ = fetch_digest(connection, partition, Vec::new(), true).await;
+    let request = Message::GetDigest {
+        partition,
+        sums: Vec::new(),
+        has_differed: true,
+    };
+    let _ = request_digest(connection, &request).await;
 }
 
 /// Converts a response that carries no rows into an error.

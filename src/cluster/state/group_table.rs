@@ -394,14 +394,24 @@ impl GroupTable {
         }
     }
 
-    /// Records that a partition's actor failed and lost its leadership state. Once `has_restarted`
-    /// is set, the actor is notified again if this node is the leader. Does nothing in a
+    /// Records that a partition's actor failed and lost its leadership state. Does nothing in a
     /// single-node region.
-    pub fn on_actor_failure(&self, partition: PartitionId, has_restarted: bool) {
+    pub fn on_actor_failure(&self, partition: PartitionId) {
         if !self.is_single_node() {
             self.update(partition, |group| {
                 group.is_serving = false;
-                group.has_restarted = has_restarted;
+                group.has_restarted = false;
+            });
+        }
+    }
+
+    /// Records that a failed actor has restarted, so that it is notified again if this node is the
+    /// leader. Does nothing in a single-node region.
+    pub fn on_actor_restart(&self, partition: PartitionId) {
+        if !self.is_single_node() {
+            self.update(partition, |group| {
+                group.is_serving = false;
+                group.has_restarted = true;
             });
         }
     }

@@ -252,14 +252,17 @@ impl Link {
 
     /// Records the latest error, which also shows that the peer has not paused the link.
     pub fn record_error(&self, error: String) {
-        self.record_disconnect(error, false);
-    }
-
-    /// Records why the outbound connection ended, and whether the peer has paused the link.
-    pub fn record_disconnect(&self, error: String, is_paused_by_peer: bool) {
         let mut inner = self.inner.lock();
         inner.last_error = Some(error);
-        inner.is_paused_by_peer = is_paused_by_peer;
+        inner.is_paused_by_peer = false;
+        self.notify_liveness();
+    }
+
+    /// Records that the outbound connection ended because the peer has paused the link.
+    pub fn record_peer_pause(&self, error: String) {
+        let mut inner = self.inner.lock();
+        inner.last_error = Some(error);
+        inner.is_paused_by_peer = true;
         self.notify_liveness();
     }
 
@@ -557,15 +560,15 @@ impl Link {
         traffic
     }
 
-    /// Records whether a partition's digest matched the peer's when both had applied the same
-    /// changes. Returns whether the result differs from the previous comparison.
-    pub fn record_comparison(&self, partition: PartitionId, is_equal: bool) -> bool {
-        let mut inner = self.inner.lock();
-        if is_equal {
-            inner.differing.remove(&partition)
-        } else {
-            inner.differing.insert(partition)
-        }
+    /// Records that a partition's digest matched the peer's.
+    pub fn record_digest_match(&self, partition: PartitionId) {
+        self.inner.lock().differing.remove(&partition);
+    }
+
+    /// Records that a partition's digest differed from the peer's when both had applied the same
+    /// changes. Returns whether the mismatch is new.
+    pub fn record_digest_mismatch(&self, partition: PartitionId) -> bool {
+        self.inner.lock().differing.insert(partition)
     }
 
     /// Returns the partitions whose digests differed from the peer's in the last comparison.

@@ -307,7 +307,7 @@ fn link_states_are_aggregated_by_precedence() {
         (LinkState::Quarantined, LinkState::Resync)
     );
     region.links()[0].set_needs_resync(false);
-    region.links()[0].record_disconnect("paused there".to_owned(), true);
+    region.links()[0].record_peer_pause("paused there".to_owned());
     assert!(region.is_paused_at_either_end() && health_input(&region, at(100)).is_paused);
     assert_eq!(status(100), LinkState::Paused);
     region.links()[0].record_error("gone".to_owned());

@@ -346,7 +346,8 @@ mod tests {
     #[test]
     fn peer_override_keeps_listen_address() {
         let mut config = two_regions();
-        let (west, relay): (_, HostPort) = (region("west"), "127.0.0.1:9".parse().unwrap());
+        let west = region("west");
+        let relay: HostPort = "127.0.0.1:9".parse().unwrap();
         config
             .override_peer_address(&region("east"), &west, &relay)
             .unwrap();

@@ -91,7 +91,8 @@ fn invalid_commits_are_rejected() {
     }
     let mut highest = commit();
     let first = u64::MAX - highest.changes.len() as u64;
-    (highest.first_seq, highest.hlc) = (first, Hlc(first));
+    highest.first_seq = first;
+    highest.hlc = Hlc(first);
     let decoded = decode_commit(&encode_commit(&highest)).unwrap();
     assert_eq!(
         (decoded.last_seq(), decoded.last_hlc()),

@@ -132,8 +132,8 @@ impl EngineSlot {
 
     /// Returns the current definition, or `None` if this engine should no longer run.
     pub(super) fn definition(&self) -> Option<&PlacementRecord> {
-        let list = self.host.global.handles.peers.list();
-        let local = self.host.global.handles.identity.region;
+        let list = self.host.global_peers().list();
+        let local = self.host.identity().region;
         let placement = list.definition(self.id)?;
         (placement.is_linked(&local) && placement.copy_in(&local) == Some(self.copy)).then_some(placement)
     }
@@ -185,7 +185,7 @@ impl EngineSlot {
         if is_new && placement.linked().count() == 1 && !self.confirm(placement).await {
             return Ok(());
         }
-        let list = host.global.handles.peers.list();
+        let list = host.global_peers().list();
         let nodes = |region| Some((region, list.entry(&region)?.nodes.clone()));
         let seed = EngineSeed {
             first_list: RegionList::provisional(placement.linked().filter_map(nodes)),
@@ -216,7 +216,7 @@ impl EngineSlot {
         let weak = Arc::downgrade(&engine);
         self.set_status(Ok(engine));
         attempt.network.set_readiness(weak);
-        tracing::info!(node = %host.global.handles.identity.node, placement = %self.id.name, "started the placement's engine");
+        tracing::info!(node = %host.identity().node, placement = %self.id.name, "started the placement's engine");
         Ok(())
     }
 

@@ -7,6 +7,8 @@ use std::time::Duration;
 use atoll_api::{EngineRouter, RenderMetrics};
 use atoll_cluster::rpc::placements::PlacementNetworks;
 use atoll_cluster::state::counterparts::Counterparts;
+use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord};
 use atoll_core::model::health::{Condition, Severity, Subject};
@@ -82,6 +84,15 @@ pub struct HostParts {
 }
 
 impl HostParts {
+    pub(super) fn identity(&self) -> NodeIdentity {
+        self.global.handles.identity
+    }
+
+    /// Returns the peer regions of the global engine.
+    pub(super) fn global_peers(&self) -> &PeerRegions {
+        &self.global.handles.peers
+    }
+
     /// Includes a placement's engine in the node's reports until the engine is dropped.
     pub(super) fn include_in_reports(&self, name: PlacementName, engine: &Engine) {
         let EngineComponents {
@@ -149,7 +160,7 @@ struct Hosted {
 
 impl Hosted {
     async fn run(self: Arc<Self>, activity: Activity) -> Result<(), Failure> {
-        let mut lists = self.parts.global.handles.peers.subscribe();
+        let mut lists = self.parts.global_peers().subscribe();
         loop {
             self.stop_surplus().await;
             self.start_missing();
@@ -203,7 +214,7 @@ impl Hosted {
     async fn delete_obsolete(&self) -> Result<bool, Failure> {
         let mut deferred = None;
         let storage = &self.parts.storage;
-        let identity = self.parts.global.handles.identity;
+        let identity = self.parts.identity();
         let copies = storage.list().await;
         for copy in copies.map_err(|error| format!("failed to list the directory `placements`: {error}"))? {
             // After a crash, an earlier list must not start the engine on a partially deleted copy.

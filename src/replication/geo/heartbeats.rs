@@ -222,9 +222,9 @@ impl HeartbeatReceiver {
                 (view.vector == *vector).then(|| view.digest_root.short())
             });
             let Some(local) = local else { continue };
-            let is_equal = local == *remote;
-            let has_changed = peer.link.record_comparison(*partition, is_equal);
-            if has_changed && !is_equal {
+            if local == *remote {
+                peer.link.record_digest_match(*partition);
+            } else if peer.link.record_digest_mismatch(*partition) {
                 let region = self.identity.region;
                 let node = peer.link.peer();
                 tracing::error!(local = %region, peer = %node.region, node = %node.node, %partition, "data has diverged: partition digests differ at equal version vectors; \

@@ -103,7 +103,11 @@ impl PeerService for LinkService {
         if let Some(link) = self.peers.link(node) {
             link.set_outbound(None);
             if !reason.is_local_close() {
-                link.record_disconnect(error_chain(reason), reason.is_paused_by_peer());
+                if reason.is_paused_by_peer() {
+                    link.record_peer_pause(error_chain(reason));
+                } else {
+                    link.record_error(error_chain(reason));
+                }
             }
         }
         if let Some(shipper) = self.shippers.get(node) {

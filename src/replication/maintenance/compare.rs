@@ -111,7 +111,7 @@ impl Comparer {
             self.scrub.progress().undecided.remove(&partition);
             self.scrub.progress().regions_not_compared.remove(&partition);
             for link in self.peers.links() {
-                link.record_comparison(partition, true);
+                link.record_digest_match(partition);
             }
             return Ok(());
         }
@@ -125,7 +125,11 @@ impl Comparer {
         for link in self.peers.links() {
             let region = link.peer().region;
             if found.conclusive.contains(&region) {
-                link.record_comparison(partition, !found.differing.contains(&region));
+                if found.differing.contains(&region) {
+                    link.record_digest_mismatch(partition);
+                } else {
+                    link.record_digest_match(partition);
+                }
             }
         }
         let undecided = UnresolvedDivergence {

@@ -11,7 +11,7 @@ use crate::multiraft::disk::DiskWatch;
 use crate::multiraft::leases::Leases;
 use crate::multiraft::running::RunningGroups;
 use crate::multiraft::voting::Voting;
-use crate::raft::{Group, VotePolicy as _};
+use crate::raft::{Group, VoteOutcome, VotePolicy as _};
 
 /// Decides when this node campaigns or steps down.
 pub(super) struct LeaderElections {
@@ -42,7 +42,7 @@ impl LeaderElections {
         for group in due {
             match self.running.get(group) {
                 Some(raft) => candidates.push(raft),
-                None => self.voting.on_vote_finished(group, false),
+                None => self.voting.on_vote_finished(group, VoteOutcome::NotGranted),
             }
         }
         candidates
@@ -51,7 +51,7 @@ impl LeaderElections {
     /// Starts an election for which this node's vote is reserved. Not cancel safe.
     pub(super) async fn campaign(&self, raft: Group) {
         if raft.campaign().await.is_err() {
-            self.voting.on_vote_finished(raft.id(), false);
+            self.voting.on_vote_finished(raft.id(), VoteOutcome::NotGranted);
         }
     }
 

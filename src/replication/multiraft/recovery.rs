@@ -10,7 +10,6 @@ use atoll_cluster::state::continuity::Continuity;
 use atoll_cluster::state::node_table::NodeTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse, NodeRaftReport};
 use atoll_core::inject_bug;
-use atoll_core::model::consensus::raft::RaftIndex;
 use atoll_core::model::consensus::recovery::{
     REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, RecoverySurvey, Rejoin, ReplicaReport, TORN_LOG_TIMEOUT_MS,
 };
@@ -247,7 +246,7 @@ impl RecoverySurveyor {
         let member = self.consensus.lock().member(from);
         if let Some(member) = member {
             for raft in self.running.get_each(groups) {
-                raft.on_commit_notice_result(member, RaftIndex(0), false);
+                raft.mark_member_behind(member);
             }
         }
         GroupResponse::Surveyed(self.node_report(groups).await)

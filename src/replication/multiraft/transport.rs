@@ -208,7 +208,11 @@ impl RaftTransport {
                     let is_accepted = rejected
                         .as_ref()
                         .is_some_and(|rejected| !rejected.contains(&group));
-                    raft.on_commit_notice_result(member, upto, is_accepted);
+                    if is_accepted {
+                        raft.on_commit_notice_accepted(member, upto);
+                    } else {
+                        raft.mark_member_behind(member);
+                    }
                 }
             }
             let is_busy = |group| self.running.get(group).is_some_and(|raft| raft.is_busy());

@@ -10,7 +10,7 @@ use atoll_core::model::time::hlc::Hlc;
 
 use crate::multiraft::consensus::Consensus;
 use crate::multiraft::teardowns::ReplicaTeardowns;
-use crate::raft::VotePolicy;
+use crate::raft::{VoteOutcome, VotePolicy};
 
 /// Decides whether this node may vote, based on its recovery state and the leases it has granted.
 pub(super) struct Voting {
@@ -33,7 +33,8 @@ impl VotePolicy for Voting {
         state.is_recovered(group) && state.voter_leases.try_start_vote(now, group, candidate)
     }
 
-    fn on_vote_finished(&self, group: GroupId, is_granted: bool) {
+    fn on_vote_finished(&self, group: GroupId, outcome: VoteOutcome) {
+        let is_granted = outcome == VoteOutcome::Granted;
         let now = self.consensus.now();
         let mut state = self.consensus.lock();
         state.voter_leases.finish_vote(group, is_granted);

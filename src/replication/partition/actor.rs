@@ -131,7 +131,7 @@ impl Actor for PartitionActor {
         if is_restart {
             // The failed instance may have left entries in the apply queue.
             self.handle.send(PartitionMessage::Committed);
-            services.groups.on_actor_failure(partition, true);
+            services.groups.on_actor_restart(partition);
             // A write with an unknown outcome may have succeeded.
             services.partitions.notify_subscribers(partition);
             tracing::info!(region = %services.region(), %partition, "partition restarted");
@@ -184,7 +184,7 @@ impl Supervised for PartitionActor {
         services.partitions.update(partition, |view| {
             view.write_failure = Some(format!("the partition failed and is restarting: {failure}"));
         });
-        services.groups.on_actor_failure(partition, false);
+        services.groups.on_actor_failure(partition);
         Directive::Restart
     }
 }

@@ -141,7 +141,7 @@ impl PartitionEngine {
         let Some(epoch) = self.member().start_serving() else {
             return;
         };
-        self.record_divergence(false);
+        self.set_diverged(false);
         self.services.groups.update(self.partition, |group| {
             let leads = (epoch.leader.node, Term(epoch.term));
             // This node may have been deposed in the meantime.
@@ -250,7 +250,7 @@ impl PartitionEngine {
         if let Some(first) = &first {
             // An entry that adopts the majority's rows may fix a mismatch, so defer the comparison
             // to the next entry.
-            self.record_divergence(first.repairs.is_empty() && self.digest.root().short() != first.digest);
+            self.set_diverged(first.repairs.is_empty() && self.digest.root().short() != first.digest);
         }
         let can_batch = first.as_ref().is_some_and(Entry::has_only_commits);
         let store = Arc::clone(&self.services.database.store);
@@ -278,7 +278,7 @@ impl PartitionEngine {
 
     /// Records whether this replica has diverged from the leader, meaning that their digests differ
     /// at the same log position.
-    fn record_divergence(&self, differs: bool) {
+    fn set_diverged(&self, differs: bool) {
         let region = self.services.region();
         let partition = self.partition;
         let partitions = &self.services.partitions;

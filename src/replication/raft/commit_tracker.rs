@@ -56,15 +56,17 @@ impl CommitTracker {
         })
     }
 
-    /// Records whether `member` accepted a commit index. A delayed response only acknowledges the
+    /// Records that `member` accepted a commit index. A delayed response only acknowledges the
     /// index in its own request.
-    pub(super) fn record_response(&self, member: MemberId, committed: Option<u64>, is_accepted: bool) {
+    pub(super) fn record_accepted(&self, member: MemberId, committed: Option<u64>) {
         self.update(member, |progress| {
-            progress.has_rejected = !is_accepted;
-            if is_accepted {
-                progress.acknowledged = progress.acknowledged.max(committed_count(committed));
-            }
+            progress.has_rejected = false;
+            progress.acknowledged = progress.acknowledged.max(committed_count(committed));
         });
+    }
+
+    pub(super) fn record_rejected(&self, member: MemberId) {
+        self.update(member, |progress| progress.has_rejected = true);
     }
 
     pub(super) fn has_rejected(&self, member: MemberId) -> bool {
@@ -95,14 +97,14 @@ mod tests {
         tracker.record_sent(a, Some(0));
         tracker.record_sent(b, Some(0));
         assert_eq!(tracker.unacknowledged(), [a, b].into());
-        tracker.record_response(a, Some(0), true);
+        tracker.record_accepted(a, Some(0));
         assert_eq!(tracker.unacknowledged(), [b].into());
         tracker.record_sent(a, Some(4));
         // A delayed acknowledgment of an older index.
-        tracker.record_response(a, Some(2), true);
+        tracker.record_accepted(a, Some(2));
         assert_eq!(tracker.unacknowledged(), [a, b].into());
-        tracker.record_response(a, Some(4), true);
-        tracker.record_response(b, Some(4), true);
+        tracker.record_accepted(a, Some(4));
+        tracker.record_accepted(b, Some(4));
         assert!(tracker.unacknowledged().is_empty());
         // An absent commit index needs no acknowledgment.
         tracker.record_sent(a, None);
@@ -114,13 +116,13 @@ mod tests {
         let tracker = CommitTracker::default();
         let a = member("a");
         tracker.record_sent(a, Some(4));
-        tracker.record_response(a, Some(4), true);
+        tracker.record_accepted(a, Some(4));
         assert!(!tracker.has_rejected(a));
         tracker.record_sent(a, Some(5));
-        tracker.record_response(a, Some(5), false);
+        tracker.record_rejected(a);
         assert!(tracker.has_rejected(a));
         assert_eq!(tracker.unacknowledged(), [a].into());
-        tracker.record_response(a, Some(5), true);
+        tracker.record_accepted(a, Some(5));
         assert!(!tracker.has_rejected(a) && tracker.unacknowledged().is_empty());
     }
 }

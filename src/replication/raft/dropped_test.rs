@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use super::committed::CommittedEntry;
 use super::log_test_kit::{GROUP, Machine, entries, id, log_on, node};
 use super::network::RaftPeer;
-use super::ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
+use super::ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VoteOutcome, VotePolicy};
 use super::types::{GroupTypes, OpenraftVote};
 use super::{Group, GroupParts, VOTE_TIMEOUT_MS};
 use crate::raft::stored::IntoStored;
@@ -138,7 +138,7 @@ impl VotePolicy for StubEnvironment {
         true
     }
 
-    fn on_vote_finished(&self, _: GroupId, _: bool) {
+    fn on_vote_finished(&self, _: GroupId, _: VoteOutcome) {
         // A member's vote for itself was not counted by `may_vote`.
         let _ = self
             .pending_votes

@@ -349,10 +349,14 @@ impl Group {
         self.commit_tracker.unacknowledged()
     }
 
-    /// Records whether `member` accepted a commit index sent with [`GroupNetwork::notify_commit`].
-    pub fn on_commit_notice_result(&self, member: MemberId, upto: RaftIndex, is_accepted: bool) {
-        self.commit_tracker
-            .record_response(member, Some(upto.0), is_accepted);
+    /// Records that `member` accepted a commit index sent with [`GroupNetwork::notify_commit`].
+    pub fn on_commit_notice_accepted(&self, member: MemberId, upto: RaftIndex) {
+        self.commit_tracker.record_accepted(member, Some(upto.0));
+    }
+
+    /// Records that `member` may lack committed entries, so that the leader probes its log.
+    pub fn mark_member_behind(&self, member: MemberId) {
+        self.commit_tracker.record_rejected(member);
     }
 
     /// Handles a commit index notification from the leader and returns whether it was accepted. It

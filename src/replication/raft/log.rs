@@ -47,6 +47,7 @@ use super::ports::VotePolicy;
 use super::recent::RecentEntries;
 use super::sizes::EntrySizes;
 use super::types::{GroupTypes, LogId, OpenraftEntry, OpenraftVote, StorageError, StorageIoError, epoch_of};
+use crate::raft::VoteOutcome;
 use crate::raft::stored::{IntoOpenraft, IntoStored};
 
 /// Error from reading a group's stored state.
@@ -338,7 +339,12 @@ impl GroupLog {
         }
         let is_local = epoch_of(vote).is_some_and(|epoch| epoch.leader == *local_id);
         if is_local && !vote.committed {
-            policy.on_vote_finished(self.reader.group, is_durable);
+            let outcome = if is_durable {
+                VoteOutcome::Granted
+            } else {
+                VoteOutcome::NotGranted
+            };
+            policy.on_vote_finished(self.reader.group, outcome);
         }
     }
 

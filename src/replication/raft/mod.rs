@@ -43,7 +43,7 @@ pub use changes::MembershipChangeError;
 pub use committed::{AppliedRecord, CommittedEntry};
 pub use group::{Group, GroupFailure, GroupParts, VOTE_TIMEOUT_MS};
 pub use log::{GroupLog, GroupLogReader};
-pub use ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VotePolicy};
+pub use ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VoteOutcome, VotePolicy};
 pub use runtime::GroupRuntime;
 pub use status::{RaftStatus, StatusWatch};
 pub use types::{EncodedProposal, EntryApplied, GroupTypes, SnapshotData};

@@ -171,7 +171,7 @@ impl RaftNetwork<GroupTypes> for RaftPeer {
         // Record before sending, in case the request is canceled.
         self.commit_tracker.record_sent(member, committed);
         let response = self.call(request, timeout).await?;
-        self.commit_tracker.record_response(member, committed, true);
+        self.commit_tracker.record_accepted(member, committed);
         match response {
             GroupResponse::Appended(appended) => Ok(match appended {
                 Appended::All => {

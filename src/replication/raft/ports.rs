@@ -50,7 +50,8 @@ pub trait GroupNetwork: Send + Sync + 'static {
 
     /// Queues a commit index notification for entries that `member` already has. Notifications are
     /// batched across groups and coalesced within a group. The result is reported to
-    /// [`Group::on_commit_notice_result`](super::Group::on_commit_notice_result).
+    /// [`Group::on_commit_notice_accepted`](super::Group::on_commit_notice_accepted) or
+    /// [`Group::mark_member_behind`](super::Group::mark_member_behind).
     fn notify_commit(&self, member: MemberId, committed: CommittedUpto);
 }
 
@@ -129,9 +130,8 @@ pub trait VotePolicy: Send + Sync + 'static {
     /// [`Self::on_vote_finished`].
     fn may_vote(&self, group: GroupId, candidate: LeaderEpoch) -> bool;
 
-    /// Records the outcome of a vote that `may_vote` allowed. `is_granted` is true if the vote was
-    /// granted and durably stored.
-    fn on_vote_finished(&self, group: GroupId, is_granted: bool);
+    /// Records the outcome of a vote that `may_vote` allowed.
+    fn on_vote_finished(&self, group: GroupId, outcome: VoteOutcome);
 
     /// Records that a voter rejected this candidate because its log is behind.
     fn on_rejected_for_stale_log(&self, group: GroupId);
@@ -167,6 +167,14 @@ pub trait VotePolicy: Send + Sync + 'static {
     fn on_diverged(&self, group: GroupId, leader: StoredVote);
 }
 
+/// The outcome of a vote that the vote policy allowed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VoteOutcome {
+    /// The vote was granted and durably stored.
+    Granted,
+    NotGranted,
+}
+
 /// Guard that reports the outcome of a vote to the vote policy when dropped. The policy allows no
 /// further votes until it has the outcome, so the report must be made even if the request is
 /// canceled, for example by a lost connection.
@@ -181,6 +189,11 @@ pub(super) struct AllowedVote<'a> {
 
 impl Drop for AllowedVote<'_> {
     fn drop(&mut self) {
-        self.policy.on_vote_finished(self.group, self.is_granted);
+        let outcome = if self.is_granted {
+            VoteOutcome::Granted
+        } else {
+            VoteOutcome::NotGranted
+        };
+        self.policy.on_vote_finished(self.group, outcome);
     }
 }

@@ -18,15 +18,22 @@ pub struct ConfigurationView {
     pub error: Option<String>,
 }
 
+/// Whether a reload also starts a new incarnation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReloadMode {
+    KeepIncarnation,
+    /// Starts a new incarnation, even if the file has not changed.
+    NewIncarnation,
+}
+
 /// A node's configuration source, which may support reloading.
 pub trait ConfigProvider: Send + Sync + 'static {
     /// Returns the current configuration status.
     fn view(&self) -> ConfigurationView;
 
     /// Rereads and validates the file, then applies it asynchronously. Poll [`Self::view`] for
-    /// completion. `members` lists the current members of the region. With `new_incarnation`, the
-    /// node also starts a new incarnation, even if the file has not changed.
-    fn reload(&self, members: &[String], new_incarnation: bool) -> Result<ConfigurationView, RequestError>;
+    /// completion. `members` lists the current members of the region.
+    fn reload(&self, members: &[String], mode: ReloadMode) -> Result<ConfigurationView, RequestError>;
 }
 
 /// A configuration that cannot be reloaded.
@@ -48,7 +55,7 @@ impl ConfigProvider for FixedConfiguration {
         }
     }
 
-    fn reload(&self, _: &[String], _: bool) -> Result<ConfigurationView, RequestError> {
+    fn reload(&self, _: &[String], _: ReloadMode) -> Result<ConfigurationView, RequestError> {
         Err(RequestError::Conflict(
             "this node reads its configuration only at startup (as in `atoll dev`): restart it \
              to apply changes"

@@ -18,7 +18,7 @@ use atoll_replication::multiraft::RaftHandles;
 use atoll_replication::multiraft::nodes_view::{NodeState, NodesView, RegionNodeView};
 use futures_util::future::join_all;
 
-use crate::admin::configuration::{ConfigProvider, ConfigurationView};
+use crate::admin::configuration::{ConfigProvider, ConfigurationView, ReloadMode};
 use crate::admin::durability::DurabilitySurveyor;
 use crate::admin::encryption::EncryptionAdmin;
 
@@ -27,7 +27,10 @@ pub type OtherRegions = Vec<(RegionId, bool)>;
 
 /// Whether a recovery from a lost quorum is executed or only planned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QuorumRecoveryMode { Plan, Execute }
+pub enum QuorumRecoveryMode {
+    Plan,
+    Execute,
+}
 
 /// The recovery of all engines of a region.
 pub struct RegionRecovery {
@@ -166,7 +169,9 @@ impl NodeAdmin {
                 Err(error) => failures.push(format!("placement {name}: {error}")),
             }
         }
-        if !failures.is_empty() && (mode == QuorumRecoveryMode::Execute || (global.is_none() && placements.is_empty())) {
+        if !failures.is_empty()
+            && (mode == QuorumRecoveryMode::Execute || (global.is_none() && placements.is_empty()))
+        {
             return Err(recovery_error(&RecoverError::Interrupted(failures.join("; "))));
         }
         let plan = match (global, placements.first()) {
@@ -208,7 +213,7 @@ impl NodeAdmin {
     }
 
     /// Reloads this node's configuration. See [`ConfigProvider::reload`].
-    pub fn reload_configuration(&self, new_incarnation: bool) -> Result<ConfigurationView, RequestError> {
+    pub fn reload_configuration(&self, mode: ReloadMode) -> Result<ConfigurationView, RequestError> {
         let mut members = match &self.raft {
             Some(raft) => raft.router.region_nodes(),
             None => vec![self.identity.node],
@@ -219,7 +224,7 @@ impl NodeAdmin {
         members.sort();
         members.dedup();
         let members: Vec<String> = members.iter().map(ToString::to_string).collect();
-        self.configuration.reload(&members, new_incarnation)
+        self.configuration.reload(&members, mode)
     }
 }
 
@@ -228,7 +233,9 @@ async fn recover_engine(
     lost: &BTreeSet<NodeId>,
     mode: QuorumRecoveryMode,
 ) -> Result<RecoveryPlan, RecoverError> {
-    match mode { QuorumRecoveryMode::Plan => Box::pin(raft.recovery.plan(lost)).await, QuorumRecoveryMode::Execute => Box::pin(raft.recovery.recover(lost)).await,
+    match mode {
+        QuorumRecoveryMode::Plan => Box::pin(raft.recovery.plan(lost)).await,
+        QuorumRecoveryMode::Execute => Box::pin(raft.recovery.recover(lost)).await,
     }
 }
 

@@ -117,7 +117,8 @@ fn chunks_are_released_by_overwrites_and_newer_snapshots_but_not_by_older_snapsh
 
 #[test]
 fn empty_snapshot_clears_target_partition() {
-    let (source, target): (Arc<dyn Store>, _) = (Arc::new(MemoryStore::new()), sample_store("n2", &[10, 20]));
+    let source: Arc<dyn Store> = Arc::new(MemoryStore::new());
+    let target = sample_store("n2", &[10, 20]);
     let (_, rest) = split_by_partition(target.as_ref());
     let chunks = snapshot_chunks(source.as_ref());
     assert_eq!(chunks.len(), 1);

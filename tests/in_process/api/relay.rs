@@ -84,7 +84,9 @@ async fn check_relaying(level: FeatureLevel) {
             .await;
         assert_eq!(response.json()["node"], node);
     }
-    let (eu, us, to_us) = (&cluster[0], cluster.node("us-1"), [("atoll-target", "us")]);
+    let eu = &cluster[0];
+    let us = cluster.node("us-1");
+    let to_us = [("atoll-target", "us")];
     us.write("PUT /v1/data/shop", r#"{"conflict_policy": "siblings"}"#)
         .await;
     let first = eu.api(PUT, &to_us, "first").await.expect(204);

@@ -291,7 +291,8 @@ async fn session_token_does_not_block_other_partitions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forwarded_write_keeps_its_conflict_policy() {
     let cluster = start_region(3).await;
-    let (shop, key): (Namespace, _) = ("shop".parse().unwrap(), Key::new("k").unwrap());
+    let shop: Namespace = "shop".parse().unwrap();
+    let key = Key::new("k").unwrap();
     let write = WriteRequest {
         policy: ConflictPolicy::Siblings,
         ..WriteRequest::new(shop.clone(), key, Precondition::None, Operation::ResetCounter)

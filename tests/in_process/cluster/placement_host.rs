@@ -7,6 +7,7 @@ use atoll_net::https::http_client;
 use atoll_net::https::test_certificate::TestCertificate;
 use atoll_runtime::env::link::DialTarget;
 use atoll_runtime::env::store::StoreError;
+use atoll_services::admin::configuration::ReloadMode;
 use axum::body::Body;
 use axum::http::Request;
 use serde_json::json;
@@ -307,7 +308,9 @@ async fn directories_survive_reloads_and_are_deleted_with_their_placement() {
     }
     send("PUT", "/v1/data/shop", r#"{"placement": "eu"}"#).await;
     send("PUT", KEY, VALUE).await;
-    Box::pin(node.reload(&config, false)).await.unwrap();
+    Box::pin(node.reload(&config, ReloadMode::KeepIncarnation))
+        .await
+        .unwrap();
     until(async || {
         client
             .get(format!("{url}{KEY}").parse().unwrap())

@@ -284,7 +284,8 @@ async fn startup_activities_finish_after_a_panic() {
 
 /// Starts a [`Node`] that keeps its data next to `certificates`. Also returns its configuration.
 pub(crate) async fn start_full_node(certificates: &CertificateDir) -> (Node, ClusterConfig) {
-    let (region, node): (RegionId, NodeId) = ("us".parse().unwrap(), "us-1".parse().unwrap());
+    let region: RegionId = "us".parse().unwrap();
+    let node: NodeId = "us-1".parse().unwrap();
     let validity = Validity::days(SystemTime::now(), 365).unwrap();
     let pair = certificates
         .load_ca()

@@ -2,7 +2,7 @@
 
 use atoll_client::admin::configuration::Configuration;
 use atoll_runtime::env::clock::format_time;
-use atoll_services::admin::configuration::ConfigurationView;
+use atoll_services::admin::configuration::{ConfigurationView, ReloadMode};
 use axum::http::StatusCode;
 
 use crate::http_request::HttpRequest;
@@ -24,7 +24,11 @@ pub(super) async fn get(api: &ClusterApi) -> HttpResult {
 }
 
 pub(super) async fn reload(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let new_incarnation = http.query.flag("new_incarnation")?;
-    let view = api.node_admin.reload_configuration(new_incarnation)?;
+    let mode = if http.query.flag("new_incarnation")? {
+        ReloadMode::NewIncarnation
+    } else {
+        ReloadMode::KeepIncarnation
+    };
+    let view = api.node_admin.reload_configuration(mode)?;
     Ok(responses::json_with_status(StatusCode::ACCEPTED, &describe(view)))
 }

@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn unreachable_region_blocks_until_it_is_removed() {
-        let (mut stability, all): (_, Entries<'_>) = (Stability::default(), &[("a", 3)]);
+        let mut stability = Stability::default();
+        let all: Entries<'_> = &[("a", 3)];
         observe(&mut stability, all, &[("b", Some(all)), ("c", Some(all))]);
         let found = observe(&mut stability, all, &[("b", Some(all)), ("c", None)]);
         assert_eq!(found, (vector(&[]), "c".to_owned()));

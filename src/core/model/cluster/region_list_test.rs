@@ -85,8 +85,8 @@ fn every_transition_changes_at_most_one_voter() {
                 list.remove(region, &FinalChanges::default()),
             ];
             for next in results.into_iter().flatten() {
-                let (before, after): (BTreeSet<_>, BTreeSet<_>) =
-                    (list.voters().collect(), next.voters().collect());
+                let before: BTreeSet<_> = list.voters().collect();
+                let after: BTreeSet<_> = next.voters().collect();
                 assert!(
                     before.symmetric_difference(&after).count() <= 1,
                     "{list} to {next}"

@@ -114,7 +114,10 @@ fn empty_region_is_healthy_until_peer_reports_backlog() {
         })
     };
     let alone = empty(|peer| peer.phi = None);
-    let missing = empty(|peer| (peer.has_caught_up, peer.behind_changes) = (false, 9));
+    let missing = empty(|peer| {
+        peer.has_caught_up = false;
+        peer.behind_changes = 9;
+    });
     let mut run = Run::new();
     assert_eq!(run.observe(&alone), RegionState::Healthy);
     assert_eq!(run.observe(&missing), RegionState::Recovering);
@@ -179,7 +182,10 @@ fn warning_signals_only_degrade() {
         |inputs| inputs.clock_error_ms = 400,
         |inputs| inputs.peers[0].needs_resync = true,
         |inputs| inputs.peers[0].quarantined_for_ms = Some(0),
-        |inputs| (inputs.peers[1].lag_ms, inputs.peers[1].behind_changes) = (10_000, 1),
+        |inputs| {
+            inputs.peers[1].lag_ms = 10_000;
+            inputs.peers[1].behind_changes = 1;
+        },
     ];
     for signal in signals {
         let mut run = Run::healthy();
@@ -209,7 +215,9 @@ fn unreachable_peers_never_make_region_unhealthy() {
     let unreachable_peers = |count| {
         with(|inputs| {
             for peer in inputs.peers.iter_mut().take(count) {
-                (peer.phi, peer.lag_ms, peer.behind_changes) = (Some(40.0), 3_600_000, 1000);
+                peer.phi = Some(40.0);
+                peer.lag_ms = 3_600_000;
+                peer.behind_changes = 1000;
             }
         })
     };
@@ -241,7 +249,8 @@ fn paused_link_does_not_count_as_unreachable() {
     let mut run = Run::healthy();
     let paused = with(|inputs| {
         for peer in &mut inputs.peers {
-            (peer.is_paused, peer.phi) = (true, Some(40.0));
+            peer.is_paused = true;
+            peer.phi = Some(40.0);
         }
     });
     assert_eq!(run.observe_for(600_000, &paused), RegionState::Healthy);

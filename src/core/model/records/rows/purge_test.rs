@@ -112,7 +112,8 @@ fn assert_purges_are_invisible(world: &World) {
     unpurged.commits.clone_from(&world.commits);
     for change in unpurged.commits.iter_mut().flat_map(|commit| &mut commit.changes) {
         if let Delta::Purge(purge) = &mut change.delta {
-            (purge.expired, purge.stable) = (Vec::new(), Vec::new());
+            purge.expired = Vec::new();
+            purge.stable = Vec::new();
         }
     }
     let expected = unpurged.observer(&(0..world.commits.len()).collect::<Vec<_>>());

@@ -64,7 +64,8 @@ mod tests {
         };
         let service = format!(r#"{{"Service": "{LOG_SERVICE}"}}"#);
         let allow = statement("Allow", &service, "pho*");
-        let (photos, logs): (Namespace, Namespace) = ("photos".parse().unwrap(), "logs".parse().unwrap());
+        let photos: Namespace = "photos".parse().unwrap();
+        let logs: Namespace = "logs".parse().unwrap();
         for (statements, expected) in [
             (allow.clone(), true),
             (statement("Allow", &service, "music"), false),

@@ -120,7 +120,7 @@ pub fn run(params: &RunParams, world: &mut World, chaos: &mut Chaos) -> usize {
                     finished.fetch_add(1, Ordering::Relaxed);
                 });
                 started += 1;
-                next += ARRIVAL_INTERVAL;
+                next = next + ARRIVAL_INTERVAL;
             }
             chaos.act(world);
             world.step();

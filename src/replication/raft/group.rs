@@ -354,7 +354,7 @@ impl Group {
         self.commit_tracker.record_accepted(member, Some(upto.0));
     }
 
-    /// Records that `member` may lack committed entries, so that the leader probes its log.
+    /// Records that `member` may be missing committed entries, so that the leader probes its log.
     pub fn mark_member_behind(&self, member: MemberId) {
         self.commit_tracker.record_rejected(member);
     }

@@ -10,8 +10,29 @@ use crate::v1::{auth, cluster, data, topology};
 /// Returns the sections of the endpoint table. Record endpoints come first because they are
 /// requested most often.
 fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
-    let others = [
-        cluster::ENDPOINTS,
+    const OTHERS: &[&[Endpoint]] = &[
+        cluster::status::ENDPOINTS,
+cluster::digest::ENDPOINTS,
+cluster::scrub::ENDPOINTS,
+cluster::missing_objects::ENDPOINTS,
+cluster::workers::ENDPOINTS,
+cluster::storage::ENDPOINTS,
+cluster::quarantine::ENDPOINTS,
+cluster::upgrade::ENDPOINTS,
+cluster::encryption::ENDPOINTS,
+cluster::configuration::ENDPOINTS,
+cluster::regions::ENDPOINTS,
+cluster::durability::ENDPOINTS,
+cluster::nodes::ENDPOINTS,
+cluster::recovery::ENDPOINTS,
+cluster::links::ENDPOINTS,
+cluster::homes::ENDPOINTS,
+cluster::keys::ENDPOINTS,
+cluster::audit::ENDPOINTS,
+cluster::conflicts::ENDPOINTS,
+cluster::conflict_restore::ENDPOINTS,
+cluster::tenants::ENDPOINTS,
+cluster::erasures::ENDPOINTS,
         cluster::departures::ENDPOINTS,
         cluster::roles::ENDPOINTS,
         cluster::placements::ENDPOINTS,
@@ -26,7 +47,7 @@ fn sections() -> impl Iterator<Item = &'static [Endpoint]> {
         auth::ENDPOINTS,
         health::ENDPOINTS,
     ];
-    data::ENDPOINTS.iter().copied().chain(others)
+    data::ENDPOINTS.iter().chain(OTHERS).copied()
 }
 
 /// Iterates over all endpoints.

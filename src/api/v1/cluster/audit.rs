@@ -13,28 +13,68 @@ use atoll_core::model::security::access::{AccessKeyId, Grant};
 use atoll_runtime::admission::pools::Queue;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::clock::format_wall_time;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::timeout;
 
+use crate::endpoints::Verb::{Get};
+use crate::endpoints::Parameter::{Number, Text};
 use crate::audit::withhold_keys;
-use crate::endpoints::Endpoint;
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
-use crate::reveals::Viewer;
+use crate::reveals::{Reveals, Viewer};
 use crate::state::ClusterApi;
 use crate::{responses, routes};
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/audit",
+        "Returns the last published head of each node's audit log. `atoll audit verify` checks a \
+         log against its head.",
+        Handler::Operators("audit.heads", |api, _| Box::pin(heads(api))),
+        Reveals::Nothing,
+        EngineChoice::ClusterWide,
+    )
+    .responses(200, "The audit log heads", json::<AuditHeads>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/audit/entries",
+        "Lists this node's audit log, newest first. Tenant admins see only the requests of their \
+         tenant. A page can be empty even if more pages follow.",
+        Handler::Admins("audit.list", |api, http| Box::pin(entries(api, http))),
+        Reveals::Names,
+        EngineChoice::ClusterWide,
+    )
+    .query(&[
+        Text(
+            "before",
+            "Pagination cursor: the `next` value of the previous page from the same node",
+        ),
+        Number(
+            "limit",
+            "Maximum number of results. Defaults to 100 and is capped at 1000",
+        ),
+        Text(
+            "reads",
+            "If `false`, omits the reads of this API unless they were denied",
+        ),
+    ])
+    .responses(200, "A page of the audit log", json::<AuditEntries>()),
+];
+
 
 /// Default number of entries in a page, which fills a few screens.
 const ENTRIES_DEFAULT: usize = 100;
 /// Maximum number of entries in a page, about 400 KB.
 const ENTRIES_MAX: usize = 1000;
 
-pub(super) async fn heads(api: &ClusterApi) -> HttpResult {
+async fn heads(api: &ClusterApi) -> HttpResult {
     let heads = api.audit_heads.list().await?;
     Ok(responses::json(&AuditHeads { heads }))
 }
 
-pub(super) async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let query = http.query;
     let tenant = http.tenant();
     let limit = query.limit(ENTRIES_DEFAULT, ENTRIES_MAX)?;
@@ -148,7 +188,7 @@ fn may_list(api: &ClusterApi, http: &HttpRequest<'_>, bucket: &Namespace) -> Res
 /// Omits the hash of the previous line, which may belong to another tenant. Tenants also receive no
 /// sequence numbers, whose gaps would count the requests of others.
 fn to_entry(line: &AuditLine, reader: &Grant) -> Value {
-    let mut entry = json!(line);
+    let mut entry = serde_json::json!(line);
     if let Some(fields) = entry.as_object_mut() {
         fields.remove("previous");
         if reader.tenant.is_some() {

@@ -5,10 +5,43 @@ use atoll_runtime::env::clock::format_time;
 use atoll_services::admin::configuration::{ConfigurationView, ReloadMode};
 use axum::http::StatusCode;
 
+use crate::reveals::{Reveals};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::Parameter::{Text};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
 use crate::state::ClusterApi;
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/config",
+        "Returns this node's active configuration.",
+        Handler::Operators("config.get", |api, _| Box::pin(get(api))),
+        Reveals::Nothing,
+        EngineChoice::ClusterWide,
+    )
+    .responses(200, "The configuration", json::<Configuration>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/config/reload",
+        "Reloads regions.toml. The file is validated immediately and applied within seconds. \
+         Requests wait while it is being applied.",
+        Handler::Operators("config.reload", |api, http| {
+            Box::pin(reload(api, http))
+        }),
+        Reveals::Nothing,
+        EngineChoice::ClusterWide,
+    )
+    .query(&[Text(
+        "new_incarnation",
+        "If `true`, also starts a new incarnation, after the node has lost acknowledged writes",
+    )])
+    .responses(202, "Any changes are being applied", json::<Configuration>()),
+];
+
 
 fn describe(view: ConfigurationView) -> Configuration {
     Configuration {
@@ -19,11 +52,11 @@ fn describe(view: ConfigurationView) -> Configuration {
     }
 }
 
-pub(super) async fn get(api: &ClusterApi) -> HttpResult {
+async fn get(api: &ClusterApi) -> HttpResult {
     Ok(responses::json(&describe(api.node_admin.configuration())))
 }
 
-pub(super) async fn reload(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn reload(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let mode = if http.query.flag("new_incarnation")? {
         ReloadMode::NewIncarnation
     } else {

@@ -8,11 +8,28 @@ use atoll_core::model::ids::{RegionId, ReplicaId};
 use atoll_core::model::results::{DigestView, PartitionDigest};
 use data_encoding::HEXLOWER;
 
+use crate::reveals::{Reveals};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Verb::{Get};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
 use crate::state::ClusterApi;
 use crate::v1::cluster::remote_region;
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/digest",
+        "Returns the digest and version vector of every partition in this region or another region.",
+        Handler::Operators("cluster.digest", |api, http| Box::pin(get(api, http))),
+        Reveals::Nothing,
+        EngineChoice::Monitoring,
+    )
+    .query(remote_region::REGION)
+    .responses(200, "The digest", json::<Digest>()),
+];
+
 
 fn describe(view: &DigestView, mut regions: Vec<RegionId>) -> Digest {
     regions.sort_unstable();
@@ -42,7 +59,7 @@ fn entries(PartitionDigest { vector, lineage, .. }: &PartitionDigest) -> BTreeMa
 }
 
 /// Returns the digest of the local region, or of the region selected by `?region=`.
-pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let (region, digest) = match remote_region::forward(api, http, calls::GetDigest).await? {
         Some(remote) => remote,
         None => (api.identity.region, api.inspector.digest().await),

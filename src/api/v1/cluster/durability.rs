@@ -11,10 +11,47 @@ use atoll_core::model::durability::{DurabilityState, Intent};
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::records::record::{RecordType, RowId};
 
+use crate::reveals::{Reveals};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Verb::{Get};
+use crate::endpoints::Parameter::{Text};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
 use crate::state::ClusterApi;
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/durability",
+        "Returns the number of further failures that this region's data can survive, and the \
+         objects that cannot be read.",
+        Handler::Operators("durability.get", |api, http| Box::pin(get(api, http))),
+        Reveals::Names,
+        EngineChoice::Header,
+    )
+    .query(&[Text(
+        "fresh",
+        "If `true`, waits for a new survey, however long it takes",
+    )])
+    .responses(200, "The redundancy", json::<RegionDurability>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/durability/check",
+        "Surveys this region, and reports whether nodes or disks can be stopped or destroyed safely.",
+        Handler::Operators("durability.check", |api, http| {
+            Box::pin(check(api, http))
+        }),
+        Reveals::Nothing,
+        EngineChoice::Header,
+    )
+    .query(&[
+        Text("action", "`stop` or `destroy`"),
+        Text("targets", "Comma-separated nodes, or object disks as `NODE:PATH`"),
+    ])
+    .responses(200, "The verdict", json::<SafetyVerdict>()),
+];
+
 
 pub(super) fn describe(report: DurabilityReport) -> RedundancyReport {
     let data = report.data.iter().map(|data| DataRedundancy {
@@ -52,7 +89,7 @@ fn describe_object(row: &RowId, state: RedundancyState) -> UnreadableObject {
     }
 }
 
-pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     if http.query.flag("fresh")? {
         api.node_admin.surveyor.refresh().await?;
     } else {
@@ -79,7 +116,7 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
     }))
 }
 
-pub(super) async fn check(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn check(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     if api.scope.placement.is_some() {
         return Err(Problem::invalid(
             "a check must cover all placements of a node: omit Atoll-Placement (--placement)",

@@ -3,12 +3,45 @@
 use atoll_client::admin::encryption::NodeEncryption;
 use atoll_services::admin::encryption::RewrapMode;
 
+use crate::reveals::{Reveals};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::Parameter::{Text};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
 use crate::state::ClusterApi;
 
-pub(super) async fn get(api: &ClusterApi) -> HttpResult {
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/encryption",
+        "Returns the state of this node's encryption at rest.",
+        Handler::Operators("encryption.get", |api, _| Box::pin(get(api))),
+        Reveals::Nothing,
+        EngineChoice::Header,
+    )
+    .responses(200, "The state", json::<NodeEncryption>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/encryption/rewrap",
+        "Checks this node's root key, and wraps the data key with the current version of the root \
+         key. A failure is reported in `error`.",
+        Handler::Operators("encryption.rewrap", |api, http| {
+            Box::pin(rewrap(api, http))
+        }),
+        Reveals::Nothing,
+        EngineChoice::Header,
+    )
+    .query(&[Text(
+        "force",
+        "If `true`, proceeds even if the previous root key is no longer available",
+    )])
+    .responses(200, "The state after the attempt", json::<NodeEncryption>()),
+];
+
+
+async fn get(api: &ClusterApi) -> HttpResult {
     let view = api
         .node_admin
         .encryption
@@ -23,7 +56,7 @@ pub(super) async fn get(api: &ClusterApi) -> HttpResult {
     }))
 }
 
-pub(super) async fn rewrap(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn rewrap(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let mode = if http.query.flag("force")? {
         RewrapMode::Always
     } else {

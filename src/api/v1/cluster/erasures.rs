@@ -11,11 +11,69 @@ use atoll_runtime::env::clock::format_wall_time;
 use atoll_services::redaction::ErasureView;
 use axum::http::StatusCode;
 
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::Parameter::{Number, Text};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
-use crate::reveals::Viewer;
+use crate::reveals::{Reveals, Viewer};
 use crate::state::ClusterApi;
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Post,
+        "/v1/cluster/erasures",
+        "Starts to erase a key, a prefix, a namespace or a tenant from every file of every node.\n\n\
+         Covers records of all types and objects, with their earlier versions. The erasure is \
+         durable, continues in the background and cannot be canceled.",
+        Handler::Admins("erasure.create", |api, http| {
+            Box::pin(create(api, http))
+        }),
+        Reveals::Names,
+        EngineChoice::NamespaceInQuery,
+    )
+    .query(&[
+        Text(
+            "namespace",
+            "The namespace or bucket. `acme/` selects all namespaces of the tenant `acme`, and `/` \
+             selects the caller's own tenant",
+        ),
+        Text("key", "Erases this key"),
+        Text("prefix", "Erases all keys with this prefix"),
+        Text("all", "If `true`, erases all keys"),
+    ])
+    .responses(202, "The erasure has started", json::<Erasure>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/erasures",
+        "Lists pending and completed erasures, oldest first. Tenants see only their own erasures.",
+        Handler::Admins("erasure.list", |api, http| Box::pin(list(api, http))),
+        Reveals::Names,
+        EngineChoice::Header,
+    )
+    .query(&[
+        Text(
+            "after",
+            "Pagination cursor: the `next` value of the previous page",
+        ),
+        Number(
+            "limit",
+            "Maximum number of results. Defaults to and is capped at 1000",
+        ),
+    ])
+    .responses(200, "A page of erasures", json::<Erasures>()),
+    Endpoint::new(
+        Get,
+        "/v1/cluster/erasures/{erasure}",
+        "Returns the progress of an erasure in each region.",
+        Handler::Admins("erasure.get", |api, http| Box::pin(get(api, http))),
+        Reveals::Names,
+        EngineChoice::IdInPath,
+    )
+    .responses(200, "The erasure", json::<Erasure>()),
+];
+
 
 /// Replaces a key or prefix in a bucket that the caller may not list.
 const WITHHELD: &str = "(withheld)";
@@ -98,7 +156,7 @@ fn parse_id(text: &str) -> Result<ErasureId, Problem> {
         .map_err(|error: ErasureIdError| Problem::invalid(error.to_string()))
 }
 
-pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let scope = scope(http)?;
     if let Some(tenant) = scope.namespace.as_tenant() {
         // An unreachable placement does not block the erasure, because it repeats this check.
@@ -112,7 +170,7 @@ pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
     Ok(responses::json_with_status(StatusCode::ACCEPTED, &erasure))
 }
 
-pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let id = parse_id(api.scope.unqualify(http.params[0]))?;
     let _admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let view = api.erasures.get(id).await?;
@@ -126,7 +184,7 @@ pub(super) async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult 
     }
 }
 
-pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let after = http.query.text("after").map(parse_id).transpose()?;
     let limit = http
         .query

@@ -17,6 +17,10 @@ use axum::http::{HeaderMap, Response, StatusCode};
 use serde_json::value::RawValue;
 use tokio::sync::MutexGuard;
 
+use crate::reveals::{Reveals};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};
+use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::Parameter::{Number, Text};
 use crate::headers::{self, ATOLL_SESSION};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
@@ -25,6 +29,115 @@ use crate::state::ClusterApi;
 use crate::v1::cluster::tenants;
 use crate::v1::data;
 use crate::{body, path, responses};
+
+/// Maximum body size of an access key request: a policy plus the enclosing JSON.
+const KEY_BODY_BYTES_MAX: usize = limits::POLICY_BYTES_MAX + 1024;
+
+const RATE: Parameter = Number(
+    "rate",
+    "Maximum number of requests per second in each region, up to 1000000. Unlimited if omitted",
+);
+
+const BURST: Parameter = Number(
+    "burst",
+    "Maximum number of requests in a burst. Defaults to `rate`",
+);
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/keys",
+        "Lists access keys, including revoked keys. Secrets are not returned.",
+        Handler::Admins("key.list", |api, http| Box::pin(list(api, http))),
+        Reveals::Settings,
+        EngineChoice::ClusterWide,
+    )
+    .headers(&[Text(
+        "Atoll-Session",
+        "The session token returned by a key change. A region that has not received the change \
+         lists itself in `unconfirmed`",
+    )])
+    .responses(200, "The access keys", json::<AccessKeys>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/keys",
+        "Creates an access key. The body may contain a policy.",
+        Handler::Admins("key.create", |api, http| Box::pin(create(api, http))),
+        Reveals::Settings,
+        EngineChoice::ClusterWide,
+    )
+    .request_body("the body", KEY_BODY_BYTES_MAX, json::<KeyPolicy<'_>>())
+    .query(&[
+        Text("name", "Human-readable name"),
+        Text("role", "`reader`, `writer` or `admin`"),
+        Text(
+            "tenant",
+            "The tenant that owns the key. Tenant admins must omit this; their keys belong to \
+             their own tenant",
+        ),
+        Text(
+            "namespaces",
+            "Comma-separated namespaces to restrict the key to, relative to the key's tenant. \
+             Defaults to all namespaces",
+        ),
+        RATE,
+        BURST,
+    ])
+    .responses(
+        201,
+        "The access key and its secret, which cannot be retrieved again",
+        json::<ChangedKey>(),
+    ),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/keys/{id}/limit",
+        "Sets the per-region rate limit of an access key. Omit `rate` to remove the limit.",
+        Handler::Admins("key.limit", |api, http| Box::pin(limit(api, http))),
+        Reveals::Settings,
+        EngineChoice::ClusterWide,
+    )
+    .query(&[RATE, BURST])
+    .responses(200, "Changed", json::<ChangedKey>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/keys/{id}/policy",
+        "Sets the policy that restricts an access key's role.",
+        Handler::Admins("key.policy", |api, http| Box::pin(set_policy(api, http))),
+        Reveals::Settings,
+        EngineChoice::ClusterWide,
+    )
+    .request_body("the body", KEY_BODY_BYTES_MAX, json::<KeyPolicy<'_>>())
+    .responses(200, "Changed", json::<ChangedKey>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/keys/{id}/rotate",
+        "Rotates the secret of an access key. The previous secret remains valid for the overlap \
+         period, and older secrets expire immediately.",
+        Handler::Admins("key.rotate", |api, http| Box::pin(rotate(api, http))),
+        Reveals::Settings,
+        EngineChoice::ClusterWide,
+    )
+    .query(&[Text(
+        "overlap_seconds",
+        "Number of seconds the previous secret remains valid, from 0 to 7776000. Defaults to 86400",
+    )])
+    .responses(
+        200,
+        "The new secret, which cannot be retrieved again",
+        json::<ChangedKey>(),
+    ),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/keys/{id}/revoke",
+        "Permanently revokes an access key. Takes effect immediately in this region, and in \
+         other regions once the change is replicated.",
+        Handler::Admins("key.revoke", |api, http| Box::pin(revoke(api, http))),
+        Reveals::Settings,
+        EngineChoice::ClusterWide,
+    )
+    .responses(200, "Revoked, or was already revoked", json::<ChangedKey>()),
+];
+
 
 /// Converts an access key to its API representation, with names relative to `admin`'s tenant.
 fn describe_key(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey {
@@ -94,7 +207,7 @@ fn changed_key_response(api: &ClusterApi, status: StatusCode, key: ChangedAccess
     response
 }
 
-pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let admin = &http.caller.grant;
     let sessions = headers::sessions(&api.sessions, http.headers)?;
     // Operators are exempt from load shedding. Tenants go through admission control, since there
@@ -114,7 +227,7 @@ pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult
     }
 }
 
-pub(super) async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let name = http.query.text("name").unwrap_or_default();
     let is_empty = name.trim().is_empty();
     // The limit is inclusive.
@@ -234,7 +347,7 @@ fn parse_rate_limit(query: &QueryParams) -> Result<Option<RateLimit>, Problem> {
     Ok(RateLimit::new(rate, burst))
 }
 
-pub(super) async fn limit(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn limit(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let admin = &http.caller.grant;
     let limit = parse_rate_limit(http.query)?;
     let update = api
@@ -243,7 +356,7 @@ pub(super) async fn limit(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResul
     Ok(changed_key_response(api, StatusCode::OK, update.await?))
 }
 
-pub(super) async fn set_policy(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn set_policy(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let policy = parse_policy(http.body)?.ok_or_else(|| {
         Problem::invalid(
             "the body has no \"policy\": provide a policy, or null to grant the key the full \
@@ -260,7 +373,7 @@ pub(super) async fn set_policy(api: &ClusterApi, http: &HttpRequest<'_>) -> Http
     Ok(changed_key_response(api, StatusCode::OK, update.await?))
 }
 
-pub(super) async fn rotate(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn rotate(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let id = id(http)?;
     let overlap = match http.query.text("overlap_seconds") {
         Some("0") => 0,
@@ -282,7 +395,7 @@ pub(super) async fn rotate(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResu
     Ok(changed_key_response(api, StatusCode::OK, rotated))
 }
 
-pub(super) async fn revoke(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn revoke(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let revoked = api.access_keys.revoke(&http.caller.grant, id(http)?).await?;
     Ok(changed_key_response(api, StatusCode::OK, revoked))
 }

@@ -4,10 +4,82 @@ use atoll_client::admin::nodes::{Nodes, RegionGroup, RegionNode};
 use atoll_core::model::consensus::NodeChange;
 use atoll_replication::multiraft::nodes_view::{NodesView, RegionGroupView, RegionNodeView};
 
+use crate::reveals::{Reveals};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
+use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::Parameter::{Text};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::state::ClusterApi;
 use crate::{path, responses};
+
+pub(super) const FORCE: Parameter = Text("force", "If `true`, proceeds even if that endangers data");
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/nodes",
+        "Lists the nodes of this region.",
+        Handler::Operators("node.list", |api, _| Box::pin(list(api))),
+        Reveals::Nothing,
+        EngineChoice::Monitoring,
+    )
+    .responses(200, "The nodes", json::<Nodes>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/nodes/{node}/add",
+        "Adds a node listed in regions.toml to this region, or reactivates a drained node. The \
+         node first receives replicas of its partitions.",
+        Handler::Operators("node.add", |api, http| {
+            Box::pin(change(api, http, NodeChange::Add))
+        }),
+        Reveals::Nothing,
+        EngineChoice::Monitoring,
+    )
+    .responses(
+        204,
+        "The change is committed, or was already in effect",
+        BodyContentType::Empty,
+    ),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/nodes/{node}/drain",
+        "Drains a node for maintenance. The node keeps its replicas, but leads no partitions and \
+         votes only if there are too few other voters.",
+        Handler::Operators("node.drain", |api, http| {
+            Box::pin(change(api, http, NodeChange::Drain))
+        }),
+        Reveals::Nothing,
+        EngineChoice::Monitoring,
+    )
+    .query(&[FORCE])
+    .responses(
+        204,
+        "The change is committed, or was already in effect",
+        BodyContentType::Empty,
+    ),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/nodes/{node}/remove",
+        "Removes a node from this region, whether or not it is running.",
+        Handler::Operators("node.remove", |api, http| Box::pin(remove(api, http))),
+        Reveals::Nothing,
+        EngineChoice::Monitoring,
+    )
+    .query(&[
+        FORCE,
+        Text(
+            "fewer_replicas",
+            "If `true`, removes the node even if that leaves partitions under-replicated",
+        ),
+    ])
+    .responses(
+        204,
+        "The change is committed, or was already in effect",
+        BodyContentType::Empty,
+    ),
+];
+
 
 fn describe(view: &NodesView) -> Nodes {
     Nodes {
@@ -49,7 +121,7 @@ fn describe_node(view: &RegionNodeView) -> RegionNode {
     }
 }
 
-pub(super) async fn list(api: &ClusterApi) -> HttpResult {
+async fn list(api: &ClusterApi) -> HttpResult {
     let mut listed = describe(&api.node_admin.nodes().await);
     listed.rebuilding |= !api.node_admin.surveyor.is_rebuilt();
     for node in &mut listed.nodes {
@@ -58,13 +130,13 @@ pub(super) async fn list(api: &ClusterApi) -> HttpResult {
     Ok(responses::json(&listed))
 }
 
-pub(super) async fn remove(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn remove(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let fewer_replicas = http.query.flag("fewer_replicas")?;
     change(api, http, NodeChange::Remove { fewer_replicas }).await
 }
 
 /// Adds, drains or removes the node named in the request path.
-pub(super) async fn change(api: &ClusterApi, http: &HttpRequest<'_>, change: NodeChange) -> HttpResult {
+async fn change(api: &ClusterApi, http: &HttpRequest<'_>, change: NodeChange) -> HttpResult {
     let node = path::node(http.params[0])?;
     if change != NodeChange::Add && !http.query.flag("force")? {
         Box::pin(api.node_admin.surveyor.guard_change(node, change)).await?;

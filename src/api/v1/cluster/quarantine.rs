@@ -5,10 +5,43 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::objects::quarantine::{QuarantineAction, QuarantineReport};
 use axum::http::StatusCode;
 
+use crate::reveals::{Reveals};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Verb::{Post};
+use crate::endpoints::Parameter::{Text};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
 use crate::state::ClusterApi;
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Post,
+        "/v1/cluster/storage/rebuild",
+        "Scans this region's disks and cold store, and adds the packs that objects need to the pack \
+         catalog. The scan is complete when `quarantine.is_scanning` of the storage is false again.",
+        Handler::Operators("storage.rebuild", |api, _| Box::pin(rebuild(api))),
+        Reveals::Nothing,
+        EngineChoice::Header,
+    )
+    .responses(202, "The scan has started", json::<Quarantine>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/storage/purge",
+        "Ends the quarantine of this region's unknown data. Data that no object needs is then deleted.",
+        Handler::Operators("storage.purge", |api, http| {
+            Box::pin(purge(api, http))
+        }),
+        Reveals::Nothing,
+        EngineChoice::Header,
+    )
+    .query(&[Text(
+        "force",
+        "Must be `true`, because the data cannot be recovered",
+    )])
+    .responses(202, "The deletion has started", json::<Quarantine>()),
+];
+
 
 pub(super) fn describe(report: QuarantineReport) -> Quarantine {
     let held = report
@@ -28,11 +61,11 @@ pub(super) fn describe(report: QuarantineReport) -> Quarantine {
     }
 }
 
-pub(super) async fn rebuild(api: &ClusterApi) -> HttpResult {
+async fn rebuild(api: &ClusterApi) -> HttpResult {
     start(api, QuarantineAction::Scan).await
 }
 
-pub(super) async fn purge(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn purge(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     if !http.query.flag("force")? {
         let reason = "quarantined data may be the only copy of objects whose records are missing: \
                       pass --force (force=true) if no node, region or snapshot will bring records back";

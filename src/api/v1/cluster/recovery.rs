@@ -7,10 +7,37 @@ use atoll_core::model::consensus::lost_quorum::{GroupRecovery, RecoveryPlan};
 use atoll_core::model::ids::NodeId;
 use atoll_services::admin::node_admin::{OtherRegions, QuorumRecoveryMode};
 
+use crate::v1::cluster::nodes::{FORCE};
+use crate::reveals::{Reveals};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Verb::{Post};
+use crate::endpoints::Parameter::{Text};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
 use crate::state::ClusterApi;
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Post,
+        "/v1/cluster/nodes/recover",
+        "Rebuilds the Raft groups of this region that have permanently lost their quorum, and \
+         fences and removes the lost nodes. Acknowledged writes can be lost. Safe to repeat.",
+        Handler::Operators("node.recover", |api, http| Box::pin(recover(api, http))),
+        Reveals::Nothing,
+        EngineChoice::Monitoring,
+    )
+    .query(&[
+        FORCE,
+        Text("lost", "Comma-separated names of all lost nodes"),
+        Text(
+            "confirm",
+            "If `true`, executes the recovery. Otherwise, only returns the plan",
+        ),
+    ])
+    .responses(200, "The plan", json::<Recovery>()),
+];
+
 
 fn describe_group(plan: &GroupRecovery) -> RecoveredGroup {
     RecoveredGroup {
@@ -23,7 +50,7 @@ fn describe_group(plan: &GroupRecovery) -> RecoveredGroup {
     }
 }
 
-pub(super) async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let names = http.query.text("lost").unwrap_or_default().split(',');
     let lost: Result<BTreeSet<NodeId>, _> = names.map(str::parse).collect();
     let lost = lost.map_err(|error| {

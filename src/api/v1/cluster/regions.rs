@@ -10,11 +10,50 @@ use axum::http::StatusCode;
 use tokio::time::Instant;
 
 use super::roles;
+use crate::reveals::{Reveals};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};
+use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::Parameter::{Text};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
 use crate::state::ClusterApi;
 use crate::v1::data::data_headers::DataHeaders;
+
+const NODES: Parameter = Text(
+    "nodes",
+    "The region's nodes and their QUIC addresses, as comma-separated `NAME=HOST:PORT`. Defaults to \
+     the nodes in this node's regions.toml",
+);
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/regions",
+        "Lists the cluster's regions with their state, epoch, incarnation and progress.",
+        Handler::Operators("region.list", |api, _| Box::pin(list(api))),
+        Reveals::Nothing,
+        EngineChoice::Header,
+    )
+    .responses(200, "The regions", json::<Regions>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/regions",
+        "Adds a region. It joins as a learner, resyncs, and becomes active once it has caught up.",
+        Handler::Operators("region.add", |api, http| Box::pin(add(api, http))),
+        Reveals::Nothing,
+        EngineChoice::ClusterWide,
+    )
+    .query(&[
+        Text("region", "Name of the new region"),
+        NODES,
+        roles::ROLE,
+        roles::PRIMARY,
+        roles::TAKEOVER,
+    ])
+    .responses(202, "The region is joining", json::<Regions>()),
+];
+
 
 /// Default time for a membership change, which takes several round trips between regions.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,7 +96,7 @@ pub(super) async fn list(api: &ClusterApi) -> HttpResult {
     Ok(responses::json(&describe(api).await))
 }
 
-pub(super) async fn add(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn add(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let name = http.query.text("region");
     let name = name.ok_or_else(|| Problem::invalid("the query has no `region`: name the region to add"))?;
     let region = name

@@ -7,10 +7,17 @@ use atoll_cluster::rpc::Rpc;
 use atoll_coordinator::routing::regions::RegionRoute;
 use atoll_core::model::ids::RegionId;
 
+use crate::endpoints::{Parameter};
 use crate::http_request::HttpRequest;
 use crate::problem::Problem;
 use crate::state::ClusterApi;
 use crate::v1::data::data_headers::DataHeaders;
+
+pub(super) const REGION: &[Parameter] = &[Parameter::Text(
+    "region",
+    "The region to query. Defaults to this node's region",
+)];
+
 
 /// Sends `request` to the region selected by `?region=` and returns the region and its response.
 /// Returns `None` if the parameter is absent or selects the local region.

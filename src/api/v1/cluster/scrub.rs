@@ -8,10 +8,41 @@ use atoll_core::model::partitions::repair::ScrubProgress;
 use atoll_runtime::env::clock::format_wall_time;
 use axum::http::StatusCode;
 
+use crate::reveals::{Reveals};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::Parameter::{Text};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::state::ClusterApi;
 use crate::{path, responses};
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/scrub",
+        "Returns the progress of this node's scrub.",
+        Handler::Operators("scrub.get", |api, _| Box::pin(get(api))),
+        Reveals::Nothing,
+        EngineChoice::Monitoring,
+    )
+    .responses(200, "The scrub progress", json::<Scrub>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/scrub",
+        "Starts an unthrottled scrub that reads all of this node's rows and compares them with \
+         other regions. The scrub is complete when `is_hurried` is false again.",
+        Handler::Operators("scrub.begin", |api, http| Box::pin(start(api, http))),
+        Reveals::Nothing,
+        EngineChoice::Monitoring,
+    )
+    .query(&[Text(
+        "trust",
+        "The region to treat as authoritative if regions disagree",
+    )])
+    .responses(202, "The scrub has started", json::<Scrub>()),
+];
+
 
 fn partitions_by_name(replicas: &BTreeMap<PartitionId, Vec<impl ToString>>) -> BTreeMap<String, Vec<u16>> {
     let mut partitions = BTreeMap::<_, Vec<_>>::new();
@@ -58,11 +89,11 @@ fn scrub(api: &ClusterApi, progress: &ScrubProgress) -> Scrub {
     }
 }
 
-pub(super) async fn get(api: &ClusterApi) -> HttpResult {
+async fn get(api: &ClusterApi) -> HttpResult {
     Ok(responses::json(&scrub(api, &api.replication_admin.scrub())))
 }
 
-pub(super) async fn start(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn start(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let trusted = http.query.text("trust").map(path::region).transpose()?;
     let progress = api.replication_admin.start_scrub(trusted)?;
     Ok(responses::json_with_status(

@@ -6,12 +6,29 @@ use atoll_client::admin::tenants::Tenants;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Tenant;
 
+use crate::reveals::{Reveals};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Verb::{Get};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
 use crate::state::ClusterApi;
 
-pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/tenants",
+        "Lists the tenants that have data, settings, a valid access key or a sign-on rule. Tenant \
+         admins see only their tenant.",
+        Handler::Admins("tenant.list", |api, http| Box::pin(list(api, http))),
+        Reveals::Settings,
+        EngineChoice::ClusterWide,
+    )
+    .responses(200, "The tenants", json::<Tenants>()),
+];
+
+
+async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let admin = &http.caller.grant;
     let access = &api.security.access;
     let mut tenants = BTreeSet::from_iter(admin.tenant);

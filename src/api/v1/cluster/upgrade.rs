@@ -4,10 +4,38 @@ use atoll_client::admin::upgrade::{NodeVersion, Upgrade, UpgradeState};
 use atoll_services::admin::upgrades::{NodeLevel, UpgradeSurvey};
 
 use super::regions;
+use crate::reveals::{Reveals};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Verb::{Get, Post};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
 use crate::state::ClusterApi;
+
+pub const ENDPOINTS: &[Endpoint] = &[
+    Endpoint::new(
+        Get,
+        "/v1/cluster/upgrade",
+        "Returns the cluster's feature level and the version of every node.",
+        Handler::Operators("upgrade.get", |api, _| Box::pin(get(api))),
+        Reveals::Nothing,
+        EngineChoice::Header,
+    )
+    .responses(200, "The state of the upgrade", json::<Upgrade>()),
+    Endpoint::new(
+        Post,
+        "/v1/cluster/upgrade/finalize",
+        "Enables the formats of the new version, after which no node can be downgraded. All nodes \
+         must be upgraded and reachable. Safe to repeat.",
+        Handler::Operators("upgrade.finalize", |api, http| {
+            Box::pin(finalize(api, http))
+        }),
+        Reveals::Nothing,
+        EngineChoice::Header,
+    )
+    .responses(200, "The upgrade is finalized", json::<Upgrade>()),
+];
+
 
 fn describe_node(node: NodeLevel) -> NodeVersion {
     NodeVersion {
@@ -35,11 +63,11 @@ fn describe(survey: UpgradeSurvey) -> Upgrade {
     }
 }
 
-pub(super) async fn get(api: &ClusterApi) -> HttpResult {
+async fn get(api: &ClusterApi) -> HttpResult {
     Ok(responses::json(&describe(api.upgrades.survey().await)))
 }
 
-pub(super) async fn finalize(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
+async fn finalize(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let survey = api.upgrades.finalize(regions::deadline(api, http)?).await?;
     Ok(responses::json(&describe(survey)))
 }

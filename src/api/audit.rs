@@ -87,19 +87,25 @@ pub fn withhold_keys(call: &mut AuditCall) {
 
 /// The access that an audited request needs.
 #[derive(Clone, Copy)]
-pub struct AuditedAccess { pub role: Role, pub writes: bool }
+pub struct AuditedAccess {
+    pub role: Role,
+    pub writes: bool,
+}
 
 impl AuditedAccess {
-/// The access of a request that only presents credentials.
-pub const AUTHENTICATION: Self = Self { role: Role::Reader, writes: false };
+    /// The access of a request that only presents credentials.
+    pub const AUTHENTICATION: Self = Self {
+        role: Role::Reader,
+        writes: false,
+    };
 }
 
 /// The reason to audit a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum AuditReason {
-Routine,
-/// A sign-in or a denial, for example. Logged even if `audit.data` is off.
-SecurityEvent,
+    Routine,
+    /// A sign-in or a denial, for example. Logged even if `audit.data` is off.
+    SecurityEvent,
 }
 
 /// A request that is recorded in the audit log.
@@ -295,9 +301,13 @@ impl AuditedRequest {
 
     /// Records that the client disconnected before the response. The request may still take effect.
     pub fn disconnected(self, security: &Security) {
-        if !self.is_admitted { self.log_throttled(security, DISCONNECTED); } else if !self.is_change {
-// For a change, the log already has the `requested` line.
-self.log.record_optional(security.clock.now(), self.call, DISCONNECTED); }
+        if !self.is_admitted {
+            self.log_throttled(security, DISCONNECTED);
+        } else if !self.is_change {
+            // For a change, the log already has the `requested` line.
+            self.log
+                .record_optional(security.clock.now(), self.call, DISCONNECTED);
+        }
     }
 
     fn log_throttled(mut self, security: &Security, status: u16) {
@@ -322,7 +332,13 @@ self.log.record_optional(security.clock.now(), self.call, DISCONNECTED); }
         }
         let now = security.clock.now();
         let status = status.as_u16();
-        if !self.is_admitted { self.log_throttled(security, status); } else if self.is_change { self.log.record_outcome(now, self.call, status).await; } else { self.log.record_optional(now, self.call, status); }
+        if !self.is_admitted {
+            self.log_throttled(security, status);
+        } else if self.is_change {
+            self.log.record_outcome(now, self.call, status).await;
+        } else {
+            self.log.record_optional(now, self.call, status);
+        }
     }
 }
 
@@ -366,7 +382,7 @@ impl<'a> AuditTrail<'a> {
     /// Records the result of authentication.
     pub fn identify(&mut self, identity: CallerIdentity) {
         self.identity = identity;
-self.is_authenticating = false;
+        self.is_authenticating = false;
         self.audited = self.describe(AuditReason::Routine);
     }
 
@@ -398,12 +414,14 @@ self.is_authenticating = false;
         let role = match route.endpoint.path {
             // Dashboards poll these endpoints, so they are logged like data requests.
             "/v1/cluster/status" | "/v1/cluster/digest" if reason == AuditReason::Routine => Role::Reader,
-            _ => route.endpoint.required_role()?.0,
+            _ => route.endpoint.required_role().map(|(role, _)| role)?,
         };
-        let required = AuditedAccess { role, writes: route.endpoint.verb.writes() };
+        let required = AuditedAccess {
+            role,
+            writes: route.endpoint.verb.writes(),
+        };
         let call = || describe_call(security, route, parts, self.trace);
-        let mut audited =
-            AuditedRequest::new(security, parts, &self.identity, required, reason, call)?;
+        let mut audited = AuditedRequest::new(security, parts, &self.identity, required, reason, call)?;
         let namespace = native::namespace(&audited.naming(), route, parts);
         if route.endpoint.is_in_namespace() {
             if security.encrypts_at_rest && has_values_in_url(route.endpoint.path) {
@@ -461,7 +479,10 @@ fn describe_call(
         action: route.endpoint.action(),
         resource: resource(route),
         target: parts.extensions.get::<RelayTarget>().map(RelayTarget::to_string),
-        via: parts.extensions.get::<RelayedBy>().map(|RelayedBy(node)| node.to_string()),
+        via: parts
+            .extensions
+            .get::<RelayedBy>()
+            .map(|RelayedBy(node)| node.to_string()),
         request: trace.map_or_else(random, |trace| trace.trace).to_string(),
         ..AuditCall::default()
     }

@@ -60,11 +60,11 @@ impl RequestBody {
 
     /// Removes the unread part of the body, so that another engine can read it.
     pub fn take(&mut self) -> Body {
-        if std::mem::replace(&mut self.finished, true) {
-            Body::empty()
-        } else {
-            std::mem::take(&mut self.stream)
+        if self.finished {
+            return Body::empty();
         }
+        self.finished = true;
+        std::mem::take(&mut self.stream)
     }
 
     /// Reads the whole body, counting bytes against `admission` as they arrive.

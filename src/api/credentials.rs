@@ -86,7 +86,7 @@ impl Verified {
                 secrets.contains(&true).then_some((holder.grant, holder.limit))?
             }
             Parent::Operator => (Grant::for_role(Role::Admin), None),
-            Parent::User(user) => (access.rules.providers.grant_of(user.principal)?, None),
+            Parent::User(user) => (security.providers().grant_of(user.principal)?, None),
         };
         let namespaces = &security.authorizer.namespaces;
         // A claim mapping rule outlives its tenant, whose name may have been reused.

@@ -243,7 +243,7 @@ impl Endpoint {
                 index = 0;
             } else if rest.as_bytes()[index] == b'}' {
                 param_count += 1;
-                rest = rest.split_at(index + 1).1;
+                (_, rest) = rest.split_at(index + 1);
                 index = 0;
             } else {
                 index += 1;

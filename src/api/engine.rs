@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use atoll_coordinator::request::executor::Executor;
-use atoll_coordinator::request::admitter::Admitter;
 use atoll_cluster::metadata::authorizer::Authorizer;
+use atoll_cluster::metadata::scope::EngineScope;
+use atoll_coordinator::request::admitter::Admitter;
+use atoll_coordinator::request::executor::Executor;
 use atoll_core::model::namespaces::binding::Location;
 use atoll_runtime::supervision::Supervisor;
 use axum::body::Body;
@@ -13,9 +14,9 @@ use axum::http::{HeaderValue, Response};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use crate::relay::Relay;
 use crate::headers::ATOLL_PLACEMENT;
 use crate::placements::Routed;
+use crate::relay::Relay;
 use crate::s3::access_log::delivery;
 use crate::s3::state::S3Api;
 use crate::{NativeApi, ResponseFuture, dispatch, s3};
@@ -28,18 +29,36 @@ pub struct EngineApi {
 
 impl EngineApi {
     pub(crate) fn location(&self) -> Location {
-        self.s3.scope.name()
+        self.scope().name()
     }
 
-pub(crate) fn executor(&self) -> &Arc<Executor> { &self.native.data.executor }
+    pub(crate) fn scope(&self) -> &EngineScope {
+        &self.s3.scope
+    }
 
-pub(crate) fn admitter(&self) -> &Admitter { &self.native.data.admitter }
+    pub(crate) fn is_resyncing(&self) -> bool {
+        self.s3.replicas.is_resyncing()
+    }
 
-pub(crate) fn authorizer(&self) -> &Arc<Authorizer> { &self.native.security.authorizer }
+    pub(crate) fn executor(&self) -> &Arc<Executor> {
+        &self.native.data.executor
+    }
 
-pub(crate) fn relay(&self) -> &Relay { &self.native.data.relay }
+    pub(crate) fn admitter(&self) -> &Admitter {
+        &self.native.data.admitter
+    }
 
-pub(crate) fn region_header(&self) -> HeaderValue { self.native.region_header.clone() }
+    pub(crate) fn authorizer(&self) -> &Arc<Authorizer> {
+        &self.native.security.authorizer
+    }
+
+    pub(crate) fn relay(&self) -> &Relay {
+        &self.native.data.relay
+    }
+
+    pub(crate) fn region_header(&self) -> HeaderValue {
+        self.native.region_header.clone()
+    }
 
     /// Starts the worker that delivers S3 server access logs.
     pub fn start_access_logs(&self, supervisor: &Supervisor) {

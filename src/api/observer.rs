@@ -1,4 +1,4 @@
-//! The observer interface that the `node` module uses to collect request metrics.
+//! The observer interface that `atoll_node` uses to collect request metrics.
 
 use std::time::Duration;
 

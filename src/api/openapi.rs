@@ -256,19 +256,23 @@ fn parameters(endpoint: &Endpoint) -> Vec<Value> {
         (is_admitted, "header", DATA_HEADERS),
         (is_admitted && writes, "header", IDEMPOTENCY),
     ];
-    let others = others.into_iter().filter(|(applies, ..)| *applies);
-    let others = others.flat_map(|(_, location, parameters)| {
-        parameters.iter().map(move |parameter| {
-            let (name, description, schema) = match parameter {
-                Text(name, description) => (name, description, json!({"type": "string"})),
-                Number(name, description) => (name, description, json!({"type": "integer", "minimum": 1})),
-                Choice(name, description, choices) => {
-                    (name, description, json!({"type": "string", "enum": choices}))
-                }
-            };
-            json!({"name": name, "in": location, "description": description, "schema": schema})
-        })
-    });
+    let others = others
+        .into_iter()
+        .filter(|(applies, ..)| *applies)
+        .flat_map(|(_, location, parameters)| {
+            parameters.iter().map(move |parameter| {
+                let (name, description, schema) = match parameter {
+                    Text(name, description) => (name, description, json!({"type": "string"})),
+                    Number(name, description) => {
+                        (name, description, json!({"type": "integer", "minimum": 1}))
+                    }
+                    Choice(name, description, choices) => {
+                        (name, description, json!({"type": "string", "enum": choices}))
+                    }
+                };
+                json!({"name": name, "in": location, "description": description, "schema": schema})
+            })
+        });
     names.chain(others).collect()
 }
 

@@ -17,6 +17,15 @@ use crate::endpoints::{BodyContentType, Endpoint, Handler};
 use crate::problem::Problem;
 use crate::server::HttpConnection;
 
+/// Peak memory of a growing vector or string, as a multiple of its length.
+const GROWTH_FACTOR: usize = 3;
+/// Maximum length of one byte after escaping.
+const ESCAPE_FACTOR: usize = 6;
+/// Parsed nesting levels of a write: its fields, and their members.
+const WRITE_JSON_LEVELS: usize = 2;
+/// Parsed nesting levels of a batch, which wraps its writes in an object and an array.
+const BATCH_JSON_LEVELS: usize = WRITE_JSON_LEVELS + 2;
+
 /// Bodies up to this size are not scanned. The `requests` pool bounds their parsed size.
 const FREE_BODY_BYTES: usize = 512;
 /// Request heads up to this size are not scanned.
@@ -84,7 +93,7 @@ impl ParsedSize {
             }
         }
         // Strings are copied during validation, and skipping raw text needs a stack of brackets.
-        size.scratch += (STRING_COPIES * longest).max(3 * text.len());
+        size.scratch += (STRING_COPIES * longest).max(GROWTH_FACTOR * text.len());
         size
     }
 
@@ -96,7 +105,7 @@ impl ParsedSize {
         for pair in text.windows(2) {
             match pair {
                 b"</" => elements -= 1,
-                b"<!" | b"&#" => normalized = (6 * text.len()).min(limits::S3_DOCUMENT_BYTES_MAX),
+                b"<!" | b"&#" => normalized = (ESCAPE_FACTOR * text.len()).min(limits::S3_DOCUMENT_BYTES_MAX),
                 _ => {}
             }
         }
@@ -105,7 +114,7 @@ impl ParsedSize {
         let policy = if is_policy { policy_bytes(text) } else { 0 };
         Self {
             retained: text.len() + structure,
-            scratch: STRING_COPIES * text.len().max(normalized) + 3 * structure + policy,
+            scratch: STRING_COPIES * text.len().max(normalized) + GROWTH_FACTOR * structure + policy,
         }
     }
 
@@ -119,13 +128,13 @@ impl ParsedSize {
             (BodyContentType::Other("application/json"), Handler::Write(..)) => Self {
                 retained: 0,
                 scratch: if body.len() > FREE_BODY_BYTES {
-                    3 * body.len()
+                    GROWTH_FACTOR * body.len()
                 } else {
                     0
                 },
             },
-            (BodyContentType::Json(_), Handler::Write(..)) => Self::of_json_levels(body, 2),
-            (BodyContentType::Json(_), Handler::Batch) => Self::of_json_levels(body, 4),
+            (BodyContentType::Json(_), Handler::Write(..)) => Self::of_json_levels(body, WRITE_JSON_LEVELS),
+            (BodyContentType::Json(_), Handler::Batch) => Self::of_json_levels(body, BATCH_JSON_LEVELS),
             (BodyContentType::Empty, _) | (BodyContentType::Other(_), Handler::Write(..)) => Self::default(),
             (BodyContentType::Other("application/wasm"), _) => Self {
                 retained: 0,
@@ -189,10 +198,10 @@ fn split_string(text: &[u8]) -> (&[u8], &[u8]) {
 fn quoted_bytes(string: &[u8]) -> usize {
     // The worst case is negligible for a short string, and saves a scan.
     if string.len() <= FREE_HEAD_BYTES {
-        return 6 * string.len();
+        return ESCAPE_FACTOR * string.len();
     }
     let widths = string.windows(2).map(|pair| match pair {
-        [0x7f, _] => 6_usize,
+        [0x7f, _] => ESCAPE_FACTOR,
         [0x80..=0xff, _] | [b'\\', b'b' | b'f'] => 4,
         _ => 1,
     });
@@ -226,8 +235,10 @@ pub fn head_bytes(head: &Parts) -> usize {
 /// Counts a body that is read before authentication as a buffer of its connection, like a large
 /// head. A pool would let slow anonymous clients block other clients from signing in.
 pub fn hold_unidentified_body(head: &Parts) {
-    let length = head.headers.get(header::CONTENT_LENGTH);
-    let length = length.and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
+    let length = head
+        .headers
+        .get(header::CONTENT_LENGTH)
+        .and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
     let is_large = head.headers.contains_key(header::TRANSFER_ENCODING)
         || length.is_some_and(|length| length > limits::CONNECTION_FREE_BYTES);
     if is_large && let Some(connection) = head.extensions.get::<Arc<HttpConnection>>() {

@@ -11,6 +11,9 @@ use crate::headers::ATOLL_REGION;
 use crate::problem::{HttpResult, Problem};
 use crate::server::CountedResponse;
 
+/// Number of headers in a value response. Reserving space for them avoids rehashing.
+const VALUE_RESPONSE_HEADERS: usize = 12;
+
 /// Builds a 200 response with a JSON body.
 pub fn json<T: Serialize>(value: &T) -> Response<Body> {
     json_with_status(StatusCode::OK, value)
@@ -34,8 +37,7 @@ pub fn raw(status: StatusCode, content_type: HeaderValue, body: impl Into<Body>)
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    // Reserve space for all headers of a value response to avoid rehashing.
-    headers.reserve(12);
+    headers.reserve(VALUE_RESPONSE_HEADERS);
     headers.insert(header::CONTENT_TYPE, content_type);
     response
 }
@@ -52,8 +54,9 @@ pub async fn counted(response: Response<Body>, admission: &Admission) -> HttpRes
     }
     let (mut parts, body) = response.into_parts();
     parts.extensions.insert(CountedResponse);
-    let bytes = axum::body::to_bytes(body, usize::MAX).await;
-    let bytes = bytes.map_err(|_| Problem::internal())?;
+    let bytes = axum::body::to_bytes(body, usize::MAX)
+        .await
+        .map_err(|_| Problem::internal())?;
     let counted = admission.count_response(bytes)?;
     Ok(Response::from_parts(parts, Body::from(counted)))
 }

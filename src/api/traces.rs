@@ -16,7 +16,10 @@ use crate::problem::PROBLEM_MEDIA_TYPE;
 /// and never fails the request.
 pub fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
     let mut values = headers.get_all(&TRACEPARENT).iter();
-    let only = values.next().filter(|_| values.next().is_none())?;
+    let only = values.next()?;
+    if values.next().is_some() {
+        return None;
+    }
     only.to_str().ok()?.parse().ok()
 }
 
@@ -72,8 +75,9 @@ pub async fn add_to_problem(
 async fn with_trace_id(response: Response<Body>, trace: TraceId) -> Response<Body> {
     let (mut parts, body) = response.into_parts();
     // Problem bodies are small and already in memory.
-    let bytes = axum::body::to_bytes(body, limits::FORWARDED_RESPONSE_BYTES_MAX).await;
-    let bytes = bytes.unwrap_or_default();
+    let bytes = axum::body::to_bytes(body, limits::FORWARDED_RESPONSE_BYTES_MAX)
+        .await
+        .unwrap_or_default();
     let Ok(mut members) = serde_json::from_slice::<Map<String, Value>>(&bytes) else {
         return Response::from_parts(parts, Body::from(bytes));
     };

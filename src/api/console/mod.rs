@@ -14,6 +14,8 @@ use axum::http::{HeaderValue, Method, Response, StatusCode, header};
 use crate::problem::{Code, HttpResult, Problem};
 use crate::{headers, responses};
 
+const ETAG_HEX_DIGITS: usize = 32;
+
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
      img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'self'; \
      frame-ancestors 'none'; require-trusted-types-for 'script'";
@@ -62,7 +64,7 @@ pub struct Asset {
 
 impl Asset {
     pub fn new(name: &'static str, bytes: &'static [u8]) -> Self {
-        let etag = headers::quoted(&blake3::hash(bytes).to_hex()[..32]);
+        let etag = headers::quoted(&blake3::hash(bytes).to_hex()[..ETAG_HEX_DIGITS]);
         Self { name, bytes, etag }
     }
 

@@ -37,7 +37,14 @@ pub(crate) enum Side {
     Server,
 }
 
-impl Side { fn opposite(self) -> Self { match self { Self::Client => Self::Server, Self::Server => Self::Client } } }
+impl Side {
+    fn opposite(self) -> Self {
+        match self {
+            Self::Client => Self::Server,
+            Self::Server => Self::Client,
+        }
+    }
+}
 
 /// The admission control permits of a proxied request.
 pub(crate) struct Permits {
@@ -165,7 +172,10 @@ impl Shared {
                 ProxyFrame::End if !has_ended => has_ended = true,
                 ProxyFrame::Data(data) => {
                     let cost = data.len() + FRAME_OVERHEAD_BYTES;
-                    self.granted.fetch_sub(cost, Ordering::AcqRel).checked_sub(cost)?;
+                    let granted = self.granted.fetch_sub(cost, Ordering::AcqRel);
+                    if cost > granted {
+                        return None;
+                    }
                 }
                 ProxyFrame::Response(_) | ProxyFrame::End => return None,
             }
@@ -175,7 +185,7 @@ impl Shared {
     }
 }
 
-/// The sending half. Its methods return `None` if the stream has closed.
+/// The sending half of a channel. Its methods return `None` if the stream has closed.
 #[derive(Clone)]
 pub(crate) struct Outgoing {
     shared: Arc<Shared>,
@@ -183,13 +193,15 @@ pub(crate) struct Outgoing {
 }
 
 impl Outgoing {
-fn admission(&self) -> &Admission { &self.shared.permits.admission }
+    fn admission(&self) -> &Admission {
+        &self.shared.permits.admission
+    }
 
-/// Allows the other end to send `credit` more bytes.
-async fn grant(&self, credit: usize) {
-self.shared.granted.fetch_add(credit, Ordering::AcqRel);
-self.send(ProxyFrame::Credit(credit as u32)).await;
-}
+    /// Allows the other end to send `credit` more bytes.
+    async fn grant(&self, credit: usize) {
+        self.shared.granted.fetch_add(credit, Ordering::AcqRel);
+        self.send(ProxyFrame::Credit(credit as u32)).await;
+    }
 
     pub(crate) async fn send(&self, frame: ProxyFrame) -> Option<()> {
         self.queue.send(frame).await.ok()
@@ -218,16 +230,16 @@ self.send(ProxyFrame::Credit(credit as u32)).await;
         }
     }
 
-    /// Waits until the peer has closed the stream.
+    /// Waits until the stream ends, the link fails or the peer violates the protocol.
     async fn closed(&self) {
         self.shared.closed.cancelled().await;
     }
 }
 
-/// The receiving half.
+/// The receiving half of a channel. Grants the peer more credit as the body is consumed.
 pub(crate) struct Incoming {
     outgoing: Outgoing,
-    /// Bounded by the granted credit.
+    /// Received frames. The granted credit bounds this queue, because the peer cannot send more.
     frames: mpsc::UnboundedReceiver<ProxyFrame>,
     /// Free space in the window that has not been granted to the peer.
     ungranted: usize,

@@ -47,8 +47,8 @@ pub(crate) fn take_header(headers: &mut RelayedHeaders, name: &str) -> Option<By
 }
 
 fn encode_headers(headers: &HeaderMap) -> RelayedHeaders {
-    let pairs = headers.iter();
-    pairs
+    headers
+        .iter()
         .map(|(name, value)| (name.to_string(), Bytes::copy_from_slice(value.as_bytes())))
         .collect()
 }

@@ -91,7 +91,7 @@ fn admit(api: &NativeApi, proxied: &ProxiedRequest) -> Result<(Arc<EngineApi>, P
     let engine = api
         .engines
         .running(proxied.engine)
-        .filter(|engine| is_serving && !engine.s3.replicas.is_resyncing())
+        .filter(|engine| is_serving && !engine.is_resyncing())
         .ok_or(RelayOutcome::NotServing)?;
     // No load balancer keeps proxied requests away from an unhealthy node.
     let data = &engine.native.data;

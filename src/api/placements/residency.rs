@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_cluster::metadata::scope::EngineScope;
 use atoll_cluster::state::group_table::GroupTable;
+use atoll_core::model::cluster::feature_level::FeatureLevel;
 use atoll_core::model::cluster::placement::Transit;
 use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::namespaces::binding::{Binding, Location};
@@ -21,8 +21,10 @@ pub struct Residency {
 }
 
 impl Residency {
-/// Returns the cluster's active feature level.
-pub fn active_level(&self) -> FeatureLevel { self.scope.global_peers.levels.active() }
+    /// Returns the cluster's active feature level.
+    pub fn active_level(&self) -> FeatureLevel {
+        self.scope.global_peers.levels.active()
+    }
 
     /// Returns the binding of a namespace, or `None` until this node has resynced the bindings.
     pub(super) fn binding(&self, namespace: &Namespace) -> Option<Binding> {
@@ -58,7 +60,7 @@ pub fn active_level(&self) -> FeatureLevel { self.scope.global_peers.levels.acti
             return false;
         }
         let list = self.scope.global_peers.list();
-        let catalog = &self.scope.global_namespaces;
+        let namespaces = &self.scope.global_namespaces;
         let serves = |location: Location| {
             location.is_none_or(|name| {
                 list.placement(&name)
@@ -73,13 +75,13 @@ pub fn active_level(&self) -> FeatureLevel { self.scope.global_peers.levels.acti
                 .iter()
                 .all(|placement| placement.is_serving(&self.region));
         };
-        match catalog.binding(namespace) {
+        match namespaces.binding(namespace) {
             Binding::Placed(name) => serves(Some(name)),
             Binding::Changing { from, to } => serves(from) && serves(to),
             // An unused name may later be bound to any placement of its tenant.
             Binding::Global => {
-                let allowed = catalog.bindings.allowed(namespace);
-                (allowed.contains(&None) && catalog.is_configured(namespace))
+                let allowed = namespaces.bindings.allowed(namespace);
+                (allowed.contains(&None) && namespaces.is_configured(namespace))
                     || allowed.into_iter().all(serves)
             }
         }

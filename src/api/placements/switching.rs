@@ -58,20 +58,17 @@ impl LastMembers {
 /// so that the placement stays available during a partition.
 pub(super) async fn catch_up(engine: &EngineApi) {
     let executor = engine.executor().as_ref();
-    let Some(placement) = executor.scope.name() else {
+    // A barrier without a key covers all partitions, so any namespace of the placement will do.
+    let Some(namespace) = engine.scope().any_placed_namespace() else {
         return;
     };
-    // A barrier without a key covers all partitions, so any namespace of the placement will do.
-    let bound = executor.scope.global_namespaces.bindings.bound_to(placement);
-    let namespace = bound.iter().find(|name| !name.is_whole_tenant());
-    if let Some(namespace) = namespace
-        && let Ok(admission) = executor.admitter.admit_unlimited()
-    {
-        let retry = Retry {
-            executor,
-            admission: &admission,
-            namespace,
-        };
-        retry.catch_up(None).await;
-    }
+    let Ok(admission) = engine.admitter().admit_unlimited() else {
+        return;
+    };
+    let retry = Retry {
+        executor,
+        admission: &admission,
+        namespace: &namespace,
+    };
+    retry.catch_up(None).await;
 }

@@ -109,8 +109,10 @@ async fn exchange(
     } else {
         api.settings.write_timeout
     };
-    let timeout = DataHeaders::parse(&api.data.sessions, http)?.timeout;
-    let timeout = timeout.unwrap_or(default_timeout) + ROUND_TRIP_MARGIN;
+    let timeout = DataHeaders::parse(&api.data.sessions, http)?
+        .timeout
+        .unwrap_or(default_timeout)
+        + ROUND_TRIP_MARGIN;
     let connection = routes.router.connection(target)?;
     let result = if routes.active_level() >= FeatureLevel::V3 {
         stream(api, connection.as_ref(), request, http.caller.principal, timeout)

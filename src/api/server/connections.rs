@@ -126,9 +126,10 @@ impl Table {
     fn usage(&self, scope: Scope) -> (usize, usize) {
         let limit = scope.map_or(self.limits.all, |_| self.limits.per_address);
         (self.count(scope), limit)
-}
+    }
 
-fn count(&self, scope: Scope) -> usize { self.counts.get(&scope).map_or(0, |counts| counts.total)
+    fn count(&self, scope: Scope) -> usize {
+        self.counts.get(&scope).map_or(0, |counts| counts.total)
     }
 
     fn full_scope(&self, network: Option<IpAddr>) -> Option<Scope> {
@@ -200,7 +201,8 @@ fn count(&self, scope: Scope) -> usize { self.counts.get(&scope).map_or(0, |coun
     }
 
     fn log_full(&mut self, network: Option<IpAddr>) {
-        if !std::mem::replace(&mut self.has_logged_full, true) {
+        if !self.has_logged_full {
+            self.has_logged_full = true;
             tracing::warn!(
                 connections = self.count(None),
                 address = network.map(tracing::field::display),
@@ -234,10 +236,11 @@ fn count(&self, scope: Scope) -> usize { self.counts.get(&scope).map_or(0, |coun
         let chosen = candidates
             .map(|(number, entry)| (is_spared(entry), *number))
             .min();
-        chosen.is_some_and(|(_, number)| {
-            self.close(number);
-            true
-        })
+        let Some((_, number)) = chosen else {
+            return false;
+        };
+        self.close(number);
+        true
     }
 
     /// Closes connections until total buffer memory is within the limit. Each round picks the owner
@@ -356,9 +359,9 @@ impl Connections {
 /// The period for which a client address applies.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClientSpan {
-Connection,
-/// Until the response is written, because the proxy reuses the connection for other clients.
-Request,
+    Connection,
+    /// Until the response is written, because the proxy reuses the connection for other clients.
+    Request,
 }
 
 /// One open connection. Requests carry it in their extensions. Unregisters itself on drop.
@@ -397,15 +400,20 @@ impl HttpConnection {
         let Some(entry) = table.remove(self.number) else {
             return false;
         };
-        let fits = !self.progress.is_overflow()
-            || (table.full_scope(entry.network)).is_none_or(|scope| table.displace(scope, owner));
+        let fits = if self.progress.is_overflow()
+            && let Some(scope) = table.full_scope(entry.network)
+        {
+            table.displace(scope, owner)
+        } else {
+            true
+        };
         table.insert(self.number, Entry { owner, ..entry }, fits);
         fits
     }
 
     /// Attributes the connection to the client address that a trusted proxy reported.
-pub(super) fn set_client(&self, address: Option<IpAddr>, span: ClientSpan) {
-let is_temporary = span == ClientSpan::Request;
+    pub(super) fn set_client(&self, address: Option<IpAddr>, span: ClientSpan) {
+        let is_temporary = span == ClientSpan::Request;
         self.has_temporary_client.store(is_temporary, Ordering::Relaxed);
         let mut table = self.port.0.lock();
         if let Some(mut entry) = table.remove(self.number) {

@@ -19,6 +19,9 @@ use tokio_util::either::Either;
 use crate::problem::{Code, PROBLEM_MEDIA_TYPE, Problem};
 use crate::server::HttpConnection;
 
+/// Size of each read that discards input while a connection closes.
+const DRAIN_BUFFER_BYTES: usize = 4096;
+
 /// A plaintext or TLS connection. The TLS state is boxed to keep plaintext connections small.
 pub(super) type HttpStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
@@ -220,11 +223,14 @@ impl AsyncWrite for Socket {
         // Drain the input, or a client that is still sending would get a reset instead of the
         // response.
         while self.drain_budget > 0 {
-            let mut discarded = [0; 4096];
+            let mut discarded = [0; DRAIN_BUFFER_BYTES];
             let mut buffer = ReadBuf::new(&mut discarded);
             let tcp = match &mut self.stream {
                 Either::Left(tcp) => tcp,
-                Either::Right(tls) => tls.get_mut().0,
+                Either::Right(tls) => {
+                    let (tcp, _) = tls.get_mut();
+                    tcp
+                }
             };
             let read = ready!(Pin::new(tcp).poll_read(context, &mut buffer));
             if read.is_err() || buffer.filled().is_empty() {

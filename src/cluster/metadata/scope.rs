@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use atoll_core::model::cluster::placement::{PlacementId, PlacementName};
+use atoll_core::model::ids::Namespace;
 
 use crate::metadata::namespaces::NamespaceCatalog;
 use crate::state::peer_regions::PeerRegions;
@@ -42,5 +43,12 @@ impl EngineScope {
     #[must_use]
     pub fn name(&self) -> Option<PlacementName> {
         self.placement.map(|id| id.name)
+    }
+
+    /// Returns any namespace of the engine's placement, or `None` in the global engine.
+    #[must_use]
+    pub fn any_placed_namespace(&self) -> Option<Namespace> {
+        let bound = self.global_namespaces.bindings.bound_to(self.name()?);
+        bound.into_iter().find(|name| !name.is_whole_tenant())
     }
 }

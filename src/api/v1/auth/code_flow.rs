@@ -43,8 +43,9 @@ impl Destination {
     /// page, so the endpoint is not an open redirector.
     fn requested(request: &AuthRequest<'_>) -> Self {
         let port = request.parameter("port").and_then(|port| port.parse().ok());
-        let challenge = request.parameter("code_challenge");
-        let challenge = challenge.filter(|challenge| challenge.len() <= CHALLENGE_BYTES_MAX);
+        let challenge = request
+            .parameter("code_challenge")
+            .filter(|challenge| challenge.len() <= CHALLENGE_BYTES_MAX);
         if let Some((port, challenge)) = port.zip(challenge) {
             return Self::Loopback { port, challenge };
         }
@@ -109,8 +110,12 @@ pub(super) async fn login(request: &AuthRequest<'_>) -> HttpResult {
 async fn start(request: &AuthRequest<'_>, destination: Destination) -> HttpResult {
     let provider = request.provider(&request.parameter("provider").unwrap_or_default())?;
     // A forged `Host` is harmless, because the provider accepts only registered redirect URIs.
-    let host = request.parts.headers.get(header::HOST);
-    let host = host.and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let host = request
+        .parts
+        .headers
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok())
+        .unwrap_or_default();
     let scheme = if cookies::is_https(request.parts) {
         "https"
     } else {
@@ -183,7 +188,8 @@ async fn redeem(request: &AuthRequest<'_>, Approved { login, code }: &Approved) 
             .await?
             .with_origin(issuable(request.security, SessionOrigin::new(now))))
     };
-    Ok(request.attempt((name, None), Box::pin(exchange)).await?.0)
+    let (signed_in, _) = request.attempt((name, None), Box::pin(exchange)).await?;
+    Ok(signed_in)
 }
 
 pub(super) async fn token(request: &AuthRequest<'_>) -> HttpResult {
@@ -201,7 +207,8 @@ pub(super) async fn token(request: &AuthRequest<'_>) -> HttpResult {
         }
         TokenRequest::RefreshToken { refresh_token } => {
             let old = Refresh::open(auth_key, &refresh_token).ok_or_else(session_expired)?;
-            request.refresh(old).await?.0
+            let (signed_in, _) = request.refresh(old).await?;
+            signed_in
         }
     };
     Ok(responses::json(&Tokens {

@@ -106,10 +106,10 @@ impl AuthRequest<'_> {
         let access = &self.security.access;
         let origin = old.origin;
         let user = old.user.principal;
-        // The renewed session may belong to another tenant, whose list lacks the revocation.
-        let tenant = access
-            .rules
-            .providers
+        // The renewed session may belong to another tenant, whose list omits the revocation.
+        let tenant = self
+            .security
+            .providers()
             .grant_of(user)
             .and_then(|grant| grant.tenant);
         let is_too_old = origin != SessionOrigin::default()
@@ -162,7 +162,8 @@ impl AuthRequest<'_> {
             security,
             self.parts,
             &identity,
-            AuditedAccess::AUTHENTICATION, AuditReason::SecurityEvent,
+            AuditedAccess::AUTHENTICATION,
+            AuditReason::SecurityEvent,
             describe,
         );
         if let Some(mut audited) = audited {

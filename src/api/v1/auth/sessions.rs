@@ -43,7 +43,7 @@ fn describe(request: &AuthRequest<'_>, caller: &Caller) -> SessionInfo {
         namespaces,
         has_policy: !grant.policies.is_empty(),
         is_cluster_admin: grant.allows(Role::Admin, Resource::Cluster),
-        needs_mfa: user.is_some_and(|user| access.rules.providers.needs_mfa(user.principal)),
+        needs_mfa: user.is_some_and(|user| request.security.providers().needs_mfa(user.principal)),
         expires_at: session.map(|session| format_wall_time(session.until)),
     }
 }

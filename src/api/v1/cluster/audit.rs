@@ -16,9 +16,9 @@ use atoll_runtime::env::clock::format_wall_time;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::endpoints::Verb::{Get};
-use crate::endpoints::Parameter::{Number, Text};
 use crate::audit::withhold_keys;
+use crate::endpoints::Parameter::{Number, Text};
+use crate::endpoints::Verb::Get;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
@@ -63,7 +63,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
     .responses(200, "A page of the audit log", json::<AuditEntries>()),
 ];
 
-
 /// Default number of entries in a page, which fills a few screens.
 const ENTRIES_DEFAULT: usize = 100;
 /// Maximum number of entries in a page, about 400 KB.
@@ -101,8 +100,9 @@ async fn entries(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         return Ok(responses::json(&AuditEntries::default()));
     };
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
-    let permit = timeout(api.settings.write_timeout, admission.acquire(Queue::Scans)).await;
-    let permit = permit.map_err(|_| Queue::Scans.exhausted())?;
+    let permit = timeout(api.settings.write_timeout, admission.acquire(Queue::Scans))
+        .await
+        .map_err(|_| Queue::Scans.exhausted())?;
     let access = Arc::clone(&api.security.access);
     let dropped_at = tenant.map(|tenant| format_wall_time(api.namespaces.tenant_start(tenant).wall()));
     let reading = BlockingWork::Threads.run(move || {

@@ -5,13 +5,13 @@ use atoll_runtime::env::clock::format_time;
 use atoll_services::admin::configuration::{ConfigurationView, ReloadMode};
 use axum::http::StatusCode;
 
-use crate::reveals::{Reveals};
-use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Get, Post};
-use crate::endpoints::Parameter::{Text};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
 pub const ENDPOINTS: &[Endpoint] = &[
@@ -29,9 +29,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/config/reload",
         "Reloads regions.toml. The file is validated immediately and applied within seconds. \
          Requests wait while it is being applied.",
-        Handler::Operators("config.reload", |api, http| {
-            Box::pin(reload(api, http))
-        }),
+        Handler::Operators("config.reload", |api, http| Box::pin(reload(api, http))),
         Reveals::Nothing,
         EngineChoice::ClusterWide,
     )
@@ -41,7 +39,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
     )])
     .responses(202, "Any changes are being applied", json::<Configuration>()),
 ];
-
 
 fn describe(view: ConfigurationView) -> Configuration {
     Configuration {

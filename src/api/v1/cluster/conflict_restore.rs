@@ -22,41 +22,36 @@ use atoll_objects::{Stored, UploadDestination, UploadKind};
 use atoll_runtime::admission::Admission;
 use bytes::Bytes;
 
-use crate::reveals::{Reveals};
+use crate::endpoints::Parameter::Text;
+use crate::endpoints::Verb::Post;
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler};
-use crate::endpoints::Verb::{Post};
-use crate::endpoints::Parameter::{Text};
 use crate::errors::rejected;
 use crate::http_request::HttpRequest;
 use crate::problem::{Code, HttpResult, PROBLEM_MEDIA_TYPE, Problem};
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::new(
-        Post,
-        "/v1/cluster/conflicts/restore",
-        "Writes a losing version again, so that it replaces the current version in all regions.",
-        Handler::Admins("conflict.restore", |api, http| {
-            Box::pin(restore(api, http))
-        }),
-        Reveals::Values,
-        EngineChoice::IdInQuery,
-    )
-    .query(&[Text("id", "The ID of an entry in this region's conflict log")])
-    .responses(204, "The version was written", BodyContentType::Empty)
-    .responses(
-        404,
-        "`not_found`: this region has no such entry",
-        BodyContentType::Other(PROBLEM_MEDIA_TYPE),
-    )
-    .responses(
-        409,
-        "`conflict`: the version cannot be restored",
-        BodyContentType::Other(PROBLEM_MEDIA_TYPE),
-    ),
-];
-
+pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+    Post,
+    "/v1/cluster/conflicts/restore",
+    "Writes a losing version again, so that it replaces the current version in all regions.",
+    Handler::Admins("conflict.restore", |api, http| Box::pin(restore(api, http))),
+    Reveals::Values,
+    EngineChoice::IdInQuery,
+)
+.query(&[Text("id", "The ID of an entry in this region's conflict log")])
+.responses(204, "The version was written", BodyContentType::Empty)
+.responses(
+    404,
+    "`not_found`: this region has no such entry",
+    BodyContentType::Other(PROBLEM_MEDIA_TYPE),
+)
+.responses(
+    409,
+    "`conflict`: the version cannot be restored",
+    BodyContentType::Other(PROBLEM_MEDIA_TYPE),
+)];
 
 async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let id = http.query.text("id").unwrap_or_default();

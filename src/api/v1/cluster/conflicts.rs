@@ -13,48 +13,45 @@ use atoll_runtime::env::clock::format_wall_time;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
-use crate::endpoints::Verb::{Get};
 use crate::endpoints::Parameter::{Choice, Number, Text};
+use crate::endpoints::Verb::Get;
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
 use crate::reveals::{Reveals, Viewer};
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::new(
-        Get,
-        "/v1/cluster/conflicts",
-        "Lists this region's conflict log.",
-        Handler::Admins("conflict.list", |api, http| Box::pin(get(api, http))),
-        Reveals::Values,
-        EngineChoice::NamespaceInQuery,
-    )
-    .query(&[
-        Choice(
-            "order",
-            "The entries to list first. Defaults to `oldest`",
-            &["oldest", "newest"],
-        ),
-        Text(
-            "namespace",
-            "Filters by namespace. `acme/` selects all namespaces of the tenant `acme`. \
+pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+    Get,
+    "/v1/cluster/conflicts",
+    "Lists this region's conflict log.",
+    Handler::Admins("conflict.list", |api, http| Box::pin(get(api, http))),
+    Reveals::Values,
+    EngineChoice::NamespaceInQuery,
+)
+.query(&[
+    Choice(
+        "order",
+        "The entries to list first. Defaults to `oldest`",
+        &["oldest", "newest"],
+    ),
+    Text(
+        "namespace",
+        "Filters by namespace. `acme/` selects all namespaces of the tenant `acme`. \
              `_system` selects system records, such as namespace settings, whose keys start with \
              the namespace name. Tenants see only their own conflicts",
-        ),
-        Text(
-            "after",
-            "Pagination cursor: the `next` value of the previous page",
-        ),
-        Number(
-            "limit",
-            "Maximum number of results. Defaults to 100 and is capped at 1000",
-        ),
-    ])
-    .responses(200, "A page of the conflict log", json::<Conflicts>()),
-];
-
+    ),
+    Text(
+        "after",
+        "Pagination cursor: the `next` value of the previous page",
+    ),
+    Number(
+        "limit",
+        "Maximum number of results. Defaults to 100 and is capped at 1000",
+    ),
+])
+.responses(200, "A page of the conflict log", json::<Conflicts>())];
 
 /// Converts a conflict to its API representation, with the namespace name relative to the
 /// admin's tenant. Returns `None` if the admin may not see the namespace.

@@ -8,28 +8,25 @@ use atoll_core::model::ids::{RegionId, ReplicaId};
 use atoll_core::model::results::{DigestView, PartitionDigest};
 use data_encoding::HEXLOWER;
 
-use crate::reveals::{Reveals};
+use crate::endpoints::Verb::Get;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
-use crate::endpoints::Verb::{Get};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::v1::cluster::remote_region;
 
-pub const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::new(
-        Get,
-        "/v1/cluster/digest",
-        "Returns the digest and version vector of every partition in this region or another region.",
-        Handler::Operators("cluster.digest", |api, http| Box::pin(get(api, http))),
-        Reveals::Nothing,
-        EngineChoice::Monitoring,
-    )
-    .query(remote_region::REGION)
-    .responses(200, "The digest", json::<Digest>()),
-];
-
+pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+    Get,
+    "/v1/cluster/digest",
+    "Returns the digest and version vector of every partition in this region or another region.",
+    Handler::Operators("cluster.digest", |api, http| Box::pin(get(api, http))),
+    Reveals::Nothing,
+    EngineChoice::Monitoring,
+)
+.query(remote_region::REGION)
+.responses(200, "The digest", json::<Digest>())];
 
 fn describe(view: &DigestView, mut regions: Vec<RegionId>) -> Digest {
     regions.sort_unstable();

@@ -11,13 +11,13 @@ use atoll_core::model::durability::{DurabilityState, Intent};
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::records::record::{RecordType, RowId};
 
-use crate::reveals::{Reveals};
+use crate::endpoints::Parameter::Text;
+use crate::endpoints::Verb::Get;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
-use crate::endpoints::Verb::{Get};
-use crate::endpoints::Parameter::{Text};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
 pub const ENDPOINTS: &[Endpoint] = &[
@@ -39,9 +39,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Get,
         "/v1/cluster/durability/check",
         "Surveys this region, and reports whether nodes or disks can be stopped or destroyed safely.",
-        Handler::Operators("durability.check", |api, http| {
-            Box::pin(check(api, http))
-        }),
+        Handler::Operators("durability.check", |api, http| Box::pin(check(api, http))),
         Reveals::Nothing,
         EngineChoice::Header,
     )
@@ -51,7 +49,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
     ])
     .responses(200, "The verdict", json::<SafetyVerdict>()),
 ];
-
 
 pub(super) fn describe(report: DurabilityReport) -> RedundancyReport {
     let data = report.data.iter().map(|data| DataRedundancy {

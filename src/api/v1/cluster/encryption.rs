@@ -3,13 +3,13 @@
 use atoll_client::admin::encryption::NodeEncryption;
 use atoll_services::admin::encryption::RewrapMode;
 
-use crate::reveals::{Reveals};
-use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Get, Post};
-use crate::endpoints::Parameter::{Text};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
 pub const ENDPOINTS: &[Endpoint] = &[
@@ -27,9 +27,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/encryption/rewrap",
         "Checks this node's root key, and wraps the data key with the current version of the root \
          key. A failure is reported in `error`.",
-        Handler::Operators("encryption.rewrap", |api, http| {
-            Box::pin(rewrap(api, http))
-        }),
+        Handler::Operators("encryption.rewrap", |api, http| Box::pin(rewrap(api, http))),
         Reveals::Nothing,
         EngineChoice::Header,
     )
@@ -39,7 +37,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
     )])
     .responses(200, "The state after the attempt", json::<NodeEncryption>()),
 ];
-
 
 async fn get(api: &ClusterApi) -> HttpResult {
     let view = api

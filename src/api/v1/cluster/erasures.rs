@@ -11,9 +11,9 @@ use atoll_runtime::env::clock::format_wall_time;
 use atoll_services::redaction::ErasureView;
 use axum::http::StatusCode;
 
-use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
-use crate::endpoints::Verb::{Get, Post};
 use crate::endpoints::Parameter::{Number, Text};
+use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
@@ -27,9 +27,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "Starts to erase a key, a prefix, a namespace or a tenant from every file of every node.\n\n\
          Covers records of all types and objects, with their earlier versions. The erasure is \
          durable, continues in the background and cannot be canceled.",
-        Handler::Admins("erasure.create", |api, http| {
-            Box::pin(create(api, http))
-        }),
+        Handler::Admins("erasure.create", |api, http| Box::pin(create(api, http))),
         Reveals::Names,
         EngineChoice::NamespaceInQuery,
     )
@@ -73,7 +71,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
     )
     .responses(200, "The erasure", json::<Erasure>()),
 ];
-
 
 /// Replaces a key or prefix in a bucket that the caller may not list.
 const WITHHELD: &str = "(withheld)";
@@ -173,8 +170,11 @@ async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let id = parse_id(api.scope.unqualify(http.params[0]))?;
     let _admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
-    let view = api.erasures.get(id).await?;
-    let view = view.filter(|view| !api.erasures.is_of_predecessor(view, &http.caller.grant));
+    let view = api
+        .erasures
+        .get(id)
+        .await?
+        .filter(|view| !api.erasures.is_of_predecessor(view, &http.caller.grant));
     match view.and_then(|view| describe(view, api, http)) {
         Some(erasure) => Ok(responses::json(&erasure)),
         None => Err(Problem::not_found(format!(

@@ -17,14 +17,14 @@ use axum::http::{HeaderMap, Response, StatusCode};
 use serde_json::value::RawValue;
 use tokio::sync::MutexGuard;
 
-use crate::reveals::{Reveals};
-use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};
-use crate::endpoints::Verb::{Get, Post};
 use crate::endpoints::Parameter::{Number, Text};
+use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::headers::{self, ATOLL_SESSION};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::query::QueryParams;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::v1::cluster::tenants;
 use crate::v1::data;
@@ -138,7 +138,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
     .responses(200, "Revoked, or was already revoked", json::<ChangedKey>()),
 ];
 
-
 /// Converts an access key to its API representation, with names relative to `admin`'s tenant.
 fn describe_key(view: AccessKeyView, admin: &Grant, now: WallTime) -> AccessKey {
     let key = view.key;
@@ -187,8 +186,9 @@ fn parse_policy(body: &[u8]) -> Result<Option<Option<Policy>>, Problem> {
         return Ok(None);
     }
     let KeyPolicy { policy } = body::parse_object(body)?;
-    let policy = policy.map(|text| text.map(|text| Policy::for_key(text.get())).transpose());
-    let policy = policy.transpose();
+    let policy = policy
+        .map(|text| text.map(|text| Policy::for_key(text.get())).transpose())
+        .transpose();
     policy.map_err(|error| Problem::invalid(format!("in the body, policy: {error}")))
 }
 
@@ -214,12 +214,14 @@ async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     // can be many tenants, each with megabytes of policies.
     let admission = admin
         .tenant
-        .map(|_| api.admitter.admit(0, http.caller.usage.as_ref()));
-    let admission = admission.transpose()?;
+        .map(|_| api.admitter.admit(0, http.caller.usage.as_ref()))
+        .transpose()?;
     let keys = api.access_keys.list(admin, &sessions, admission.as_ref()).await;
-    let keys = keys.into_iter();
     let now = api.clock.now();
-    let keys = keys.map(|key| describe_key(key, admin, now)).collect();
+    let keys = keys
+        .into_iter()
+        .map(|key| describe_key(key, admin, now))
+        .collect();
     let response = responses::json(&AccessKeys { keys });
     match &admission {
         Some(admission) => responses::counted(response, admission).await,

@@ -104,8 +104,13 @@ fn describe(api: &ClusterApi, tenant: Option<Tenant>, key: &StoredKey) -> KmsKey
 async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let tenant = tenant(http)?;
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
-    let keys = api.kms_keys.list(tenant, None).await?;
-    let keys = keys.iter().map(|key| describe(api, tenant, key)).collect();
+    let keys = api
+        .kms_keys
+        .list(tenant, None)
+        .await?
+        .iter()
+        .map(|key| describe(api, tenant, key))
+        .collect();
     responses::counted(responses::json(&KmsKeyList { keys }), &admission).await
 }
 
@@ -118,10 +123,13 @@ async fn create(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum KeyStateChange { Disable, Enable }
+enum KeyStateChange {
+    Disable,
+    Enable,
+}
 
 async fn change_state(api: &ClusterApi, http: &HttpRequest<'_>, change: KeyStateChange) -> HttpResult {
-let is_disabled = change == KeyStateChange::Disable;
+    let is_disabled = change == KeyStateChange::Disable;
     let tenant = tenant(http)?;
     let name = path::name(http.params[0])?;
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;

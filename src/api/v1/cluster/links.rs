@@ -1,10 +1,10 @@
 //! Endpoints that pause and resume the link to another region.
 
-use crate::reveals::{Reveals};
+use crate::endpoints::Verb::Post;
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler};
-use crate::endpoints::Verb::{Post};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::{path, responses};
 
@@ -34,15 +34,16 @@ pub const ENDPOINTS: &[Endpoint] = &[
     .responses(204, "Resumed, or was not paused", BodyContentType::Empty),
 ];
 
-
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum PauseChange { Pause, Resume }
+enum PauseChange {
+    Pause,
+    Resume,
+}
 
 /// Pauses or resumes replication with the region named in the request path.
 async fn change_link(api: &ClusterApi, http: &HttpRequest<'_>, change: PauseChange) -> HttpResult {
-let is_paused = change == PauseChange::Pause;
+    let is_paused = change == PauseChange::Pause;
     let peer = path::region(http.params[0])?;
     api.replication_admin.set_paused(&peer, is_paused).await?;
     Ok(responses::no_content())
 }
-

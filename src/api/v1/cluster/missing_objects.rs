@@ -6,41 +6,36 @@ use atoll_objects::{MissingObject, ScanDepth, ScanPosition};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-use crate::reveals::{Reveals};
-use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
-use crate::endpoints::Verb::{Get};
 use crate::endpoints::Parameter::{Choice, Number, Text};
+use crate::endpoints::Verb::Get;
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::new(
-        Get,
-        "/v1/cluster/missing-objects",
-        "Checks a page of this region's object versions, and lists the versions whose data is on \
+pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+    Get,
+    "/v1/cluster/missing-objects",
+    "Checks a page of this region's object versions, and lists the versions whose data is on \
          no reachable node of any region. A page can be empty even if more pages follow.",
-        Handler::Operators("object.verify", |api, http| {
-            Box::pin(list(api, http))
-        }),
-        Reveals::Names,
-        EngineChoice::Header,
-    )
-    .query(&[
-        Text(
-            "after",
-            "Pagination cursor: the `next` value of the previous page",
-        ),
-        Number(
-            "limit",
-            "Maximum number of versions to check. Defaults to 1000, which is also the cap",
-        ),
-        Choice("read", "Whether to read and verify all data", &["true", "false"]),
-    ])
-    .responses(200, "The affected versions", json::<MissingObjectPage>()),
-];
-
+    Handler::Operators("object.verify", |api, http| Box::pin(list(api, http))),
+    Reveals::Names,
+    EngineChoice::Header,
+)
+.query(&[
+    Text(
+        "after",
+        "Pagination cursor: the `next` value of the previous page",
+    ),
+    Number(
+        "limit",
+        "Maximum number of versions to check. Defaults to 1000, which is also the cap",
+    ),
+    Choice("read", "Whether to read and verify all data", &["true", "false"]),
+])
+.responses(200, "The affected versions", json::<MissingObjectPage>())];
 
 fn describe(object: &MissingObject) -> MissingVersion {
     let state = if object.is_located {

@@ -4,12 +4,12 @@ use atoll_client::admin::nodes::{Nodes, RegionGroup, RegionNode};
 use atoll_core::model::consensus::NodeChange;
 use atoll_replication::multiraft::nodes_view::{NodesView, RegionGroupView, RegionNodeView};
 
-use crate::reveals::{Reveals};
-use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
+use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Get, Post};
-use crate::endpoints::Parameter::{Text};
+use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::{path, responses};
 
@@ -79,7 +79,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
         BodyContentType::Empty,
     ),
 ];
-
 
 fn describe(view: &NodesView) -> Nodes {
     Nodes {

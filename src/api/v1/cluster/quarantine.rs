@@ -5,13 +5,13 @@ use atoll_core::model::errors::RequestError;
 use atoll_core::model::objects::quarantine::{QuarantineAction, QuarantineReport};
 use axum::http::StatusCode;
 
-use crate::reveals::{Reveals};
+use crate::endpoints::Parameter::Text;
+use crate::endpoints::Verb::Post;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
-use crate::endpoints::Verb::{Post};
-use crate::endpoints::Parameter::{Text};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
 pub const ENDPOINTS: &[Endpoint] = &[
@@ -29,9 +29,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Post,
         "/v1/cluster/storage/purge",
         "Ends the quarantine of this region's unknown data. Data that no object needs is then deleted.",
-        Handler::Operators("storage.purge", |api, http| {
-            Box::pin(purge(api, http))
-        }),
+        Handler::Operators("storage.purge", |api, http| Box::pin(purge(api, http))),
         Reveals::Nothing,
         EngineChoice::Header,
     )
@@ -41,7 +39,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
     )])
     .responses(202, "The deletion has started", json::<Quarantine>()),
 ];
-
 
 pub(super) fn describe(report: QuarantineReport) -> Quarantine {
     let held = report

@@ -7,37 +7,34 @@ use atoll_core::model::consensus::lost_quorum::{GroupRecovery, RecoveryPlan};
 use atoll_core::model::ids::NodeId;
 use atoll_services::admin::node_admin::{OtherRegions, QuorumRecoveryMode};
 
-use crate::v1::cluster::nodes::{FORCE};
-use crate::reveals::{Reveals};
+use crate::endpoints::Parameter::Text;
+use crate::endpoints::Verb::Post;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
-use crate::endpoints::Verb::{Post};
-use crate::endpoints::Parameter::{Text};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
+use crate::v1::cluster::nodes::FORCE;
 
-pub const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::new(
-        Post,
-        "/v1/cluster/nodes/recover",
-        "Rebuilds the Raft groups of this region that have permanently lost their quorum, and \
+pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+    Post,
+    "/v1/cluster/nodes/recover",
+    "Rebuilds the Raft groups of this region that have permanently lost their quorum, and \
          fences and removes the lost nodes. Acknowledged writes can be lost. Safe to repeat.",
-        Handler::Operators("node.recover", |api, http| Box::pin(recover(api, http))),
-        Reveals::Nothing,
-        EngineChoice::Monitoring,
-    )
-    .query(&[
-        FORCE,
-        Text("lost", "Comma-separated names of all lost nodes"),
-        Text(
-            "confirm",
-            "If `true`, executes the recovery. Otherwise, only returns the plan",
-        ),
-    ])
-    .responses(200, "The plan", json::<Recovery>()),
-];
-
+    Handler::Operators("node.recover", |api, http| Box::pin(recover(api, http))),
+    Reveals::Nothing,
+    EngineChoice::Monitoring,
+)
+.query(&[
+    FORCE,
+    Text("lost", "Comma-separated names of all lost nodes"),
+    Text(
+        "confirm",
+        "If `true`, executes the recovery. Otherwise, only returns the plan",
+    ),
+])
+.responses(200, "The plan", json::<Recovery>())];
 
 fn describe_group(plan: &GroupRecovery) -> RecoveredGroup {
     RecoveredGroup {
@@ -64,8 +61,12 @@ async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         api.node_admin.recover(&lost, QuorumRecoveryMode::Plan).await?;
         api.node_admin.surveyor.guard_abandonment(None, "--force").await?;
     }
-    let mode = if executed { QuorumRecoveryMode::Execute } else { QuorumRecoveryMode::Plan };
-let recovery = api.node_admin.recover(&lost, mode).await?;
+    let mode = if executed {
+        QuorumRecoveryMode::Execute
+    } else {
+        QuorumRecoveryMode::Plan
+    };
+    let recovery = api.node_admin.recover(&lost, mode).await?;
     let describe = |plan: RecoveryPlan, others: OtherRegions| Recovery {
         region: api.identity.region.to_string(),
         executed,
@@ -76,8 +77,16 @@ let recovery = api.node_admin.recover(&lost, mode).await?;
             .map(|member| member.node.to_string())
             .collect(),
         groups: plan.groups.iter().map(describe_group).collect(),
-        reachable_regions: others.iter().filter(|(_, is_reachable)| *is_reachable).map(|(region, _)| region.to_string()).collect(),
-        unreachable_regions: others.iter().filter(|(_, is_reachable)| !*is_reachable).map(|(region, _)| region.to_string()).collect(),
+        reachable_regions: others
+            .iter()
+            .filter(|(_, is_reachable)| *is_reachable)
+            .map(|(region, _)| region.to_string())
+            .collect(),
+        unreachable_regions: others
+            .iter()
+            .filter(|(_, is_reachable)| !*is_reachable)
+            .map(|(region, _)| region.to_string())
+            .collect(),
         placements: BTreeMap::new(),
         placement_errors: Vec::new(),
     };

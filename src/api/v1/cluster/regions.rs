@@ -10,13 +10,13 @@ use axum::http::StatusCode;
 use tokio::time::Instant;
 
 use super::roles;
-use crate::reveals::{Reveals};
-use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};
+use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Get, Post};
-use crate::endpoints::Parameter::{Text};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::v1::data::data_headers::DataHeaders;
 
@@ -53,7 +53,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
     ])
     .responses(202, "The region is joining", json::<Regions>()),
 ];
-
 
 /// Default time for a membership change, which takes several round trips between regions.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);

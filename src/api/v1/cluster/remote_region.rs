@@ -7,7 +7,7 @@ use atoll_cluster::rpc::Rpc;
 use atoll_coordinator::routing::regions::RegionRoute;
 use atoll_core::model::ids::RegionId;
 
-use crate::endpoints::{Parameter};
+use crate::endpoints::Parameter;
 use crate::http_request::HttpRequest;
 use crate::problem::Problem;
 use crate::state::ClusterApi;
@@ -17,7 +17,6 @@ pub(super) const REGION: &[Parameter] = &[Parameter::Text(
     "region",
     "The region to query. Defaults to this node's region",
 )];
-
 
 /// Sends `request` to the region selected by `?region=` and returns the region and its response.
 /// Returns `None` if the parameter is absent or selects the local region.
@@ -44,8 +43,9 @@ pub(super) async fn forward<R: Rpc>(
             "region {region} does not exist in {cluster}: see the peers in /v1/cluster/status"
         )));
     }
-    let timeout = DataHeaders::parse(&api.sessions, http)?.timeout;
-    let timeout = timeout.unwrap_or(api.settings.write_timeout);
+    let timeout = DataHeaders::parse(&api.sessions, http)?
+        .timeout
+        .unwrap_or(api.settings.write_timeout);
     let route = RegionRoute::new(region, "the requested region")
         .with_advice("send the request directly to one of its nodes");
     let response = api.regions.call_region(&route, request.encode(), timeout).await;

@@ -8,12 +8,12 @@ use atoll_core::model::partitions::repair::ScrubProgress;
 use atoll_runtime::env::clock::format_wall_time;
 use axum::http::StatusCode;
 
-use crate::reveals::{Reveals};
-use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
+use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Get, Post};
-use crate::endpoints::Parameter::{Text};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::{path, responses};
 
@@ -42,7 +42,6 @@ pub const ENDPOINTS: &[Endpoint] = &[
     )])
     .responses(202, "The scrub has started", json::<Scrub>()),
 ];
-
 
 fn partitions_by_name(replicas: &BTreeMap<PartitionId, Vec<impl ToString>>) -> BTreeMap<String, Vec<u16>> {
     let mut partitions = BTreeMap::<_, Vec<_>>::new();

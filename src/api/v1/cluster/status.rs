@@ -14,28 +14,25 @@ use atoll_core::model::cluster::exposure::ExposureReport;
 use atoll_runtime::env::clock::format_time;
 use atoll_runtime::env::link::TrustedCa;
 
-use crate::reveals::{Reveals};
+use crate::endpoints::Verb::Get;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
-use crate::endpoints::Verb::{Get};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::v1::cluster::{durability, exposure, remote_region};
 
-pub const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::new(
-        Get,
-        "/v1/cluster/status",
-        "Returns the status of this node and its links, or of a node in another region.",
-        Handler::Operators("cluster.status", |api, http| Box::pin(get(api, http))),
-        Reveals::Nothing,
-        EngineChoice::Monitoring,
-    )
-    .query(remote_region::REGION)
-    .responses(200, "The node status", json::<NodeStatus>()),
-];
-
+pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+    Get,
+    "/v1/cluster/status",
+    "Returns the status of this node and its links, or of a node in another region.",
+    Handler::Operators("cluster.status", |api, http| Box::pin(get(api, http))),
+    Reveals::Nothing,
+    EngineChoice::Monitoring,
+)
+.query(remote_region::REGION)
+.responses(200, "The node status", json::<NodeStatus>())];
 
 /// Adds the report, and extends the lag to the object data of the whole region.
 fn add_exposure(status: &mut NodeStatus, report: &ExposureReport) {

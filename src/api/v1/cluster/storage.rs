@@ -8,26 +8,23 @@ use atoll_core::model::objects::quarantine::QuarantineAction;
 use atoll_core::model::objects::storage_class::Tier;
 use atoll_core::model::objects::storage_report::{StorageReport, StorageTally};
 
-use crate::reveals::{Reveals};
+use crate::endpoints::Verb::Get;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
-use crate::endpoints::Verb::{Get};
 use crate::problem::HttpResult;
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::v1::cluster::quarantine;
 
-pub const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::new(
-        Get,
-        "/v1/cluster/storage",
-        "Returns this region's object storage: usage by tier, the redundancy of stripes, and disks.",
-        Handler::Operators("storage.get", |api, _| Box::pin(get(api))),
-        Reveals::Nothing,
-        EngineChoice::Header,
-    )
-    .responses(200, "The storage", json::<RegionStorage>()),
-];
-
+pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+    Get,
+    "/v1/cluster/storage",
+    "Returns this region's object storage: usage by tier, the redundancy of stripes, and disks.",
+    Handler::Operators("storage.get", |api, _| Box::pin(get(api))),
+    Reveals::Nothing,
+    EngineChoice::Header,
+)
+.responses(200, "The storage", json::<RegionStorage>())];
 
 fn describe_disks(node: NodeId, report: Option<StorageReport>) -> NodeDisks {
     let disks = report.map(|report| {

@@ -6,27 +6,24 @@ use atoll_client::admin::tenants::Tenants;
 use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Tenant;
 
-use crate::reveals::{Reveals};
+use crate::endpoints::Verb::Get;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
-use crate::endpoints::Verb::{Get};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::new(
-        Get,
-        "/v1/cluster/tenants",
-        "Lists the tenants that have data, settings, a valid access key or a sign-on rule. Tenant \
+pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+    Get,
+    "/v1/cluster/tenants",
+    "Lists the tenants that have data, settings, a valid access key or a sign-on rule. Tenant \
          admins see only their tenant.",
-        Handler::Admins("tenant.list", |api, http| Box::pin(list(api, http))),
-        Reveals::Settings,
-        EngineChoice::ClusterWide,
-    )
-    .responses(200, "The tenants", json::<Tenants>()),
-];
-
+    Handler::Admins("tenant.list", |api, http| Box::pin(list(api, http))),
+    Reveals::Settings,
+    EngineChoice::ClusterWide,
+)
+.responses(200, "The tenants", json::<Tenants>())];
 
 async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let admin = &http.caller.grant;
@@ -46,9 +43,8 @@ async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
                 .filter_map(|key| key.grant.tenant),
         );
         tenants.extend(
-            access
-                .rules
-                .providers
+            api.security
+                .providers()
                 .rules()
                 .filter_map(|rule| rule.grant.tenant),
         );
@@ -68,10 +64,7 @@ pub(super) async fn reuse_name(api: &ClusterApi, tenant: Tenant) -> Result<(), R
     } else if api.settings.sinks.iter().any(|sink| sink.names_tenant(tenant)) {
         "a [[sink]]"
     } else {
-        return api
-            .access_keys
-            .reuse_name(tenant, &api.quotas)
-            .await;
+        return api.access_keys.reuse_name(tenant, &api.quotas).await;
     };
     Err(RequestError::Conflict(format!(
         "{table} in regions.toml still names the dropped tenant {tenant} and would apply to the new one: \

@@ -28,8 +28,12 @@ use crate::{path, responses};
 pub(super) async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let region = local_region(api, http)?;
     let invalid = || Problem::invalid("in the query: `after` must be the `next` value of a previous page");
-    let cursor = http.query.text("after").map(|text| parse_cursor(region, text));
-    let cursor = cursor.map(|cursor| cursor.ok_or_else(invalid)).transpose()?;
+    let cursor = http
+        .query
+        .text("after")
+        .map(|text| parse_cursor(region, text))
+        .map(|cursor| cursor.ok_or_else(invalid))
+        .transpose()?;
     let (first, mut after) = cursor.map_or((PartitionId(0), None), |(first, after)| (first, Some(after)));
     let mut page = UnshippedPage::default();
     for partition in api.identity.partitions.ids().filter(|id| *id >= first) {
@@ -101,10 +105,16 @@ fn writes(commit: &Commit, namespaces: &NamespaceCatalog) -> impl Iterator<Item 
 
 fn write(Change { record, delta }: &Change, version: Version) -> Option<Map<String, Value>> {
     let (change, fields) = if record.namespace == Namespace::iam() {
-if AUDIT_HEADS.contains(record) || DEPENDENCIES.contains(record) { return None; }
-// The operator needs to know that an access key changed, but not its stored form.
-("update", json!({}))
-} else if agreement::is_vote(&record.namespace, &record.key) { return None; } else { describe(delta)? };
+        if AUDIT_HEADS.contains(record) || DEPENDENCIES.contains(record) {
+            return None;
+        }
+        // The operator needs to know that an access key changed, but not its stored form.
+        ("update", json!({}))
+    } else if agreement::is_vote(&record.namespace, &record.key) {
+        return None;
+    } else {
+        describe(delta)?
+    };
     let mut common = json!({
         "namespace": record.namespace.without_generation().as_str(),
         "type": record.record_type.name(),

@@ -4,12 +4,12 @@ use atoll_client::admin::upgrade::{NodeVersion, Upgrade, UpgradeState};
 use atoll_services::admin::upgrades::{NodeLevel, UpgradeSurvey};
 
 use super::regions;
-use crate::reveals::{Reveals};
-use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
 use crate::endpoints::Verb::{Get, Post};
+use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
 pub const ENDPOINTS: &[Endpoint] = &[
@@ -27,15 +27,12 @@ pub const ENDPOINTS: &[Endpoint] = &[
         "/v1/cluster/upgrade/finalize",
         "Enables the formats of the new version, after which no node can be downgraded. All nodes \
          must be upgraded and reachable. Safe to repeat.",
-        Handler::Operators("upgrade.finalize", |api, http| {
-            Box::pin(finalize(api, http))
-        }),
+        Handler::Operators("upgrade.finalize", |api, http| Box::pin(finalize(api, http))),
         Reveals::Nothing,
         EngineChoice::Header,
     )
     .responses(200, "The upgrade is finalized", json::<Upgrade>()),
 ];
-
 
 fn describe_node(node: NodeLevel) -> NodeVersion {
     NodeVersion {

@@ -6,26 +6,23 @@ use atoll_client::admin::workers::{
 };
 use atoll_runtime::supervision::{ActivityState, ActivityStatus, Kind};
 
-use crate::reveals::{Reveals};
+use crate::endpoints::Verb::Get;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
-use crate::endpoints::Verb::{Get};
 use crate::http_request::HttpRequest;
 use crate::problem::HttpResult;
 use crate::responses;
+use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
-    Endpoint::new(
-        Get,
-        "/v1/cluster/workers",
-        "Lists this node's background workers with their state, progress and last error.",
-        Handler::Operators("worker.list", |api, http| Box::pin(list(api, http))),
-        Reveals::Names,
-        EngineChoice::Monitoring,
-    )
-    .responses(200, "The workers", json::<Workers>()),
-];
-
+pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+    Get,
+    "/v1/cluster/workers",
+    "Lists this node's background workers with their state, progress and last error.",
+    Handler::Operators("worker.list", |api, http| Box::pin(list(api, http))),
+    Reveals::Names,
+    EngineChoice::Monitoring,
+)
+.responses(200, "The workers", json::<Workers>())];
 
 async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     let mut workers = api.inspector.status.workers();

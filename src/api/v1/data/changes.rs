@@ -30,6 +30,12 @@ use crate::v1::cluster::consumers::describe_consumers;
 use crate::v1::data::event_stream::{EventStream, Format, StreamOptions, Subscriber};
 use crate::{body, headers, path, responses};
 
+const CURSOR_BODY_BYTES_MAX: usize = 128 * 1024;
+const HEARTBEAT_MS_MIN: u64 = 100;
+const HEARTBEAT_MS_DEFAULT: u64 = 10_000;
+const HEARTBEAT_MS_MAX: u64 = 30_000;
+const CLIENT_CLOCK_MARGIN: Duration = Duration::from_secs(1);
+
 const TYPES: &[&str] = &[
     "register",
     "counter",
@@ -107,7 +113,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Reveals::Nothing,
         EngineChoice::Namespace,
     )
-    .request_body("a cursor", 128 * 1024, json::<StoredCursor>())
+    .request_body("a cursor", CURSOR_BODY_BYTES_MAX, json::<StoredCursor>())
     .responses(204, "The cursor was stored", BodyContentType::Empty),
     Endpoint::new(
         Delete,
@@ -137,7 +143,7 @@ pub fn parse_past_time(text: &str, now: WallTime) -> Result<WallTime, String> {
         .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     match time.map(|time| WallTime::default().plus(time)) {
         // Allows for a client whose clock is slightly ahead.
-        Some(time) if time <= now.plus(Duration::from_secs(1)) => Ok(time),
+        Some(time) if time <= now.plus(CLIENT_CLOCK_MARGIN) => Ok(time),
         Some(_) => Err(format!(
             "{text} is in the future: check the time zone, which must be UTC"
         )),
@@ -217,8 +223,8 @@ fn retained_bytes(http: &HttpRequest<'_>) -> usize {
 }
 
 async fn stream(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
-    let heartbeat_ms = http.query.number("heartbeat_ms")?.unwrap_or(10_000);
-    if !(100..=30_000).contains(&heartbeat_ms) {
+    let heartbeat_ms = http.query.number("heartbeat_ms")?.unwrap_or(HEARTBEAT_MS_DEFAULT);
+    if !(HEARTBEAT_MS_MIN..=HEARTBEAT_MS_MAX).contains(&heartbeat_ms) {
         return Err(Problem::invalid(
             "the query parameter \"heartbeat_ms\" must be from 100 to 30000",
         ));
@@ -261,9 +267,9 @@ async fn list_consumers(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     for consumer in &mut list.consumers {
         consumer.name = consumer.name.rsplit('/').next().unwrap_or_default().to_owned();
         // The logs are shared, so their size would reveal the activity of other tenants.
-        consumer
-            .retained_bytes
-            .take_if(|_| http.tenant().is_some());
+        if http.tenant().is_some() {
+            consumer.retained_bytes = None;
+        }
     }
     Ok(responses::json(&list))
 }

@@ -24,6 +24,11 @@ use crate::v1::data::response::{ReadContext, expiration_texts, keys_endpoint};
 use crate::v1::data::sets;
 use crate::{body, responses};
 
+/// Estimated size of the JSON syntax around one field.
+const FIELD_SYNTAX_BYTES: usize = 8;
+/// Estimated size of a page without its fields.
+const PAGE_SYNTAX_BYTES: usize = 64;
+
 const KEY: &str = "/v1/data/{namespace}/maps/{key}";
 const FIELD: &str = "/v1/data/{namespace}/maps/{key}/{field}";
 const TTL: &[Parameter] = &[Parameter::Number(
@@ -210,9 +215,9 @@ fn page_text(page: &FieldPage) -> Vec<u8> {
     let size: usize = page
         .fields
         .iter()
-        .map(|(name, value)| name.len() + value.len() + 8)
+        .map(|(name, value)| name.len() + value.len() + FIELD_SYNTAX_BYTES)
         .sum();
-    let mut text = Vec::with_capacity(size + 64);
+    let mut text = Vec::with_capacity(size + PAGE_SYNTAX_BYTES);
     text.extend_from_slice(b"{\"fields\":{");
     for (position, (name, value)) in page.fields.iter().enumerate() {
         if position > 0 {

@@ -93,8 +93,10 @@ fn target_row(http: &HttpRequest<'_>, namespace: &Namespace) -> Result<Option<Ro
         return Ok(None);
     }
     let key = path::key(http.params[1])?;
-    let part = record_type.part_name().filter(|_| endpoint.param_count > 2);
-    let part = part.map(|part| path::sub_key(part, http.params[2]));
+    let part = record_type
+        .part_name()
+        .filter(|_| endpoint.param_count > 2)
+        .map(|part| path::sub_key(part, http.params[2]));
     Ok(Some(RowId {
         record: RecordId::new(namespace.clone(), record_type, key),
         sub_key: part.transpose()?,

@@ -100,8 +100,8 @@ pub(super) fn render(
     };
     if let Some(leader) = leader {
         // The client can save a hop by sending its next request to the leader.
-        let leader = HeaderValue::from_str(leader.as_str());
-        let leader = leader.expect("a node's name has only letters, digits and hyphens");
+        let leader = HeaderValue::from_str(leader.as_str())
+            .expect("a node's name has only letters, digits and hyphens");
         response.headers_mut().insert(&ATOLL_LEADER, leader);
     }
     responses::with_region(api.identity.region, region, response)
@@ -145,8 +145,8 @@ pub(super) fn time_text(time: WallTime) -> String {
 
 /// Formats the expiration times of the members or fields in a page.
 pub(super) fn expiration_texts(expirations: &BTreeMap<String, WallTime>) -> BTreeMap<String, String> {
-    let expirations = expirations.iter();
     expirations
+        .iter()
         .map(|(name, at)| (name.clone(), time_text(*at)))
         .collect()
 }

@@ -1,5 +1,6 @@
 //! The network of a test cluster: a CA in a temporary directory and QUIC endpoints on the loopback
 //! interface.
+#![allow(clippy::unwrap_used, reason = "only tests call this module")]
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,5 +1,6 @@
 //! Fixtures for replication tests: a threadless node whose partitions and shippers only record
 //! messages, a manual clock, and in-memory streams.
+#![allow(clippy::unwrap_used, reason = "only tests call this module")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

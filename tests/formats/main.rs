@@ -3,6 +3,8 @@
 //! `tests/formats` has one line per struct, enum variant and format number. The file of a release
 //! lists the formats that the release added, and its bytes never change. `unreleased.txt` lists the
 //! remaining formats.
+#![allow(clippy::unwrap_used, reason = "a failed unwrap is a test failure")]
+#![allow(clippy::too_many_lines, reason = "the lists of formats are long tables")]
 
 mod roots;
 mod sampler;

@@ -1,5 +1,6 @@
 //! Fixtures for peer connection tests: a scripted service, QUIC nodes on the loopback interface,
 //! and in-memory streams.
+#![allow(clippy::unwrap_used, reason = "only tests call this module")]
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,5 +1,6 @@
 //! Test fixtures: replica and member IDs in their first incarnation, dots, version vectors and
 //! access keys.
+#![allow(clippy::unwrap_used, reason = "only tests call this module")]
 
 use crate::model::causality::vector::{Dot, VersionVector};
 use crate::model::consensus::MemberId;

@@ -1,4 +1,5 @@
 //! An HTTPS test certificate for 127.0.0.1, issued by a temporary CA.
+#![allow(clippy::unwrap_used, reason = "only tests call this module")]
 
 use std::sync::Arc;
 use std::time::SystemTime;

@@ -3,6 +3,7 @@
 //!
 //! The suite uses only the port's traits. Behavior specific to QUIC or TLS is tested with the
 //! transport.
+#![allow(clippy::unwrap_used, reason = "only tests call this module")]
 
 use std::future::Future;
 use std::sync::Arc;

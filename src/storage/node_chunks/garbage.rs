@@ -23,11 +23,8 @@ fn is_packed(store: &dyn Store, chunk: &ChunkId) -> Result<bool, StoreError> {
 }
 
 impl NodeChunks {
-    /// Scans one page of stored chunks, starting past the cursor `after`. Returns the candidates
-    /// for garbage collection and the cursor for the next page.
-    ///
-    /// # Errors
-    /// [`ChunkError::Store`].
+    /// Like [`Self::unreferenced_after`], but omits the chunks in quarantine.
+    #[cfg(test)]
     pub async fn garbage_after(
         &self,
         after: Option<ChunkId>,
@@ -39,7 +36,8 @@ impl NodeChunks {
         Ok((garbage, next))
     }
 
-    /// Like [`Self::garbage_after`], but includes the chunks in quarantine.
+    /// Scans one page of stored chunks, starting past the cursor `after`. Returns the candidates
+    /// for garbage collection, including those in quarantine, and the cursor for the next page.
     ///
     /// # Errors
     /// [`ChunkError::Store`].

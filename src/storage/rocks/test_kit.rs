@@ -1,5 +1,6 @@
 //! Fixtures for RocksDB store tests: opening, writing, corrupting files and mounting a small
 //! volume.
+#![allow(clippy::unwrap_used, reason = "only tests call this module")]
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

@@ -7,15 +7,14 @@
 use std::hint::black_box;
 
 use atoll_core::format::values::{decode_commit, encode_commit};
-use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::causality::{Dot, VersionVector};
 use atoll_core::model::ids::{Incarnation, Key, Namespace, PartitionCount, PartitionId, ReplicaId};
 use atoll_core::model::namespaces::usage::NamespaceUsage;
-use atoll_core::model::partitions::digest::{DigestTree, DigestUpdate, RowHasher};
 use atoll_core::model::partitions::partition::PartitionState;
-use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::partitions::{DigestTree, DigestUpdate, RowHasher, partition_of};
 use atoll_core::model::records::change::{ConflictPolicy, Content};
 use atoll_core::model::request::{Operation, Precondition, Transaction, WriteRequest};
-use atoll_core::model::time::hlc::{Hlc, HybridClock, WallTime};
+use atoll_core::model::time::{Hlc, HybridClock, WallTime};
 use atoll_runtime::env::store::{Durability, Store as _};
 use atoll_storage::MemoryStore;
 use atoll_storage::partition::{BuiltEntry, EntryBuilder, StoredRows};

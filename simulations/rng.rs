@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use atoll_runtime::env::entropy::{Entropy as _, SeededEntropy};
+use atoll_runtime::env::{Entropy as _, SeededEntropy};
 
 /// A deterministic random number generator.
 #[derive(Debug)]

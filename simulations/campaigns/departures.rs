@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::cluster::region_list::MemberState;
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::Request;

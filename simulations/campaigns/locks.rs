@@ -9,9 +9,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
-use atoll_core::model::namespaces::namespace::NamespaceChange;
+use atoll_core::model::namespaces::NamespaceChange;
 use atoll_core::model::objects::bucket::{Bucket, BucketChange, OBJECT_LOCK, ObjectQuery, Versioning};
 use atoll_core::model::objects::lock::{DAY, Lock, LockChange, LockRejection, Mode, Retention};
 use atoll_core::model::objects::object::{ObjectVersion, version_from_id, version_id};
@@ -19,8 +19,8 @@ use atoll_core::model::request::{
     self, Action, Operation, Precondition, Query, Transaction, WriteRejection, WriteRequest,
 };
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::security::Principal;
+use atoll_core::model::time::WallTime;
 use axum::body::Body;
 use axum::http::Request;
 use parking_lot::Mutex;

@@ -9,9 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::objects::pack::{Pack, PackId, PackState, Shard};
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_storage::pack_catalog::PackCatalog;
+use atoll_core::model::objects::{Pack, PackId, PackState, Shard, Tier};
+use atoll_storage::PackCatalog;
 
 use crate::campaigns::rollback::run_for;
 use crate::faults::chaos::Chaos;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::FeatureLevel;
 use axum::body::Body;
 use axum::http::{Method, Request};
 

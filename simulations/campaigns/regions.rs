@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::cluster::region_list::{Epoch, MemberState, RegionList, RegionListComparison};
+use atoll_core::model::cluster::{Epoch, MemberState, RegionList, RegionListComparison};
 use atoll_core::model::ids::RegionId;
 use axum::body::Body;
 use axum::http::Request;

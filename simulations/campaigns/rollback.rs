@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::RowKey;
 use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_runtime::env::store::{Family, WriteSet};
 use axum::body::Body;

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use atoll_core::format::values::decode_commit;
-use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
+use atoll_core::model::cluster::{FeatureLevel, LevelState};
 use atoll_core::model::records::change::EncodedCommit;
 use atoll_runtime::env::store::Family;
 use axum::body::Body;

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 
 use super::analysis::expectation::{content, field_value};
 use super::analysis::{Analysis, ChangeNumber, CommitNumber, Effect};

@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{LogIndex, PartitionId, RegionId, ReplicaId, Seq};
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 
 use super::analysis::Analysis;
 use super::report::Report;

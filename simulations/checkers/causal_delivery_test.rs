@@ -1,8 +1,8 @@
 //! Tests for causal delivery violations that no mutation produces.
 
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::LogIndex;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 
 use super::test_cluster::{Cluster, assert_found, edit_commits, entries, entry, put};
 use crate::evidence::Evidence;

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 
 use crate::evidence::{Action, Evidence, Moment, Observed, Operation, Outcome};
 

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use atoll_core::model::consensus::raft::Term;
+use atoll_core::model::consensus::Term;
 use atoll_core::model::replication::leadership::LeadershipClaim;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 
 use super::test_cluster::{Cluster, assert_found, assert_passes, put, region};
 use crate::evidence::{ClosedTimestampEvent, Moment};

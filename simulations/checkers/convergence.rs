@@ -5,9 +5,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::format::keys::{NameKey, RowKey};
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use bytes::Bytes;
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::records::change::Delta;
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 
 use super::analysis::reference::Frontier;
 use super::analysis::{Analysis, ChangeNumber, Effect};

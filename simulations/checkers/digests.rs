@@ -1,7 +1,7 @@
 //! (j) Digests: each partition digest that a region reports matches a full scan of its rows, and
 //! the root digest matches the partition digests.
 
-use atoll_core::model::partitions::digest::{DigestSum, combined_root};
+use atoll_core::model::partitions::{DigestSum, combined_root};
 use data_encoding::HEXLOWER;
 
 use super::analysis::Analysis;

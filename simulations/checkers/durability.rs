@@ -15,7 +15,7 @@ use std::collections::{HashMap, HashSet};
 use atoll_core::format::values::encode_lost_object;
 use atoll_core::model::ids::{LogIndex, PartitionId, RegionId};
 use atoll_core::model::records::change::Delta;
-use atoll_core::model::records::record::{RecordId, Version};
+use atoll_core::model::records::{RecordId, Version};
 use bytes::Bytes;
 
 use super::analysis::expectation::{content, field_value, is_equal, is_same_json, object_value};

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use atoll_core::model::records::record::{RecordId, RecordType, Version};
+use atoll_core::model::records::{RecordId, RecordType, Version};
 
 use super::analysis::expectation::is_same_json;
 use super::causality::{by_record, may_add, may_have_seen, may_remove};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_core::model::health::{RegionState, Transition};
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::Tick;
 use bytes::Bytes;
 
 use super::test_cluster::{

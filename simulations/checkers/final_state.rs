@@ -5,15 +5,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::{NameKey, RowKey};
 use atoll_core::format::values::{decode_row, decode_summary};
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::{RegionId, SubKey};
 use atoll_core::model::objects::object::ObjectValue;
 use atoll_core::model::records::change::{Content, Delta};
-use atoll_core::model::records::record::{RecordType, RowId, Version};
 use atoll_core::model::records::rows::{ListedVersion, ObjectSummary, Row, Summary};
+use atoll_core::model::records::{RecordType, RowId, Version};
 use bytes::Bytes;
 
 use super::analysis::expectation::{Expectation, content};
@@ -232,7 +231,7 @@ impl<'a> Expected<'a> {
             return None;
         };
         Some(ObjectSummary {
-            storage: atoll_core::model::objects::storage_class::ObjectStorage::default(),
+            storage: atoll_core::model::objects::ObjectStorage::default(),
             id: part.clone(),
             version: observed.version,
             is_delete_marker: version.is_delete_marker,

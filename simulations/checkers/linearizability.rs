@@ -15,7 +15,7 @@
 //! Without logs, searches for a linearization of each register that only one region writes
 //! ([`super::wing_gong`]).
 
-use atoll_core::model::records::record::RecordType;
+use atoll_core::model::records::RecordType;
 
 use super::analysis::expectation::Expectation;
 use super::analysis::{Analysis, ChangeNumber, Effect, Replay, RowNumber, RowState, Window};

@@ -1,6 +1,6 @@
 //! Tests the linearizability checker on valid and invalid histories, with and without logs.
 
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 
 use super::test_cluster::{
     Cluster, add, all_fields, all_members, assert_accepted, assert_found, assert_passes, contains, delete,

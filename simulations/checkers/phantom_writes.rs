@@ -7,8 +7,8 @@
 use std::collections::{HashMap, HashSet};
 
 use atoll_core::model::ids::RegionId;
+use atoll_core::model::records::RecordId;
 use atoll_core::model::records::change::Delta;
-use atoll_core::model::records::record::RecordId;
 
 use super::analysis::expectation::{content, is_same_json};
 use super::analysis::{Analysis, ChangeNumber, Journal};

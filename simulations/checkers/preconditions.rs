@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 
 use super::analysis::expectation::{entity_tag, member_tag};
 use super::analysis::{Journal, RowState};

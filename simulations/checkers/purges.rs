@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::objects::object::ObjectValue;
 use atoll_core::model::records::change::Delta;
 use atoll_core::model::records::rows::Purge;

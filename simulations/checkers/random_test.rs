@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_runtime::env::entropy::{Entropy as _, SeededEntropy};
+use atoll_runtime::env::{Entropy as _, SeededEntropy};
 use proptest::prelude::*;
 
 use super::test_cluster::{Cluster, add_if, assert_accepted, contains, fields, members, members_if, put_if};

@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::records::record::RecordType;
+use atoll_core::model::records::RecordType;
 
 use super::causality::by_record;
 use super::report::{OperationName, RecordName, Report};

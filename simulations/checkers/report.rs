@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 
 use super::analysis::{ChangeNumber, Journal};
 use crate::evidence::{Operation, Outcome, Violation};

@@ -4,12 +4,12 @@
 
 use std::collections::HashMap;
 
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::RowKey;
 use atoll_core::format::values::decode_row;
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::records::change::Delta;
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 
 use super::analysis::expectation::{content, field_value, is_same_json};
 use super::analysis::reference::{Frontier, stores_value, supersedes_observed};

@@ -2,7 +2,7 @@
 //! or overwrite definitely observed must not appear in the final state or in a later read in the
 //! same region.
 
-use atoll_core::model::records::record::RecordType;
+use atoll_core::model::records::RecordType;
 
 use super::causality::{Observations, by_record, is_before, may_add, may_remove};
 use super::report::{OperationName, RecordName, Report, text};

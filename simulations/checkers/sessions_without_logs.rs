@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use atoll_core::model::records::record::{RecordId, Version};
+use atoll_core::model::records::{RecordId, Version};
 
 use super::causality::{by_record, is_before, may_remove};
 use super::report::{OperationName, Report};

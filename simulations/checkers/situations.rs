@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use atoll_core::model::ids::{Incarnation, RegionId, ReplicaId};
+use atoll_core::model::records::RecordType;
 use atoll_core::model::records::change::{ConflictPolicy, Delta};
-use atoll_core::model::records::record::RecordType;
 
 use super::analysis::expectation::content;
 use super::analysis::journal::{CommitFacts, LogEntry};

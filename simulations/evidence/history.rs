@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::records::record::{RecordId, Version};
+use atoll_core::model::records::{RecordId, Version};
 use bytes::Bytes;
 
 use super::Moment;

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::format::values::ConflictLogEntry;
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::health::Transition;
 use atoll_core::model::ids::{LogIndex, PartitionId, RegionId};
+use atoll_core::model::records::RecordId;
 use atoll_core::model::records::change::Commit;
-use atoll_core::model::records::record::RecordId;
 use atoll_core::model::replication::leadership::LeadershipClaim;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use bytes::Bytes;
 
 pub use history::{

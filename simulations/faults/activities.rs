@@ -1,7 +1,7 @@
 //! Injects panics into supervised activities, and checks that the activities recover and do not
 //! crash for any other reason.
 
-use atoll_cluster::engine_state::EngineState;
+use atoll_cluster::EngineState;
 use atoll_runtime::supervision::{
     ActivityState, ActivityStatus, FAILING_THRESHOLD, INJECTED_PANIC, Registry,
 };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_cluster::engine_state::EngineState;
+use atoll_cluster::EngineState;
 use atoll_core::model::ids::RegionId;
 use atoll_runtime::supervision::INJECTED_PANIC;
 use atoll_storage::FailedWrite;

@@ -5,13 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::RowKey;
 use atoll_core::format::values::decode_row;
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::records::change::{Commit, Delta};
-use atoll_core::model::records::record::{RecordId, RecordType};
 use atoll_core::model::records::rows::Row;
+use atoll_core::model::records::{RecordId, RecordType};
 use axum::body::Body;
 use axum::http::Request;
 

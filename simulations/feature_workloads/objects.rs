@@ -8,14 +8,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll_core::model::objects::bucket::{ObjectListing, ObjectListingKind, ObjectQuery};
 use atoll_core::model::objects::object::{ObjectBytes, ObjectVersion, null_version, upload_part, version_id};
-use atoll_core::model::records::record::Version;
+use atoll_core::model::records::Version;
 use atoll_core::model::request::{self, Action, Operation, Precondition, Query, Transaction, WriteRequest};
 use atoll_core::model::results::{ObjectEntry, QueryResult};
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use axum::body::Body;
 use axum::http::Request;
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::s3::S3Port;
-use atoll_cluster::engine_state::EngineState;
+use atoll_cluster::EngineState;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits::OBJECT_INLINE_BYTES_MAX;
 use atoll_core::model::objects::object::ChunkId;

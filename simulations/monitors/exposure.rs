@@ -1,6 +1,6 @@
 //! Checks the reports of data that exists in only one region (decision 0111).
 
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::FeatureLevel;
 use axum::http::Response;
 use bytes::Bytes;
 

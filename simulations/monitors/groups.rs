@@ -3,10 +3,9 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_core::model::consensus::raft::RaftNodeId;
-use atoll_core::model::consensus::{GroupId, Layout, MembershipPlan, REGION_GROUP, SplitLevel};
+use atoll_cluster::EngineState;
+use atoll_cluster::state::GroupTable;
+use atoll_core::model::consensus::{GroupId, Layout, MembershipPlan, REGION_GROUP, RaftNodeId, SplitLevel};
 use atoll_core::model::ids::RegionId;
 use atoll_runtime::env::store::Family;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use atoll_core::model::health::RegionState;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::time::Tick;
+use atoll_runtime::env::Clock as _;
 
 use crate::evidence::HealthHistory;
 use crate::world::World;

@@ -4,16 +4,14 @@
 
 use std::collections::BTreeMap;
 
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
-use atoll_core::format::keys::meta;
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::{ConflictLogKey, NameKey, RowKey, meta};
 use atoll_core::format::values::{ConflictLogEntry, decode_conflict_log_entry};
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{PartitionCount, PartitionId, RegionId};
-use atoll_core::model::partitions::digest::{DigestSum, DigestTree, DigestUpdate, RowHasher, combined_root};
-use atoll_core::model::partitions::partitioning::partition_of;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::partitions::{
+    DigestSum, DigestTree, DigestUpdate, RowHasher, combined_root, partition_of,
+};
+use atoll_core::model::records::RecordId;
 use atoll_core::model::records::rows::LossReason;
 use atoll_runtime::env::store::{Family, Store as _};
 use atoll_storage::partition::read_state;

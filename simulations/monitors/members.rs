@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use atoll_core::format::keys::raft::RaftEntryKey;
 use atoll_core::format::raft::{StoredLogId, StoredMembers, StoredPayload, decode_entry};
-use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId};
-use atoll_core::model::consensus::{MemberId, NodeRole, REGION_GROUP};
+use atoll_core::model::consensus::{MemberId, NodeRole, REGION_GROUP, RaftIndex, RaftNodeId};
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_runtime::env::store::{Family, Store as _};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 
 use crate::evidence::FinalRegion;
 use crate::monitors::{groups, local_replicas};

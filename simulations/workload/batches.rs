@@ -4,7 +4,7 @@
 //! therefore wins both registers in every region, and a listing must show consecutive timestamps.
 
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::records::record::{RecordId, RecordType, Version};
+use atoll_core::model::records::{RecordId, RecordType, Version};
 use serde_json::Value;
 
 use super::client::{Client, ClientState, PLAIN_NAMESPACE, TIMEOUT};

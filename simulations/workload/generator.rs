@@ -2,7 +2,7 @@
 //! numbers of records, members and fields are small so that clients conflict.
 
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use bytes::Bytes;
 
 use super::client::{Client, ClientState, HOME_NAMESPACE, PLAIN_NAMESPACE, SIBLINGS_NAMESPACE};

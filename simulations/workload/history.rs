@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 use parking_lot::Mutex;
 
 use crate::evidence::{BatchId, Guarantee, Moment, Operation, OperationId, Outcome, SessionId};

@@ -1,7 +1,7 @@
 //! Builds the HTTP requests for workload actions.
 
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 use axum::body::Body;
 use axum::http::request::Builder;
 use axum::http::{Method, Request};

@@ -1,7 +1,7 @@
 //! Converts HTTP responses to operation outcomes according to the API contract.
 
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::records::record::Version;
+use atoll_core::model::records::Version;
 use axum::http::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

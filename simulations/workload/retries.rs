@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::records::record::Version;
+use atoll_core::model::records::Version;
 use axum::http::{HeaderValue, Response};
 use bytes::Bytes;
 

@@ -5,12 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_core::model::objects::chunk::{Chunk, ChunkOwner};
 use atoll_core::model::objects::object::ChunkId;
-use atoll_runtime::env::chunks::{
-    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkStore, ChunkUsage, IsUsed,
-};
-use atoll_runtime::env::clock::Clock;
+use atoll_core::model::objects::{Chunk, ChunkOwner};
+use atoll_runtime::env::{ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkStore, ChunkUsage, Clock, IsUsed};
 use atoll_storage::MemoryChunks;
 use bytes::Bytes;
 

@@ -7,12 +7,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_core::format::keys::RowKey;
 use atoll_core::format::keys::digest::{DigestKey, decode_sum, encode_sum};
-use atoll_core::format::keys::row::RowKey;
 use atoll_core::model::ids::Key;
-use atoll_core::model::partitions::digest::{DigestSum, RowHasher};
-use atoll_core::model::partitions::partitioning::hashed_part;
-use atoll_core::model::records::record::RecordType;
+use atoll_core::model::partitions::{DigestSum, RowHasher, hashed_part};
+use atoll_core::model::records::RecordType;
 use atoll_runtime::env::store::{
     Committer, Completion, Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet,
 };

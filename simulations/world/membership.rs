@@ -9,7 +9,7 @@ use atoll_core::format::raft::{StoredApplied, StoredMembers, decode_applied};
 use atoll_core::model::consensus::{Layout, MemberId};
 use atoll_core::model::ids::{PartitionCount, PartitionId, RegionId};
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
-use atoll_storage::group_split::read_split_level;
+use atoll_storage::read_split_level;
 
 use super::World;
 use super::disk::SimDisk;

@@ -26,8 +26,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::engine_state::EngineState;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_cluster::EngineState;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::RegionId;
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;

@@ -11,8 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use atoll_core::model::ids::{ClusterName, RegionId};
-use atoll_net::cap::Caps;
-use atoll_runtime::env::link::{
+use atoll_net::Caps;
+use atoll_runtime::env::{
     BandwidthCaps, CloseCode, Connection, DialTarget, LinkError, Network, PeerIdentity,
 };
 use parking_lot::{Mutex, MutexGuard};

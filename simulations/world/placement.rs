@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
-use atoll_cluster::state::continuity::Continuity;
+use atoll_cluster::state::Continuity;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::CopyId;
 use atoll_node::{EngineStorage, NodeHooks, PlacementStorage, StartError};
-use atoll_runtime::env::clock::Clock;
+use atoll_runtime::env::Clock;
 use atoll_runtime::supervision::Supervisor;
 use atoll_storage::{ExpectedIdentity, MemoryShards, bump_incarnation, check_or_create};
 use parking_lot::Mutex;

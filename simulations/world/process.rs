@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::engine_state::EngineState;
+use atoll_cluster::EngineState;
 use atoll_core::config::ClusterConfig;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_storage::MemoryCold;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Runtime;

@@ -9,9 +9,8 @@ use atoll_core::format::snapshot::decode_progress;
 use atoll_core::model::consensus::{GroupId, Layout};
 use atoll_core::model::ids::PartitionId;
 use atoll_runtime::env::store::{Family, Store, Update, WriteSet};
-use atoll_storage::group_split::read_split_level;
 use atoll_storage::partition::{highest_log_id, read_applied, read_checkpoint, read_value};
-use atoll_storage::{IDENTITY_KEY, Identity};
+use atoll_storage::{IDENTITY_KEY, Identity, read_split_level};
 
 use super::recorder::Recorder;
 use super::site::Site;

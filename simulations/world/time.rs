@@ -8,9 +8,8 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::Clock;
+use atoll_core::model::time::{Tick, WallTime};
+use atoll_runtime::env::Clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

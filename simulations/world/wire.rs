@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_core::format::messages::Message;
-use atoll_net::cap::Cap;
-use atoll_runtime::env::link::{
+use atoll_core::format::Message;
+use atoll_net::Cap;
+use atoll_runtime::env::{
     CloseCode, Connection, FrameReceiver, FrameSender, LinkError, PeerIdentity, Priority, Stream,
 };
 use bytes::Bytes;

@@ -7,14 +7,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_auth::session::Session;
-use atoll_cluster::metadata::authorizer::PolicyBudget;
-use atoll_cluster::metadata::key_usage::{KeyUsage, TooManyRequests};
+use atoll_auth::Session;
+use atoll_cluster::metadata::{KeyUsage, PolicyBudget, TooManyRequests};
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{AccessKeyId, Grant, Principal, Resource, Role};
 use atoll_core::model::security::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::security::{AccessKeyId, Grant, Principal, Resource, Role};
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::wait::ChangeWaiter;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, header};
 use tokio::time::{Instant, timeout_at};
@@ -49,7 +48,7 @@ impl Caller {
 }
 
 /// Returns the identity under which a client's connections count toward the connection limits.
-pub fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage>>) -> ConnectionOwner {
+pub(crate) fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage>>) -> ConnectionOwner {
     match (principal, usage.and_then(|usage| usage.share())) {
         (Principal::Key(_) | Principal::User(_), Some(share)) => ConnectionOwner(Arc::as_ptr(share).addr()),
         (Principal::Operator, _) => ConnectionOwner::OPERATOR,
@@ -69,7 +68,7 @@ pub fn connection_owner(principal: Principal, usage: Option<&Arc<KeyUsage>>) -> 
 /// - 403 if the key does not allow the request, or the request may be a cross-site forgery.
 /// - 429 if the caller exceeds its rate limit.
 /// - 503 while the node cannot determine whether keys have been revoked.
-pub async fn check(
+pub(crate) async fn check(
     security: &Security,
     route: &RouteMatch<'_>,
     headers: &HeaderMap,
@@ -149,7 +148,7 @@ fn denial(
 }
 
 /// Returns the policy condition values that are available for every request.
-pub fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> RequestContext {
+pub(crate) fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> RequestContext {
     let text = |name: HeaderName| {
         let value = headers.get(name).map(HeaderValue::as_bytes);
         value.map(|value| String::from_utf8_lossy(value).into_owned())
@@ -178,7 +177,7 @@ pub fn policy_context(headers: &HeaderMap, extensions: &Extensions) -> RequestCo
 ///
 /// # Errors
 /// 403 if the policies deny an administrative request.
-pub fn check_policies(
+pub(crate) fn check_policies(
     security: &Security,
     endpoint: &Endpoint,
     caller: &Caller,

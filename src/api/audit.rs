@@ -7,15 +7,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use atoll_auth::Session;
 use atoll_auth::audit::{AuditCall, AuditLog, ThrottleClient, ThrottleKey};
-use atoll_auth::session::Session;
-use atoll_cluster::metadata::key_usage::TenantUsage;
-use atoll_coordinator::routing::relay::RelayTarget;
+use atoll_cluster::metadata::TenantUsage;
+use atoll_coordinator::routing::RelayTarget;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::limits;
-use atoll_core::model::security::access::{AccessKeyId, Grant, Principal, Role};
-use atoll_core::model::trace::{TraceContext, TraceId};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::security::{AccessKeyId, Grant, Principal, Role};
+use atoll_core::model::{TraceContext, TraceId, limits};
+use atoll_runtime::env::Clock as _;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 
@@ -78,7 +77,7 @@ impl Withheld {
 
 /// Removes all keys from a logged request. An entry does not identify its placement, because bucket
 /// names can be global and namespaces can be bound again.
-pub fn withhold_keys(call: &mut AuditCall) {
+pub(crate) fn withhold_keys(call: &mut AuditCall) {
     // The parameters of these actions describe access keys and contain no record keys.
     if !call.action.starts_with("key.") {
         Withheld::Keys.redact(call);
@@ -87,14 +86,14 @@ pub fn withhold_keys(call: &mut AuditCall) {
 
 /// The access that an audited request needs.
 #[derive(Clone, Copy)]
-pub struct AuditedAccess {
-    pub role: Role,
-    pub writes: bool,
+pub(crate) struct AuditedAccess {
+    pub(crate) role: Role,
+    pub(crate) writes: bool,
 }
 
 impl AuditedAccess {
     /// The access of a request that only presents credentials.
-    pub const AUTHENTICATION: Self = Self {
+    pub(crate) const AUTHENTICATION: Self = Self {
         role: Role::Reader,
         writes: false,
     };
@@ -102,14 +101,14 @@ impl AuditedAccess {
 
 /// The reason to audit a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum AuditReason {
+pub(crate) enum AuditReason {
     Routine,
     /// A sign-in or a denial, for example. Logged even if `audit.data` is off.
     SecurityEvent,
 }
 
 /// A request that is recorded in the audit log.
-pub struct AuditedRequest {
+pub(crate) struct AuditedRequest {
     log: Arc<AuditLog>,
     call: AuditCall,
     client: ThrottleClient,
@@ -132,7 +131,7 @@ impl AuditedRequest {
     /// Starts auditing a request. Returns `None` if the audit log is disabled, or if this is a data
     /// request and `audit.data` is off. A security event is audited even if `audit.data` is off,
     /// but its logging is then rate-limited. `describe` supplies the action and resource to log.
-    pub fn new(
+    pub(crate) fn new(
         security: &Security,
         head: &Parts,
         identity: &CallerIdentity,
@@ -199,7 +198,7 @@ impl AuditedRequest {
     }
 
     /// Returns a grant that resolves names in the caller's tenant.
-    pub fn naming(&self) -> Grant {
+    pub(crate) fn naming(&self) -> Grant {
         Grant {
             tenant: self.call.tenant,
             ..Grant::for_role(Role::Reader)
@@ -208,7 +207,7 @@ impl AuditedRequest {
 
     /// Omits the request's keys if they may belong to a placement that excludes this region. The
     /// resource must start with `namespace`, which is `None` if it is invalid or unknown.
-    pub fn confine(&mut self, security: &Security, namespace: Option<&Namespace>) {
+    pub(crate) fn confine(&mut self, security: &Security, namespace: Option<&Namespace>) {
         if !security.residency.may_log(namespace) {
             self.withhold(namespace.map_or(Withheld::Resource, |_| Withheld::Keys));
         }
@@ -229,7 +228,11 @@ impl AuditedRequest {
     /// # Errors
     /// 503 if the log cannot be written, or 429 if the tenant exceeds its rate limit for audited
     /// changes. In both cases the request must not be executed.
-    pub async fn begin(&mut self, security: &Security, parameters: &[(&str, &str)]) -> Result<(), Problem> {
+    pub(crate) async fn begin(
+        &mut self,
+        security: &Security,
+        parameters: &[(&str, &str)],
+    ) -> Result<(), Problem> {
         let parameters = parameters
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
@@ -261,7 +264,7 @@ impl AuditedRequest {
     }
 
     /// Records the access key ID of a request that failed authentication.
-    pub fn set_claimed_key(&mut self, security: &Security, id: &str) {
+    pub(crate) fn set_claimed_key(&mut self, security: &Security, id: &str) {
         let is_plausible_id = (1..=limits::AUDIT_CLAIMED_KEY_BYTES_MAX).contains(&id.len())
             && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
         self.call.claimed_key = is_plausible_id.then(|| id.to_owned());
@@ -273,13 +276,13 @@ impl AuditedRequest {
     }
 
     /// Records the S3 error code of the response.
-    pub fn set_error(&mut self, code: Option<String>) {
+    pub(crate) fn set_error(&mut self, code: Option<String>) {
         self.call.error = code;
     }
 
     /// Logs one step of the request as a separate audit line with the same request ID. Does nothing
     /// if the request was not authorized or its logging is throttled.
-    pub fn log_step(
+    pub(crate) fn log_step(
         &self,
         security: &Security,
         (action, resource): (&str, String),
@@ -300,7 +303,7 @@ impl AuditedRequest {
     }
 
     /// Records that the client disconnected before the response. The request may still take effect.
-    pub fn disconnected(self, security: &Security) {
+    pub(crate) fn disconnected(self, security: &Security) {
         if !self.is_admitted {
             self.log_throttled(security, DISCONNECTED);
         } else if !self.is_change {
@@ -321,7 +324,7 @@ impl AuditedRequest {
     }
 
     /// Logs the outcome. `created` is the ID of the access key that the request created, if any.
-    pub async fn end(
+    pub(crate) async fn end(
         mut self: Box<Self>,
         security: &Security,
         status: StatusCode,
@@ -346,7 +349,7 @@ impl AuditedRequest {
 ///
 /// The request is logged even if this value is dropped before the response is ready. Otherwise a
 /// client could hide a write, or an attempt to guess a secret, by disconnecting early.
-pub struct AuditTrail<'a> {
+pub(crate) struct AuditTrail<'a> {
     security: &'a Security,
     route: Option<RouteMatch<'a>>,
     parts: &'a Parts,
@@ -357,7 +360,7 @@ pub struct AuditTrail<'a> {
 }
 
 impl<'a> AuditTrail<'a> {
-    pub fn new(
+    pub(crate) fn new(
         security: &'a Security,
         route: Option<RouteMatch<'a>>,
         parts: &'a Parts,
@@ -375,19 +378,19 @@ impl<'a> AuditTrail<'a> {
     }
 
     /// Leaves the logging of the request to another engine of this node.
-    pub fn cancel(&mut self) {
+    pub(crate) fn cancel(&mut self) {
         self.route = None;
     }
 
     /// Records the result of authentication.
-    pub fn identify(&mut self, identity: CallerIdentity) {
+    pub(crate) fn identify(&mut self, identity: CallerIdentity) {
         self.identity = identity;
         self.is_authenticating = false;
         self.audited = self.describe(AuditReason::Routine);
     }
 
     /// Logs an administrative change before it is executed. Fails like [`AuditedRequest::begin`].
-    pub async fn begin(&mut self, query: &QueryParams) -> Result<(), Problem> {
+    pub(crate) async fn begin(&mut self, query: &QueryParams) -> Result<(), Problem> {
         match &mut self.audited {
             Some(audited) => Box::pin(audited.begin(self.security, &query.sorted())).await,
             None => Ok(()),
@@ -395,7 +398,7 @@ impl<'a> AuditTrail<'a> {
     }
 
     /// Logs the outcome. Denials are logged even when `audit.data` is off.
-    pub async fn end(mut self, status: StatusCode, created: Option<AccessKeyId>) {
+    pub(crate) async fn end(mut self, status: StatusCode, created: Option<AccessKeyId>) {
         self.is_authenticating = false;
         let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         let audited = match self.audited.take() {

@@ -22,7 +22,7 @@ use crate::problem::{Code, Problem};
 /// reserving memory just by declaring a large body.
 const BUFFER_GROWTH_FACTOR: usize = 8;
 
-pub struct RequestBody {
+pub(crate) struct RequestBody {
     stream: Body,
     declared_bytes: Option<u64>,
     /// Remaining time to wait for body data before timing out. Each received byte extends this
@@ -41,7 +41,7 @@ pub struct RequestBody {
 impl RequestBody {
     /// Wraps a body stream with an initial read timeout of `timeout`. The timeout is extended by
     /// one second for every [`limits::CLIENT_BYTES_PER_SECOND_MIN`] bytes received.
-    pub fn new(stream: Body, timeout: Duration) -> Self {
+    pub(crate) fn new(stream: Body, timeout: Duration) -> Self {
         Self {
             declared_bytes: stream.size_hint().exact(),
             waited: Duration::ZERO,
@@ -54,12 +54,12 @@ impl RequestBody {
     }
 
     /// Returns the length of the body, if the client has declared it.
-    pub fn declared_bytes(&self) -> Option<u64> {
+    pub(crate) fn declared_bytes(&self) -> Option<u64> {
         self.declared_bytes
     }
 
     /// Removes the unread part of the body, so that another engine can read it.
-    pub fn take(&mut self) -> Body {
+    pub(crate) fn take(&mut self) -> Body {
         if self.finished {
             return Body::empty();
         }
@@ -74,7 +74,7 @@ impl RequestBody {
     /// - 408 if the body arrives too slowly.
     /// - 413 if the declared or actual size exceeds `bytes_max`.
     /// - 503 if the node has reached its limit of in-flight bytes.
-    pub async fn read(
+    pub(crate) async fn read(
         &mut self,
         admission: &Admission,
         label: &str,
@@ -126,7 +126,7 @@ impl RequestBody {
     ///
     /// # Errors
     /// 408 if the body arrives too slowly, or 400 if it is truncated.
-    pub async fn next_frame(&mut self, label: &str) -> Result<Option<Bytes>, Problem> {
+    pub(crate) async fn next_frame(&mut self, label: &str) -> Result<Option<Bytes>, Problem> {
         if self.finished {
             return Ok(None);
         }
@@ -175,12 +175,12 @@ impl RequestBody {
     /// Returns whether more body data may arrive. If so, the response must close the connection,
     /// because the HTTP library would otherwise skip the data and start the next request before
     /// this response is written.
-    pub fn is_unread(&self) -> bool {
+    pub(crate) fn is_unread(&self) -> bool {
         !self.finished
     }
 
     /// Drains the rest of the body, up to a size and time limit.
-    pub async fn discard(&mut self, headers: &HeaderMap) {
+    pub(crate) async fn discard(&mut self, headers: &HeaderMap) {
         // With `Expect: 100-continue`, the client withholds the body until the server requests it.
         if self.stalled || headers.contains_key(header::EXPECT) {
             return;
@@ -213,7 +213,7 @@ fn too_slow(label: &str, bytes: u64, waited: Duration) -> Problem {
 ///
 /// # Errors
 /// 400 with the line and column of the error.
-pub fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
+pub(crate) fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
     serde_json::from_slice(body).map_err(|error| {
         let line = error.line();
         let column = error.column();
@@ -226,7 +226,7 @@ pub fn parse_json<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> 
 ///
 /// # Errors
 /// Same as [`parse_json`].
-pub fn parse_object<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
+pub(crate) fn parse_object<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Problem> {
     let first = body.iter().find(|byte| !byte.is_ascii_whitespace());
     if first == Some(&b'[') {
         let problem = Problem::invalid("invalid JSON body: it must be an object, not an array");

@@ -3,16 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::engine_state::EngineState;
-use atoll_coordinator::consistency::lookups::RemoteLookups;
-use atoll_coordinator::construction::Coordinator;
+use atoll_cluster::EngineState;
+use atoll_coordinator::Coordinator;
+use atoll_coordinator::consistency::RemoteLookups;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::limits;
-use atoll_core::model::objects::lifecycle::Day;
+use atoll_core::model::objects::Day;
 use atoll_objects::{MissingObjects, Objects};
-use atoll_services::admin::node_admin::NodeAdmin;
-use atoll_services::cluster_metadata::ClusterMetadata;
-use atoll_services::construction::ServiceLayer;
+use atoll_services::admin::NodeAdmin;
+use atoll_services::{ClusterMetadata, ServiceLayer};
 
 use crate::placements::EngineRouter;
 use crate::relay::Relay;

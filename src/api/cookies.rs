@@ -1,7 +1,6 @@
 //! The console's cookies, which contain encrypted tickets, and their CSRF protection.
 
-use atoll_auth::AuthKey;
-use atoll_auth::session::Ticket;
+use atoll_auth::{AuthKey, Ticket};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, header};
 

@@ -6,16 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_auth::AuthKey;
 use atoll_auth::oidc::OidcError;
-use atoll_auth::session::{Parent, Session, SessionOrigin, Ticket as _};
-use atoll_cluster::metadata::access::KeyHolder;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_auth::{AuthKey, Parent, Session, SessionOrigin, Ticket as _};
+use atoll_cluster::metadata::KeyHolder;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{AccessKeyId, Grant, Principal, Role};
-use atoll_core::model::security::rate_limit::RateLimit;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::security::{AccessKeyId, Grant, Principal, RateLimit, Role};
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::Clock as _;
 use axum::http::{HeaderMap, header};
 
 use crate::access::{self, CREDENTIALS_HINT, Caller};
@@ -34,15 +32,15 @@ pub struct CallerIdentity {
 }
 
 impl CallerIdentity {
-    pub const ANONYMOUS: Self = Self {
+    pub(crate) const ANONYMOUS: Self = Self {
         principal: Principal::Anonymous,
         session: None,
     };
 }
 
 /// An authenticated caller whose request has not yet been counted against its rate limits.
-pub struct Verified {
-    pub caller: Caller,
+pub(crate) struct Verified {
+    pub(crate) caller: Caller,
     limit: Option<RateLimit>,
 }
 

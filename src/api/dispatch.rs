@@ -10,16 +10,15 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Instant;
 
+use atoll_cluster::health::HealthChecker;
+use atoll_coordinator::routing::RelayTarget;
+use atoll_core::model::TraceContext;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::RegionId;
-use atoll_cluster::health::checker::HealthChecker;
-use atoll_coordinator::routing::relay::RelayTarget;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::security::access::AccessKeyId;
-use atoll_core::model::trace::TraceContext;
-use atoll_runtime::admission::scratch::Scratch;
-use atoll_runtime::admission::{Admission, Admissions};
+use atoll_core::model::security::AccessKeyId;
+use atoll_runtime::admission::{Admission, Admissions, Scratch};
 use atoll_runtime::supervision::panic_text;
-use atoll_runtime::telemetry::tracer::Tracer;
+use atoll_runtime::telemetry::Tracer;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::request::Parts;
@@ -48,23 +47,23 @@ use crate::{
 
 /// State of the native API's request pipeline, which passes each handler its part.
 pub struct NativeApi {
-pub region: RegionId,
-pub admissions: Arc<Admissions>,
-pub health_checker: Arc<HealthChecker>,
+    pub region: RegionId,
+    pub admissions: Arc<Admissions>,
+    pub health_checker: Arc<HealthChecker>,
     pub engines: Arc<EngineRouter>,
     pub settings: Arc<ApiSettings>,
-    pub security: Arc<Security>,
-    pub tracer: Arc<Tracer>,
-    pub observer: Arc<dyn RequestObserver>,
+    pub(crate) security: Arc<Security>,
+    pub(crate) tracer: Arc<Tracer>,
+    pub(crate) observer: Arc<dyn RequestObserver>,
     /// Default value of the `Atoll-Region` response header.
-    pub region_header: HeaderValue,
+    pub(crate) region_header: HeaderValue,
     pub data: DataApi,
     pub cluster: ClusterApi,
     pub health: HealthApi,
 }
 
 /// Handles one request from routing to response.
-pub async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Response<Body>, Infallible> {
+pub(crate) async fn dispatch(api: Arc<NativeApi>, request: Request) -> Result<Response<Body>, Infallible> {
     let api = &*api;
     let started = Instant::now();
     let (parts, stream) = request.into_parts();
@@ -219,7 +218,10 @@ async fn run(
         params: route.params,
         namespace: namespace.as_ref(),
         headers: &parts.headers,
-        relayed_from: parts.extensions.get::<RelayedBy>().map(|RelayedBy(node)| node.region),
+        relayed_from: parts
+            .extensions
+            .get::<RelayedBy>()
+            .map(|RelayedBy(node)| node.region),
         level: routed.level,
         trace: routed.trace,
         caller: &caller,

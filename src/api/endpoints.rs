@@ -3,8 +3,8 @@
 //! Each entry holds the method, path, handler, engine, accepted parameters and OpenAPI documentation.
 //! Entries are defined next to their handlers, with one file per record type.
 
-use atoll_core::model::records::record::RecordType;
-use atoll_core::model::security::access::{Resource, Role};
+use atoll_core::model::records::RecordType;
+use atoll_core::model::security::{Resource, Role};
 use axum::http::Method;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
@@ -33,7 +33,7 @@ impl Verb {
     pub const ALL: [Self; 5] = [Self::Get, Self::Head, Self::Put, Self::Post, Self::Delete];
 
     /// Converts an HTTP method, or returns `None` if no endpoint supports it.
-    pub fn from_method(method: &Method) -> Option<Self> {
+    pub(crate) fn from_method(method: &Method) -> Option<Self> {
         match *method {
             Method::GET => Some(Self::Get),
             Method::HEAD => Some(Self::Head),
@@ -123,13 +123,13 @@ pub enum EngineChoice {
 
 impl EngineChoice {
     /// Returns whether the `Atoll-Placement` request header is parsed.
-    pub fn reads_placement_header(self) -> bool {
+    pub(crate) fn reads_placement_header(self) -> bool {
         !matches!(self, Self::Global | Self::Namespace | Self::NamespaceSettings)
     }
 }
 
 /// Name of the only record write that requires the admin role. Batches cannot contain it.
-pub const RECLAIM: &str = "reclaim";
+pub(crate) const RECLAIM: &str = "reclaim";
 
 /// Named schemas of request and response bodies.
 pub type Schemas = Vec<(String, RefOr<Schema>)>;
@@ -138,7 +138,7 @@ pub type Schemas = Vec<(String, RefOr<Schema>)>;
 pub type SchemaFn = fn(&mut Schemas) -> Value;
 
 /// Registers the schema of `T` and its dependencies, and returns a `$ref` to it.
-pub fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
+pub(crate) fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
     schemas.push((T::name().into_owned(), T::schema()));
     T::schemas(schemas);
     serde_json::json!({"$ref": format!("#/components/schemas/{}", T::name())})
@@ -153,7 +153,7 @@ pub enum BodyContentType {
     Other(&'static str),
 }
 
-pub const fn json<T: ToSchema>() -> BodyContentType {
+pub(crate) const fn json<T: ToSchema>() -> BodyContentType {
     BodyContentType::Json(reference::<T>)
 }
 
@@ -192,7 +192,7 @@ const LIMIT: Parameter = Parameter::Number(
 );
 
 /// Pagination parameters for listing set members or map fields.
-pub const PAGE: &[Parameter] = &[AFTER, LIMIT];
+pub(crate) const PAGE: &[Parameter] = &[AFTER, LIMIT];
 
 /// Filter and pagination parameters for listing keys.
 pub const KEYS: &[Parameter] = &[
@@ -276,7 +276,7 @@ impl Endpoint {
         self
     }
 
-    pub const fn request_body(
+    pub(crate) const fn request_body(
         mut self,
         label: &'static str,
         bytes_max: usize,
@@ -305,7 +305,7 @@ impl Endpoint {
     }
 
     /// Returns whether the endpoint serves `verb`. GET endpoints also serve HEAD.
-    pub fn accepts(&self, verb: Verb) -> bool {
+    pub(crate) fn accepts(&self, verb: Verb) -> bool {
         self.verb == verb || (self.verb, verb) == (Verb::Get, Verb::Head)
     }
 
@@ -313,7 +313,7 @@ impl Endpoint {
     ///
     /// The match is exhaustive so that every new handler kind must declare a role. A test compares
     /// the result with the route table in docs/reference/permissions.md.
-    pub fn required_role(&self) -> Option<(Role, Resource<'static>)> {
+    pub(crate) fn required_role(&self) -> Option<(Role, Resource<'static>)> {
         match self.handler {
             Handler::Read(..) => Some((Role::Reader, Resource::Tenant)),
             Handler::Write(_, RECLAIM, _) => Some((Role::Admin, Resource::Tenant)),
@@ -372,7 +372,7 @@ impl Endpoint {
 
     /// Returns whether the endpoint addresses a single register, the only resource that can have
     /// siblings.
-    pub fn is_register(&self) -> bool {
+    pub(crate) fn is_register(&self) -> bool {
         let is_register_handler = matches!(
             self.handler,
             Handler::Read(RecordType::Register, _) | Handler::Write(RecordType::Register, ..)

@@ -2,11 +2,9 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::metadata::authorizer::Authorizer;
-use atoll_cluster::metadata::scope::EngineScope;
-use atoll_coordinator::request::admitter::Admitter;
-use atoll_coordinator::request::executor::Executor;
-use atoll_core::model::namespaces::binding::Location;
+use atoll_cluster::metadata::{Authorizer, EngineScope};
+use atoll_coordinator::request::{Admitter, Executor};
+use atoll_core::model::namespaces::Location;
 use atoll_runtime::supervision::Supervisor;
 use axum::body::Body;
 use axum::extract::Request;

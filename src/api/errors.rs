@@ -1,9 +1,8 @@
 //! Maps data request errors to HTTP problem responses.
 
-use atoll_core::model::errors::{Committed, RequestError};
-use atoll_core::model::limits;
-use atoll_core::model::records::rows::bounded::BoundedRejection;
+use atoll_core::model::records::BoundedRejection;
 use atoll_core::model::request::WriteRejection;
+use atoll_core::model::{Committed, RequestError, limits};
 use axum::http::{HeaderValue, header};
 use serde_json::Value;
 
@@ -74,7 +73,7 @@ fn timed_out(reason: String, committed: Committed) -> Problem {
 }
 
 /// Converts a write rejection to a client-facing problem.
-pub fn rejected(rejection: &WriteRejection) -> Problem {
+pub(crate) fn rejected(rejection: &WriteRejection) -> Problem {
     match rejection {
         WriteRejection::PreconditionFailed { current } => {
             precondition_failed(current.as_deref(), rejection.to_string())

@@ -1,44 +1,43 @@
 //! API header names, and helpers that parse and format header values.
 
-use atoll_coordinator::consistency::sessions::Sessions;
-use atoll_core::format::session::ENTRIES_MAX;
-use atoll_core::model::causality::footprint;
-use atoll_core::model::causality::session::SessionToken;
+use atoll_coordinator::consistency::Sessions;
+use atoll_core::format::ENTRIES_MAX;
+use atoll_core::model::causality::{SessionToken, footprint};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::problem::Problem;
 
 /// The consistency level that was met.
-pub static ATOLL_CONSISTENCY: HeaderName = HeaderName::from_static("atoll-consistency");
+pub(crate) static ATOLL_CONSISTENCY: HeaderName = HeaderName::from_static("atoll-consistency");
 /// Session token covering the writes that the client has observed.
-pub static ATOLL_SESSION: HeaderName = HeaderName::from_static("atoll-session");
+pub(crate) static ATOLL_SESSION: HeaderName = HeaderName::from_static("atoll-session");
 /// Indicates that the contacted region is no longer the home region and did not execute the
 /// request.
-pub static ATOLL_HOME_MOVED: HeaderName = HeaderName::from_static("atoll-home-moved");
+pub(crate) static ATOLL_HOME_MOVED: HeaderName = HeaderName::from_static("atoll-home-moved");
 /// Upper bound on the staleness of a read, in milliseconds.
-pub static ATOLL_STALENESS_MS: HeaderName = HeaderName::from_static("atoll-staleness-ms");
+pub(crate) static ATOLL_STALENESS_MS: HeaderName = HeaderName::from_static("atoll-staleness-ms");
 /// Marks the response to a retried idempotent request, which repeats the original outcome.
-pub static IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+pub(crate) static IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// The versions of a register that the client has seen.
-pub static ATOLL_CONTEXT: HeaderName = HeaderName::from_static("atoll-context");
+pub(crate) static ATOLL_CONTEXT: HeaderName = HeaderName::from_static("atoll-context");
 /// The merge handler that computed the value from several siblings.
-pub static ATOLL_MERGED_BY: HeaderName = HeaderName::from_static("atoll-merged-by");
+pub(crate) static ATOLL_MERGED_BY: HeaderName = HeaderName::from_static("atoll-merged-by");
 /// The time at which the value that was read expires (RFC 3339).
-pub static ATOLL_EXPIRES_AT: HeaderName = HeaderName::from_static("atoll-expires-at");
+pub(crate) static ATOLL_EXPIRES_AT: HeaderName = HeaderName::from_static("atoll-expires-at");
 /// The version that was written or read.
-pub static ATOLL_VERSION: HeaderName = HeaderName::from_static("atoll-version");
+pub(crate) static ATOLL_VERSION: HeaderName = HeaderName::from_static("atoll-version");
 /// The node that leads the requested partition in the responding region.
-pub static ATOLL_LEADER: HeaderName = HeaderName::from_static("atoll-leader");
+pub(crate) static ATOLL_LEADER: HeaderName = HeaderName::from_static("atoll-leader");
 /// The trace that a request is part of (W3C Trace Context).
-pub static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+pub(crate) static TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// The region that served the request.
-pub static ATOLL_REGION: HeaderName = HeaderName::from_static("atoll-region");
+pub(crate) static ATOLL_REGION: HeaderName = HeaderName::from_static("atoll-region");
 /// The placement that a cluster request addresses, or that served the request.
-pub static ATOLL_PLACEMENT: HeaderName = HeaderName::from_static("atoll-placement");
+pub(crate) static ATOLL_PLACEMENT: HeaderName = HeaderName::from_static("atoll-placement");
 /// The regions that were unreachable during a namespace change, and may apply the change later.
-pub static ATOLL_UNREACHABLE: HeaderName = HeaderName::from_static("atoll-unreachable");
+pub(crate) static ATOLL_UNREACHABLE: HeaderName = HeaderName::from_static("atoll-unreachable");
 /// The only region that may accept the request.
-pub static ATOLL_EXPECT_REGION: HeaderName = HeaderName::from_static("atoll-expect-region");
+pub(crate) static ATOLL_EXPECT_REGION: HeaderName = HeaderName::from_static("atoll-expect-region");
 
 /// Splits a header value at commas, because a proxy may have merged repeated headers (RFC 9110,
 /// section 5.3). Empty elements are skipped. If all elements are empty, yields the whole value so
@@ -60,7 +59,7 @@ pub(super) fn elements<'a>(
 ///
 /// # Errors
 /// 400 if any token is invalid.
-pub fn sessions(sessions: &Sessions, headers: &HeaderMap) -> Result<SessionToken, Problem> {
+pub(crate) fn sessions(sessions: &Sessions, headers: &HeaderMap) -> Result<SessionToken, Problem> {
     let mut merged = SessionToken::default();
     for line in headers.get_all(&ATOLL_SESSION) {
         for token in elements(&ATOLL_SESSION, line)? {
@@ -71,7 +70,11 @@ pub fn sessions(sessions: &Sessions, headers: &HeaderMap) -> Result<SessionToken
 }
 
 /// Adds a token to `merged`, whose size is bounded because a request holds it while it waits.
-pub fn merge_session(sessions: &Sessions, token: &str, merged: &mut SessionToken) -> Result<(), Problem> {
+pub(crate) fn merge_session(
+    sessions: &Sessions,
+    token: &str,
+    merged: &mut SessionToken,
+) -> Result<(), Problem> {
     merged.merge(&session(sessions, token)?);
     let partitions = 2 * footprint::PARTITIONS_MAX;
     let is_too_large = |token: &SessionToken| {
@@ -92,7 +95,7 @@ pub fn merge_session(sessions: &Sessions, token: &str, merged: &mut SessionToken
 
 /// Extends a newly issued session token, so that it also covers the request's sessions in other
 /// engines.
-pub fn continue_session(sessions: &Sessions, request: &HeaderMap, issued: &mut String) {
+pub(crate) fn continue_session(sessions: &Sessions, request: &HeaderMap, issued: &mut String) {
     let lines = request.get_all(&ATOLL_SESSION).iter();
     let received = lines
         .filter_map(|line| line.to_str().ok())
@@ -131,7 +134,10 @@ fn session(sessions: &Sessions, raw: &str) -> Result<SessionToken, Problem> {
 ///
 /// # Errors
 /// 400 if the header is repeated with different values.
-pub fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Problem> {
+pub(crate) fn single<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<&'a HeaderValue>, Problem> {
     let mut values = headers.get_all(name).iter();
     let first = values.next();
     if values.any(|other| Some(other) != first) {
@@ -144,7 +150,7 @@ pub fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'
 ///
 /// # Errors
 /// 400 unless the value is visible ASCII.
-pub fn text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Problem> {
+pub(crate) fn text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Problem> {
     value.to_str().map_err(|_| {
         Problem::invalid(format!(
             "the header {} must contain only visible ASCII characters",
@@ -154,7 +160,7 @@ pub fn text<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Pr
 }
 
 /// Returns a header name in its documented capitalization, such as `Atoll-Timeout-Ms`.
-pub fn display_name(name: &HeaderName) -> String {
+pub(crate) fn display_name(name: &HeaderName) -> String {
     let capitalize = |word: &str| {
         let (first, rest) = word.split_at(word.len().min(1));
         first.to_ascii_uppercase() + rest
@@ -164,7 +170,7 @@ pub fn display_name(name: &HeaderName) -> String {
 }
 
 /// Wraps a tag in the quotes that HTTP requires.
-pub fn quoted(tag: &str) -> String {
+pub(crate) fn quoted(tag: &str) -> String {
     format!("\"{tag}\"")
 }
 

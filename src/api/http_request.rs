@@ -2,12 +2,12 @@
 
 use std::sync::OnceLock;
 
-use atoll_cluster::metadata::authorizer::PolicyBudget;
-use atoll_core::model::causality::session::Consistency;
+use atoll_cluster::metadata::PolicyBudget;
+use atoll_core::model::TraceContext;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Namespace, RegionId, Tenant};
 use atoll_core::model::request::{Action, Request};
 use atoll_core::model::security::policy::RequestContext;
-use atoll_core::model::trace::TraceContext;
 use atoll_runtime::admission::Admission;
 use axum::http::HeaderMap;
 use bytes::Bytes;
@@ -53,11 +53,13 @@ pub struct HttpRequest<'a> {
 }
 
 /// Placeholder for requests without a body.
-pub static NO_BODY: Bytes = Bytes::new();
+pub(crate) static NO_BODY: Bytes = Bytes::new();
 
 impl<'a> HttpRequest<'a> {
-/// Returns the caller's tenant.
-pub fn tenant(&self) -> Option<Tenant> { self.caller.grant.tenant }
+    /// Returns the caller's tenant.
+    pub fn tenant(&self) -> Option<Tenant> {
+        self.caller.grant.tenant
+    }
 
     /// Builds a record or namespace request on behalf of the caller.
     ///

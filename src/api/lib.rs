@@ -54,37 +54,46 @@
 // Proving that a future is `Send` descends through every component that it references.
 #![recursion_limit = "256"]
 
-pub mod access;
+mod access;
 mod audit;
 mod body;
+#[doc(hidden)]
 pub mod console;
 mod construction;
 mod cookies;
 mod credentials;
 mod dispatch;
+#[doc(hidden)]
 pub mod endpoints;
 mod engine;
 mod errors;
 mod headers;
 mod health;
 mod http_request;
+#[doc(hidden)]
+pub mod internals;
 mod observer;
 mod openapi;
 mod parsing;
+#[doc(hidden)]
 pub mod path;
+#[doc(hidden)]
 pub mod peer_http;
-pub mod placements;
-pub mod problem;
-pub mod query;
+mod placements;
+mod problem;
+mod query;
 mod redact;
+#[doc(hidden)]
 pub mod relay;
 mod responses;
-pub mod reveals;
+mod reveals;
+#[doc(hidden)]
 pub mod routes;
 pub mod s3;
-pub mod server;
-pub mod state;
+mod server;
+mod state;
 mod traces;
+#[doc(hidden)]
 pub mod v1;
 
 use std::convert::Infallible;
@@ -92,7 +101,7 @@ use std::future::ready;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
-use atoll_cluster::rpc::request_handler::PeerRequestHandler;
+use atoll_cluster::rpc::PeerRequestHandler;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Response, header};
@@ -102,7 +111,6 @@ use futures_util::future::BoxFuture;
 use tower::Service;
 
 use crate::console::stored_content::BrowserUse;
-use crate::problem::Problem;
 
 // The parsers of the data API that the fuzzer calls.
 #[cfg(feature = "testing")]
@@ -114,9 +122,11 @@ pub use construction::EngineApiParts;
 pub use dispatch::NativeApi;
 pub use engine::EngineApi;
 pub use observer::{IgnoreRequests, ObservedRequest, RequestKind, RequestObserver};
-pub use openapi::DOCUMENT;
+pub(crate) use openapi::DOCUMENT;
 pub use placements::EngineRouter;
+pub use problem::{Code, Problem};
 pub use relay::DevCluster;
+pub use server::{ConnectionLimits, Server};
 pub use state::RenderMetrics;
 
 /// The complete HTTP service of a node. It handles every path, so no other routes can be merged
@@ -197,10 +207,7 @@ impl Service<Request> for ApiService {
         // The body has not been read, so the connection cannot be reused.
         let problem = problem
             .with_header(header::CONNECTION, HeaderValue::from_static("close"))
-            .with_header(
-                headers::ATOLL_REGION.clone(),
-                self.global.region_header(),
-            );
+            .with_header(headers::ATOLL_REGION.clone(), self.global.region_header());
         Box::pin(ready(Ok(problem.into_response())))
     }
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_cluster::health::status::RequestTotals;
-use atoll_core::model::causality::session::Consistency;
+use atoll_cluster::health::RequestTotals;
+use atoll_core::model::causality::Consistency;
 use axum::http::StatusCode;
 
 use crate::endpoints::Verb;
@@ -33,12 +33,12 @@ impl RequestKind {
     }
 
     /// Returns the kind of an S3 request. S3 operations are not in the endpoint table.
-    pub fn for_s3(verb: Option<Verb>) -> Self {
+    pub(crate) fn for_s3(verb: Option<Verb>) -> Self {
         Self::new(Some(routes::all().count()), verb, None)
     }
 
     /// Returns the kind of a request that was relayed or proxied. The other node counts its route.
-    pub fn for_relay(verb: Option<Verb>) -> Self {
+    pub(crate) fn for_relay(verb: Option<Verb>) -> Self {
         Self::new(Some(routes::all().count() + 1), verb, None)
     }
 

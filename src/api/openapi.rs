@@ -3,8 +3,8 @@
 
 use std::sync::LazyLock;
 
-use atoll_core::model::records::record::RecordType;
-use atoll_core::model::security::access::Resource;
+use atoll_core::model::records::RecordType;
+use atoll_core::model::security::Resource;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
@@ -15,7 +15,7 @@ use crate::relay::is_relayable;
 use crate::routes;
 
 /// The serialized OpenAPI document, shared by all nodes in the process.
-pub static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(document().to_string()));
+pub(crate) static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(document().to_string()));
 
 fn document() -> Value {
     let mut paths = Map::new();

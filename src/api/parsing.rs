@@ -6,10 +6,8 @@
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::scratch::Scratch;
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::admission::{Admission, Scratch};
 use axum::http::header;
 use axum::http::request::Parts;
 
@@ -49,7 +47,7 @@ const MESSAGE_BYTES_MAX: usize = 8192;
 
 /// The memory that parsing needs in addition to the input, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct ParsedSize {
+pub(crate) struct ParsedSize {
     /// Held until the request ends.
     retained: usize,
     /// Held only during parsing.
@@ -58,7 +56,7 @@ pub struct ParsedSize {
 
 impl ParsedSize {
     /// Estimates a JSON document that is parsed completely.
-    pub fn of_json(text: &[u8]) -> Self {
+    pub(crate) fn of_json(text: &[u8]) -> Self {
         Self::of_json_levels(text, usize::MAX)
     }
 
@@ -98,7 +96,7 @@ impl ParsedSize {
     }
 
     /// Estimates an S3 request document, which is XML with `tags` tags, or a bucket policy.
-    pub fn of_s3_document(text: &[u8], tags: usize) -> Self {
+    pub(crate) fn of_s3_document(text: &[u8], tags: usize) -> Self {
         // Empty elements have one tag.
         let mut elements = tags;
         let mut normalized = 0;
@@ -119,7 +117,7 @@ impl ParsedSize {
     }
 
     /// Estimates the body of a request to the native API.
-    pub fn of_body(endpoint: &Endpoint, body: &[u8]) -> Self {
+    pub(crate) fn of_body(endpoint: &Endpoint, body: &[u8]) -> Self {
         let content = endpoint
             .payload
             .map_or(BodyContentType::Empty, |payload| payload.content);
@@ -148,7 +146,7 @@ impl ParsedSize {
         }
     }
 
-    pub fn total(self) -> usize {
+    pub(crate) fn total(self) -> usize {
         self.retained + self.scratch
     }
 
@@ -156,7 +154,7 @@ impl ParsedSize {
     ///
     /// # Errors
     /// [`RequestError::Overloaded`] if the client's or the node's memory limit would be exceeded.
-    pub fn charge(self, admission: &Admission) -> Result<Scratch, RequestError> {
+    pub(crate) fn charge(self, admission: &Admission) -> Result<Scratch, RequestError> {
         if self.retained > 0 {
             admission.count_body(self.retained)?;
         }
@@ -168,7 +166,11 @@ impl ParsedSize {
 ///
 /// # Errors
 /// 413 if the size exceeds that of any valid request, or 503 if a memory limit has been reached.
-pub fn charge_body(endpoint: &Endpoint, body: &[u8], admission: &Admission) -> Result<Scratch, Problem> {
+pub(crate) fn charge_body(
+    endpoint: &Endpoint,
+    body: &[u8],
+    admission: &Admission,
+) -> Result<Scratch, Problem> {
     let size = ParsedSize::of_body(endpoint, body);
     if size.total() > limits::PARSED_BYTES_MAX {
         let subject = "the body has too many items or too long a string: its size in memory";
@@ -209,7 +211,7 @@ fn quoted_bytes(string: &[u8]) -> usize {
 }
 
 /// Estimates the parsed size of a header, query or form, any of which may be a list.
-pub fn text_bytes(text: &[u8]) -> usize {
+pub(crate) fn text_bytes(text: &[u8]) -> usize {
     // A separator may be percent-encoded, but then each item also has more bytes of input.
     let separators = text
         .iter()
@@ -218,7 +220,7 @@ pub fn text_bytes(text: &[u8]) -> usize {
 }
 
 /// Estimates the parsed size of a request's path, query and headers. Returns 0 for ordinary heads.
-pub fn head_bytes(head: &Parts) -> usize {
+pub(crate) fn head_bytes(head: &Parts) -> usize {
     let target = head.uri.path_and_query().map_or("", |target| target.as_str());
     let lengths = head
         .headers
@@ -234,7 +236,7 @@ pub fn head_bytes(head: &Parts) -> usize {
 
 /// Counts a body that is read before authentication as a buffer of its connection, like a large
 /// head. A pool would let slow anonymous clients block other clients from signing in.
-pub fn hold_unidentified_body(head: &Parts) {
+pub(crate) fn hold_unidentified_body(head: &Parts) {
     let length = head
         .headers
         .get(header::CONTENT_LENGTH)
@@ -247,7 +249,7 @@ pub fn hold_unidentified_body(head: &Parts) {
 }
 
 /// Formats the start of a message that may quote a large amount of input.
-pub fn excerpt(message: &dyn fmt::Display) -> String {
+pub(crate) fn excerpt(message: &dyn fmt::Display) -> String {
     struct Excerpt(String);
 
     impl fmt::Write for Excerpt {
@@ -270,7 +272,7 @@ pub fn excerpt(message: &dyn fmt::Display) -> String {
 }
 
 /// Truncates an error message that is too long.
-pub fn shorten(message: String) -> String {
+pub(crate) fn shorten(message: String) -> String {
     if message.len() > MESSAGE_BYTES_MAX {
         excerpt(&message)
     } else {

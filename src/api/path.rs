@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use atoll_core::model::ids::{Key, NameError, Namespace, NodeId, RegionId, SubKey};
-use atoll_core::model::security::access::Grant;
+use atoll_core::model::security::Grant;
 use percent_encoding::percent_decode_str;
 
 use crate::problem::Problem;
@@ -68,7 +68,7 @@ pub fn namespace(grant: &Grant, segment: &str) -> Result<Namespace, Problem> {
 ///
 /// # Errors
 /// 400 if the segment is invalid.
-pub fn configurable(grant: &Grant, segment: &str) -> Result<Namespace, Problem> {
+pub(crate) fn configurable(grant: &Grant, segment: &str) -> Result<Namespace, Problem> {
     let text = decode_segment("namespace", segment)?;
     grant.configurable(&text).map_err(invalid_path)
 }
@@ -101,7 +101,7 @@ pub fn region(segment: &str) -> Result<RegionId, Problem> {
 ///
 /// # Errors
 /// 400 if the segment is invalid.
-pub fn node(segment: &str) -> Result<NodeId, Problem> {
+pub(crate) fn node(segment: &str) -> Result<NodeId, Problem> {
     decode_segment("node", segment)?.parse().map_err(invalid_path)
 }
 
@@ -109,7 +109,7 @@ pub fn node(segment: &str) -> Result<NodeId, Problem> {
 ///
 /// # Errors
 /// 400 if the segment is invalid.
-pub fn name<T: std::str::FromStr<Err = NameError>>(segment: &str) -> Result<T, Problem> {
+pub(crate) fn name<T: std::str::FromStr<Err = NameError>>(segment: &str) -> Result<T, Problem> {
     decode_segment("name", segment)?.parse().map_err(invalid_path)
 }
 
@@ -117,7 +117,7 @@ pub fn name<T: std::str::FromStr<Err = NameError>>(segment: &str) -> Result<T, P
 ///
 /// # Errors
 /// 400 if the encoding is invalid.
-pub fn decode_segment<'a>(label: &str, segment: &'a str) -> Result<Cow<'a, str>, Problem> {
+pub(crate) fn decode_segment<'a>(label: &str, segment: &'a str) -> Result<Cow<'a, str>, Problem> {
     decode(segment).map_err(|error| Problem::invalid(format!("the {label} in the path {error}")))
 }
 
@@ -127,7 +127,7 @@ fn invalid_path(error: impl std::fmt::Display) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::security::access::Role;
+    use atoll_core::model::security::Role;
 
     use super::*;
 

@@ -13,7 +13,7 @@ use crate::headers::IDEMPOTENT_REPLAYED;
 use crate::parsing;
 
 /// The media type of problem details.
-pub const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
+pub(crate) const PROBLEM_MEDIA_TYPE: &str = "application/problem+json";
 
 /// Stable API error codes. Each code has an HTTP status and a title.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,13 +67,13 @@ impl Code {
     /// Returns the value of the `code` field.
     pub fn name(self) -> &'static str {
         let (name, ..) = self.parts();
-name
+        name
     }
 
     /// Returns the HTTP status for this code.
     pub fn status(self) -> StatusCode {
         let (_, status, _) = self.parts();
-status
+        status
     }
 
     #[expect(clippy::too_many_lines, reason = "a table with an entry for each code")]
@@ -210,7 +210,7 @@ impl Problem {
     }
 
     /// Creates a 401 problem with a `WWW-Authenticate` challenge.
-    pub fn unauthenticated(detail: impl Into<String>) -> Self {
+    pub(crate) fn unauthenticated(detail: impl Into<String>) -> Self {
         let challenge = HeaderValue::from_static("Bearer realm=\"atoll\"");
         Self::new(Code::Unauthenticated, detail).with_header(header::WWW_AUTHENTICATE, challenge)
     }
@@ -265,20 +265,20 @@ impl Problem {
     }
 
     /// Appends `more` to the detail message.
-    pub fn append_detail(mut self, more: &str) -> Self {
+    pub(crate) fn append_detail(mut self, more: &str) -> Self {
         self.0.detail = format!("{}; {more}", self.0.detail);
         self
     }
 
     /// Attributes the problem to the batch operation at `position`.
-    pub fn for_operation(mut self, position: usize) -> Self {
+    pub(crate) fn for_operation(mut self, position: usize) -> Self {
         self.0.detail = format!("operations[{position}]: {}", self.0.detail);
         self.with("operation", position.into())
     }
 
     /// Adds `Idempotent-Replayed: true` if this error is the stored outcome of an earlier request
     /// with the same idempotency key.
-    pub fn replayed(self, is_replay: bool) -> Self {
+    pub(crate) fn replayed(self, is_replay: bool) -> Self {
         if !is_replay {
             return self;
         }
@@ -301,7 +301,7 @@ impl Problem {
     }
 
     /// Returns the human-readable message.
-    pub fn detail(&self) -> &str {
+    pub(crate) fn detail(&self) -> &str {
         &self.0.detail
     }
 }
@@ -323,7 +323,7 @@ impl IntoResponse for Problem {
 #[derive(Debug, ToSchema)]
 #[schema(as = Problem)]
 #[expect(dead_code, reason = "only describes the response in the OpenAPI document")]
-pub struct ProblemSchema {
+pub(crate) struct ProblemSchema {
     /// The problem type: `urn:atoll:problem:` followed by the code.
     #[schema(example = "urn:atoll:problem:invalid_request")]
     r#type: String,

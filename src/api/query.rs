@@ -39,7 +39,7 @@ impl QueryParams {
     }
 
     /// Returns all parameters, sorted by name.
-    pub fn sorted(&self) -> Vec<(&'static str, &str)> {
+    pub(crate) fn sorted(&self) -> Vec<(&'static str, &str)> {
         let parameters = self.parameters.iter();
         let mut sorted: Vec<_> = parameters.map(|(name, value)| (*name, value.as_str())).collect();
         sorted.sort_unstable();
@@ -57,7 +57,7 @@ impl QueryParams {
     ///
     /// # Errors
     /// 400 unless the value is `true` or `false`.
-    pub fn flag(&self, name: &str) -> Result<bool, Problem> {
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
         match self.text(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
@@ -90,7 +90,7 @@ impl QueryParams {
     ///
     /// # Errors
     /// Same as [`QueryParams::number`].
-    pub fn limit(&self, default: usize, max: usize) -> Result<usize, Problem> {
+    pub(crate) fn limit(&self, default: usize, max: usize) -> Result<usize, Problem> {
         let limit = self.number("limit")?;
         Ok(limit.map_or(default, |limit| {
             usize::try_from(limit).map_or(max, |limit| limit.min(max))

@@ -5,13 +5,13 @@
 
 use std::net::IpAddr;
 
-use atoll_cluster::health::checker::WORKER_FAILING;
+use atoll_cluster::health::WORKER_FAILING;
 
 const PLACEHOLDER: &str = "[redacted]";
 const PUNCTUATION: [char; 9] = ['(', ')', ',', ';', ':', '.', '"', '\'', '`'];
 
 /// Replaces every word of `message` that is a file path or a network address.
-pub fn internal_details(message: &str) -> String {
+pub(crate) fn internal_details(message: &str) -> String {
     let words = message.split(' ').map(|word| {
         let core = word.trim_matches(PUNCTUATION);
         if is_path(core) || is_address(core) {
@@ -25,7 +25,7 @@ pub fn internal_details(message: &str) -> String {
 
 /// Redacts the description of a health problem for an unauthenticated probe. The panic message of a
 /// crashed task is removed entirely, because it can contain keys or values.
-pub fn health_reason(reason: &str) -> String {
+pub(crate) fn health_reason(reason: &str) -> String {
     let markers = [
         "has failed: ",
         "is restarting: ",

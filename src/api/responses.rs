@@ -15,25 +15,25 @@ use crate::server::CountedResponse;
 const VALUE_RESPONSE_HEADERS: usize = 12;
 
 /// Builds a 200 response with a JSON body.
-pub fn json<T: Serialize>(value: &T) -> Response<Body> {
+pub(crate) fn json<T: Serialize>(value: &T) -> Response<Body> {
     json_with_status(StatusCode::OK, value)
 }
 
 /// Builds a JSON response with the given status.
-pub fn json_with_status<T: Serialize>(status: StatusCode, value: &T) -> Response<Body> {
+pub(crate) fn json_with_status<T: Serialize>(status: StatusCode, value: &T) -> Response<Body> {
     let text = serde_json::to_vec(value).expect("response types are plain data with string keys");
     raw(status, HeaderValue::from_static("application/json"), text)
 }
 
 /// Builds a 204 response.
-pub fn no_content() -> Response<Body> {
+pub(crate) fn no_content() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     response
 }
 
 /// Builds a response that sends `body` unchanged.
-pub fn raw(status: StatusCode, content_type: HeaderValue, body: impl Into<Body>) -> Response<Body> {
+pub(crate) fn raw(status: StatusCode, content_type: HeaderValue, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -46,7 +46,7 @@ pub fn raw(status: StatusCode, content_type: HeaderValue, body: impl Into<Body>)
 ///
 /// # Errors
 /// 503 if too much response data is already buffered for slow clients.
-pub async fn counted(response: Response<Body>, admission: &Admission) -> HttpResult {
+pub(crate) async fn counted(response: Response<Body>, admission: &Admission) -> HttpResult {
     // Responses are built in memory, so the size hint is exact.
     let length = response.body().size_hint().lower();
     if length <= limits::SMALL_RESPONSE_BYTES_MAX as u64 {
@@ -63,7 +63,7 @@ pub async fn counted(response: Response<Body>, admission: &Admission) -> HttpRes
 
 /// Sets `Atoll-Region` if another region served the request. The dispatcher defaults the header to
 /// the local region.
-pub fn with_region(local: RegionId, region: RegionId, mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn with_region(local: RegionId, region: RegionId, mut response: Response<Body>) -> Response<Body> {
     if region != local {
         response
             .headers_mut()
@@ -73,12 +73,12 @@ pub fn with_region(local: RegionId, region: RegionId, mut response: Response<Bod
 }
 
 /// Converts a region name to a header value.
-pub fn region_header(region: RegionId) -> HeaderValue {
+pub(crate) fn region_header(region: RegionId) -> HeaderValue {
     HeaderValue::from_str(region.as_str()).expect("region names contain only letters, digits and hyphens")
 }
 
 /// Sets `Cache-Control: no-store`, for point-in-time responses such as status and health.
-pub fn uncached(mut response: Response<Body>) -> Response<Body> {
+pub(crate) fn uncached(mut response: Response<Body>) -> Response<Body> {
     response
         .headers_mut()
         .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));

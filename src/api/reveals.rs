@@ -4,21 +4,21 @@
 //! [`authorize`] runs before every handler of the native API. A handler that finds keys by itself
 //! also passes each result through a [`Viewer`].
 
-use atoll_cluster::metadata::authorizer::{Authorizer, PolicyBudget};
+use atoll_cluster::metadata::{Authorizer, PolicyBudget};
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::Versioning;
 use atoll_core::model::objects::object::NULL_VERSION;
-use atoll_core::model::records::record::{RecordId, RecordType};
-use atoll_core::model::security::access::{Grant, Principal};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::security::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
+use atoll_core::model::security::{Grant, Principal};
 
 use crate::http_request::HttpRequest;
 use crate::problem::{Code, Problem};
 
 /// Default page size of [`Reveals::Objects`] endpoints, which policies test as `s3:max-keys`. Each
 /// result costs several row reads, so pages are smaller than in a listing.
-pub const OBJECT_PAGE_DEFAULT: usize = 100;
+pub(crate) const OBJECT_PAGE_DEFAULT: usize = 100;
 
 /// The tenant data that an endpoint can return, or cause to be sent elsewhere. Every variant after
 /// `Settings` can also include settings.
@@ -40,7 +40,7 @@ pub enum Reveals {
 
 impl Reveals {
     /// Returns whether the endpoint reveals keys that are not in the request.
-    pub fn lists_keys(self) -> bool {
+    pub(crate) fn lists_keys(self) -> bool {
         matches!(self, Self::Names | Self::Objects | Self::Values)
     }
 }
@@ -79,20 +79,20 @@ type Conditions = Vec<(ConditionKey, String)>;
 
 /// Decides which results a caller may receive: those that it could obtain with ordinary listings
 /// and reads.
-pub struct Viewer<'a> {
-    pub authorizer: &'a Authorizer,
-    pub reveals: Reveals,
-    pub principal: Principal,
-    pub grant: &'a Grant,
-    pub context: Option<&'a RequestContext>,
+pub(crate) struct Viewer<'a> {
+    pub(crate) authorizer: &'a Authorizer,
+    pub(crate) reveals: Reveals,
+    pub(crate) principal: Principal,
+    pub(crate) grant: &'a Grant,
+    pub(crate) context: Option<&'a RequestContext>,
     /// The prefix to which the request restricts its results.
-    pub prefix: &'a str,
+    pub(crate) prefix: &'a str,
     /// Whether the endpoint spans namespaces, like the audit log.
-    pub is_administrative: bool,
+    pub(crate) is_administrative: bool,
 }
 
 impl<'a> Viewer<'a> {
-    pub fn new(authorizer: &'a Authorizer, http: &HttpRequest<'a>) -> Self {
+    pub(crate) fn new(authorizer: &'a Authorizer, http: &HttpRequest<'a>) -> Self {
         Self {
             authorizer,
             reveals: http.endpoint.reveals,
@@ -105,7 +105,7 @@ impl<'a> Viewer<'a> {
     }
 
     /// Fails with 403 unless the caller has `permission`.
-    pub fn require(
+    pub(crate) fn require(
         &self,
         permission: Permission,
         namespace: &Namespace,
@@ -123,7 +123,7 @@ impl<'a> Viewer<'a> {
 
     /// Fails with 403 unless the caller may list the prefix. Without a `record_type`, objects are
     /// left to [`Self::may_see`], so that a caller without access to objects still receives records.
-    pub fn require_listing(
+    pub(crate) fn require_listing(
         &self,
         namespace: &Namespace,
         record_type: Option<RecordType>,
@@ -144,7 +144,7 @@ impl<'a> Viewer<'a> {
     }
 
     /// Returns whether the caller may receive the keys of a bucket's objects.
-    pub fn may_list(&self, bucket: &Namespace) -> Result<bool, Problem> {
+    pub(crate) fn may_list(&self, bucket: &Namespace) -> Result<bool, Problem> {
         Ok(self.reveals.lists_keys()
             && (self.is_unrestricted(bucket)
                 || self.allows_listing(Permission::ListBucket, bucket, Vec::new())?))
@@ -152,7 +152,7 @@ impl<'a> Viewer<'a> {
 
     /// Returns whether the caller may receive the key and content of a record. `version` and `tags`
     /// apply only to objects.
-    pub fn may_see(
+    pub(crate) fn may_see(
         &self,
         record: &RecordId,
         version: Option<&str>,
@@ -196,7 +196,7 @@ impl<'a> Viewer<'a> {
 
     /// Returns whether the caller is exempt from a bucket's policy. A tenant must not be able to
     /// hide entries from the cluster's administrators.
-    pub fn is_exempt(&self, bucket: &Namespace) -> bool {
+    pub(crate) fn is_exempt(&self, bucket: &Namespace) -> bool {
         self.is_administrative
             && (self.principal == Principal::Operator || self.grant.tenant != bucket.tenant())
     }

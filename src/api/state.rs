@@ -4,52 +4,34 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_objects::erasure_coding::region::PackRegion;
-use atoll_coordinator::namespaces::confirmations::Confirmations;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::health::checker::HealthChecker;
-use atoll_auth::oidc::Providers;
 use atoll_auth::AuthKey;
 use atoll_auth::audit::AuditLog;
-use atoll_cluster::health::status::StatusReporter;
-use atoll_cluster::metadata::access::{AccessCatalog, AccessRules};
-use atoll_cluster::metadata::authorizer::Authorizer;
-use atoll_cluster::metadata::key_usage::RateLimiter;
+use atoll_auth::oidc::Providers;
+use atoll_cluster::health::{HealthChecker, StatusReporter};
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::scope::EngineScope;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_coordinator::consistency::sessions::Sessions;
-use atoll_coordinator::iam::IamRecords;
-use atoll_coordinator::namespaces::settings_store::SettingsStore;
-use atoll_coordinator::request::admitter::Admitter;
-use atoll_coordinator::request::executor::Executor;
-use atoll_coordinator::routing::placements::PlacementRouter;
-use atoll_coordinator::routing::regions::ClusterRegions;
-use atoll_core::config::SinkConfig;
-use atoll_core::config::dns::DnsConfig;
-use atoll_core::model::cluster::region_list::Secondary;
+use atoll_cluster::metadata::{AccessCatalog, AccessRules, Authorizer, EngineScope, Quotas, RateLimiter};
+use atoll_cluster::state::{NodeIdentity, PartitionTable, PeerRegions};
+use atoll_coordinator::IamRecords;
+use atoll_coordinator::consistency::Sessions;
+use atoll_coordinator::namespaces::{Confirmations, SettingsStore};
+use atoll_coordinator::request::{Admitter, Executor};
+use atoll_coordinator::routing::{ClusterRegions, PlacementRouter};
+use atoll_core::config::{DnsConfig, SinkConfig};
+use atoll_core::model::cluster::Secondary;
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::objects::lifecycle::Day;
+use atoll_core::model::objects::Day;
+use atoll_objects::erasure_coding::PackRegion;
 use atoll_objects::{MissingObjects, Objects};
-use atoll_runtime::env::clock::ClusterClock;
-use atoll_runtime::env::entropy::Entropy;
-use atoll_services::access::access_keys::AccessKeyAdmin;
-use atoll_services::access::audit_head::AuditHeadPublisher;
-use atoll_services::access::kms_keys::KmsKeys;
-use atoll_services::admin::departure_survey::DepartureSurvey;
-use atoll_services::admin::departures::Departures;
-use atoll_services::admin::inspector::Inspector;
-use atoll_services::admin::node_admin::NodeAdmin;
-use atoll_services::admin::placement_admin::PlacementAdmin;
-use atoll_services::admin::region_admin::RegionAdmin;
-use atoll_services::admin::replication_admin::ReplicationAdmin;
-use atoll_services::admin::upgrades::Upgrades;
+use atoll_runtime::env::{ClusterClock, Entropy};
+use atoll_services::access::{AccessKeyAdmin, AuditHeadPublisher, KmsKeys};
+use atoll_services::admin::{
+    DepartureSurvey, Departures, Inspector, NodeAdmin, PlacementAdmin, RegionAdmin, ReplicationAdmin,
+    Upgrades,
+};
 use atoll_services::backup::BackupService;
 use atoll_services::cdc::feed::Feeds;
 use atoll_services::cdc::sink::SinkService;
-use atoll_services::merge_handlers::registry::MergeHandlers;
+use atoll_services::merge_handlers::MergeHandlers;
 use atoll_services::redaction::ErasureService;
 use bytes::Bytes;
 
@@ -91,33 +73,39 @@ pub struct ApiSettings {
 }
 
 /// State for authentication, authorization and audit logging, which all protocols share.
-pub struct Security {
-    pub access: Arc<AccessCatalog>,
-    pub authorizer: Arc<Authorizer>,
-    pub rate_limiter: Arc<RateLimiter>,
-    pub sign_ins: SignInThrottle,
-    pub residency: Residency,
+pub(crate) struct Security {
+    pub(crate) access: Arc<AccessCatalog>,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) rate_limiter: Arc<RateLimiter>,
+    pub(crate) sign_ins: SignInThrottle,
+    pub(crate) residency: Residency,
     /// Whether `[encryption]` is configured.
-    pub encrypts_at_rest: bool,
+    pub(crate) encrypts_at_rest: bool,
     /// `None` if auditing is disabled.
-    pub audit: Option<Arc<AuditLog>>,
-    pub clock: Arc<ClusterClock>,
-    pub entropy: Arc<dyn Entropy>,
+    pub(crate) audit: Option<Arc<AuditLog>>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) entropy: Arc<dyn Entropy>,
 }
 
 impl Security {
-pub fn rules(&self) -> &AccessRules { &self.access.rules }
+    pub(crate) fn rules(&self) -> &AccessRules {
+        &self.access.rules
+    }
 
-pub fn auth_key(&self) -> Option<&AuthKey> { self.access.auth_key() }
+    pub(crate) fn auth_key(&self) -> Option<&AuthKey> {
+        self.access.auth_key()
+    }
 
-pub fn providers(&self) -> &Arc<Providers> { &self.rules().providers }
+    pub(crate) fn providers(&self) -> &Arc<Providers> {
+        &self.rules().providers
+    }
 }
 
 /// State of the `/v1/data` handlers.
 pub struct DataApi {
     pub relay: Relay,
-pub scope: EngineScope,
-pub peers: Arc<PeerRegions>,
+    pub scope: EngineScope,
+    pub peers: Arc<PeerRegions>,
     pub identity: NodeIdentity,
     pub settings: Arc<ApiSettings>,
     pub clock: Arc<ClusterClock>,
@@ -126,10 +114,10 @@ pub peers: Arc<PeerRegions>,
     pub admitter: Arc<Admitter>,
     pub sessions: Arc<Sessions>,
     pub executor: Arc<Executor>,
-    pub access_keys: Arc<AccessKeyAdmin>,
-    pub settings_store: Arc<SettingsStore>,
-    pub merge_handlers: Arc<MergeHandlers>,
-    pub security: Arc<Security>,
+    pub(crate) access_keys: Arc<AccessKeyAdmin>,
+    pub(crate) settings_store: Arc<SettingsStore>,
+    pub(crate) merge_handlers: Arc<MergeHandlers>,
+    pub(crate) security: Arc<Security>,
     pub feeds: Arc<Feeds>,
 }
 
@@ -145,26 +133,26 @@ pub struct ClusterApi {
     pub admitter: Arc<Admitter>,
     pub sessions: Arc<Sessions>,
     pub regions: Arc<ClusterRegions>,
-pub peers: Arc<PeerRegions>,
-pub quotas: Arc<Quotas>,
-pub confirmations: Arc<Confirmations>,
-pub health_checker: Arc<HealthChecker>,
-pub pack_region: Arc<PackRegion>,
-    pub access_keys: Arc<AccessKeyAdmin>,
-    pub audit_heads: Arc<AuditHeadPublisher>,
+    pub peers: Arc<PeerRegions>,
+    pub quotas: Arc<Quotas>,
+    pub confirmations: Arc<Confirmations>,
+    pub health_checker: Arc<HealthChecker>,
+    pub pack_region: Arc<PackRegion>,
+    pub(crate) access_keys: Arc<AccessKeyAdmin>,
+    pub(crate) audit_heads: Arc<AuditHeadPublisher>,
     pub iam: Arc<IamRecords>,
     pub departures: Arc<Departures>,
     pub departure_survey: Arc<DepartureSurvey>,
     pub inspector: Arc<Inspector>,
-    pub missing_objects: MissingObjects,
+    pub(crate) missing_objects: MissingObjects,
     pub objects: Objects,
-    pub security: Arc<Security>,
-    pub region_admin: Arc<RegionAdmin>,
+    pub(crate) security: Arc<Security>,
+    pub(crate) region_admin: Arc<RegionAdmin>,
     pub upgrades: Arc<Upgrades>,
     pub placements: Arc<PlacementRouter>,
-    pub placement_admin: Arc<PlacementAdmin>,
+    pub(crate) placement_admin: Arc<PlacementAdmin>,
     pub erasures: Arc<ErasureService>,
-    pub merge_handlers: Arc<MergeHandlers>,
+    pub(crate) merge_handlers: Arc<MergeHandlers>,
     pub kms_keys: Arc<KmsKeys>,
     pub backups: Arc<BackupService>,
     pub feeds: Arc<Feeds>,
@@ -181,5 +169,5 @@ pub struct HealthApi {
     pub status: Arc<StatusReporter>,
     pub render_metrics: RenderMetrics,
     /// The OpenAPI document.
-    pub document: Bytes,
+    pub(crate) document: Bytes,
 }

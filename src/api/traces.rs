@@ -1,9 +1,7 @@
 //! Propagates a request's trace context from the `traceparent` header to logs, spans and errors.
 
-use atoll_core::model::limits;
-use atoll_core::model::trace::{TraceContext, TraceId};
-use atoll_runtime::telemetry::tracer::SpanOutcome;
-use atoll_runtime::telemetry::tracer::{RequestTrace, Tracer};
+use atoll_core::model::{TraceContext, TraceId, limits};
+use atoll_runtime::telemetry::{RequestTrace, SpanOutcome, Tracer};
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode, header};
 use serde_json::{Map, Value};
@@ -14,7 +12,7 @@ use crate::problem::PROBLEM_MEDIA_TYPE;
 
 /// Parses `traceparent`. As W3C Trace Context requires, an invalid or repeated header is ignored
 /// and never fails the request.
-pub fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
+pub(crate) fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
     let mut values = headers.get_all(&TRACEPARENT).iter();
     let only = values.next()?;
     if values.next().is_some() {
@@ -25,7 +23,7 @@ pub fn from_headers(headers: &HeaderMap) -> Option<TraceContext> {
 
 /// Returns a span that adds the trace ID to log lines, or a disabled span if the request is not
 /// traced.
-pub fn log_span(trace: Option<&RequestTrace>) -> tracing::Span {
+pub(crate) fn log_span(trace: Option<&RequestTrace>) -> tracing::Span {
     trace.map_or_else(tracing::Span::none, |trace| {
         let context = trace.context;
         tracing::info_span!("request", trace_id = %context.trace, span_id = %context.span)
@@ -33,7 +31,7 @@ pub fn log_span(trace: Option<&RequestTrace>) -> tracing::Span {
 }
 
 /// Ends a request's span, and logs server errors.
-pub fn end(tracer: &Tracer, trace: &RequestTrace, kind: RequestKind, status: StatusCode) {
+pub(crate) fn end(tracer: &Tracer, trace: &RequestTrace, kind: RequestKind, status: StatusCode) {
     if status.is_server_error() {
         let method = kind.method();
         let route = kind.route();
@@ -58,7 +56,7 @@ pub fn end(tracer: &Tracer, trace: &RequestTrace, kind: RequestKind, status: Sta
 
 /// Adds `trace_id` to a problem response so that the client can search for it. Applies to traced
 /// requests and to any request with a valid `traceparent`.
-pub async fn add_to_problem(
+pub(crate) async fn add_to_problem(
     response: Response<Body>,
     headers: &HeaderMap,
     trace: Option<&RequestTrace>,

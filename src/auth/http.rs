@@ -4,7 +4,7 @@ use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
-use atoll_core::config::oidc::secure_url;
+use atoll_core::config::secure_url;
 use atoll_net::https::{ClientTls, http_client};
 use bytes::Bytes;
 use http_body_util::Full;
@@ -20,7 +20,7 @@ const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
-pub async fn get<T: DeserializeOwned>(ca_file: Option<&Path>, url: &str) -> Result<T, BoxError> {
+pub(crate) async fn get<T: DeserializeOwned>(ca_file: Option<&Path>, url: &str) -> Result<T, BoxError> {
     match send(ca_file, url, Request::builder(), String::new()).await? {
         (head, body) if head.status == StatusCode::OK => Ok(serde_json::from_slice(&body)?),
         (head, _) => Err(format!("{url} returned {}", head.status).into()),

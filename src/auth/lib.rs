@@ -33,13 +33,13 @@
 //! - **An audit field:** extend `AuditCall` in `audit/line.rs`, and truncate text from clients.
 
 pub mod audit;
-pub mod envelope;
+mod envelope;
 pub mod http;
 mod key_file;
 pub mod oidc;
-pub mod relay;
-pub mod revocation;
-pub mod session;
+mod relay;
+mod revocation;
+mod session;
 pub mod sigv4;
 pub mod temporary;
 pub mod token;
@@ -51,8 +51,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use atoll_core::format::access_key::{self, SignedKey};
 use atoll_core::format::codec::DecodeError;
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{AccessKeyId, AccessKeyRecord, SealedSecret};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::security::{AccessKeyId, AccessKeyRecord, SealedSecret};
+use atoll_core::model::time::WallTime;
 use atoll_crypto::SharedKey;
 use atoll_net::certificates::Overwrite;
 use base64::Engine as _;
@@ -62,7 +62,11 @@ use ring::hmac;
 use crate::key_file::{FILE_HEADER, generate_line, parse_line, read, write};
 
 pub use atoll_crypto::random;
+pub use envelope::Secret;
 pub use key_file::{AuthKeyError, FILE_NAME};
+pub use relay::{RelayCipher, StreamCipher};
+pub use revocation::SignedRevocations;
+pub use session::{Parent, Session, SessionOrigin, Ticket};
 
 const SECRET_BYTES: usize = 32;
 /// Prefix that distinguishes a login name from an access key ID.
@@ -318,14 +322,14 @@ impl AuthKey {
     }
 
     /// Returns the proof for an audit log line: the key version and an HMAC of the line.
-    pub fn sign_audit_line(&self, line: &str) -> String {
+    pub(crate) fn sign_audit_line(&self, line: &str) -> String {
         let proof = hmac::sign(&self.newest.audit_key, line.as_bytes());
         format!("{}:{}", self.newest.number, URL_SAFE_NO_PAD.encode(proof))
     }
 
     /// Verifies the proof (HMAC) of an audit log line. Returns `None` if the proof does not refer
     /// to a known version of `auth.key`.
-    pub fn verify_audit_line(&self, line: &str, proof: &str) -> Option<bool> {
+    pub(crate) fn verify_audit_line(&self, line: &str, proof: &str) -> Option<bool> {
         let (number, proof) = proof.split_once(':')?;
         let version = self.version(number.parse().ok()?)?;
         let proof = URL_SAFE_NO_PAD.decode(proof).unwrap_or_default();
@@ -398,7 +402,7 @@ mod tests {
     use std::time::Duration;
 
     use atoll_core::model::samples::access_key;
-    use atoll_core::model::security::access::{Grant, Role};
+    use atoll_core::model::security::{Grant, Role};
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! The signed record that stores a list of revoked sessions.
 
 use atoll_core::format::codec;
-use atoll_core::model::security::access::{RevocationScope, RevokedSessions};
+use atoll_core::model::security::{RevocationScope, RevokedSessions};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 

@@ -2,8 +2,8 @@
 
 use atoll_core::format::codec;
 use atoll_core::model::ids::ProviderName;
-use atoll_core::model::security::access::{AccessKeyId, Principal, SessionOwner, UserPrincipal};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::security::{AccessKeyId, Principal, SessionOwner, UserPrincipal};
+use atoll_core::model::time::WallTime;
 use atoll_crypto::SingleUseKey;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -111,7 +111,7 @@ impl SessionOrigin {
     }
 
     /// Appends the origin to encoded credentials. Omits the default, so that 1.0 can read them.
-    pub fn append_to(self, mut bytes: Vec<u8>) -> Vec<u8> {
+    pub(crate) fn append_to(self, mut bytes: Vec<u8>) -> Vec<u8> {
         if self != Self::default() {
             codec::encode_into(&self, &mut bytes);
         }

@@ -10,7 +10,7 @@ use atoll_core::format::access_key::SignedKey;
 use atoll_core::format::codec;
 use atoll_core::model::limits;
 use atoll_core::model::security::policy::Policy;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use data_encoding::HEXLOWER;

@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use atoll_client::node::types::RecordName;
 use atoll_core::model::ids::{Key, NameError, Namespace, SubKey};
 use atoll_core::model::limits;
-use atoll_runtime::env::clock::format_time;
+use atoll_runtime::env::format_time;
 use bytes::Bytes;
 use clap::Args;
 
@@ -21,16 +21,16 @@ use crate::error::{CliError, note};
 
 /// Arguments that identify a record.
 #[derive(Debug, Args)]
-pub struct RecordArgs {
+pub(crate) struct RecordArgs {
     /// Namespace: 2 to 63 characters of a-z, 0-9 and '-'; use TENANT/NAME from outside its tenant
-    pub namespace: Namespace,
+    pub(crate) namespace: Namespace,
     /// The key: up to 1024 bytes of UTF-8
     #[arg(value_parser = parse_key, allow_negative_numbers = true)]
-    pub key: Key,
+    pub(crate) key: Key,
 }
 
 impl RecordArgs {
-    pub fn name(&self) -> RecordName<'_> {
+    pub(crate) fn name(&self) -> RecordName<'_> {
         RecordName {
             namespace: self.namespace.as_str(),
             key: self.key.as_str(),
@@ -39,18 +39,18 @@ impl RecordArgs {
 }
 
 /// Parses a key for clap.
-pub fn parse_key(text: &str) -> Result<Key, NameError> {
+pub(crate) fn parse_key(text: &str) -> Result<Key, NameError> {
     Key::new(text)
 }
 
 /// Parses a member or field for clap.
-pub fn parse_sub_key(text: &str) -> Result<SubKey, NameError> {
+pub(crate) fn parse_sub_key(text: &str) -> Result<SubKey, NameError> {
     SubKey::new(text)
 }
 
 /// The source of a value argument.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ValueSource {
+pub(crate) enum ValueSource {
     /// Standard input, selected by `-`. An omitted value does not default to stdin. If it did, an
     /// empty variable in a `while read` shell loop would make the command consume the rest of the
     /// loop's input.
@@ -63,7 +63,7 @@ pub enum ValueSource {
 
 impl ValueSource {
     /// Parses `-`, `@FILE` or a literal value.
-    pub fn parse(argument: OsString) -> Self {
+    pub(crate) fn parse(argument: OsString) -> Self {
         match argument.as_encoded_bytes() {
             b"-" => Self::Stdin,
             [b'@', name @ ..] => Self::File(OsStr::from_bytes(name).to_owned()),
@@ -72,12 +72,12 @@ impl ValueSource {
     }
 
     /// Reads the raw bytes, up to the maximum value size.
-    pub fn read(self) -> Result<Bytes, CliError> {
+    pub(crate) fn read(self) -> Result<Bytes, CliError> {
         self.read_up_to(limits::VALUE_BYTES_MAX)
     }
 
     /// Reads text such as JSON, stripping any leading byte order mark.
-    pub fn read_text(self, bytes_max: usize) -> Result<Bytes, CliError> {
+    pub(crate) fn read_text(self, bytes_max: usize) -> Result<Bytes, CliError> {
         let name = self.name();
         let bytes = self.read_up_to(bytes_max)?;
         let text = encoding::strip_bom(&bytes)
@@ -111,7 +111,7 @@ impl ValueSource {
 }
 
 /// Prints a hint if stdin is a terminal, so that the command does not appear to hang.
-pub fn hint_if_terminal() {
+pub(crate) fn hint_if_terminal() {
     if io::stdin().is_terminal() {
         note("reading from the terminal; press Ctrl-D to finish");
     }
@@ -119,7 +119,7 @@ pub fn hint_if_terminal() {
 
 /// Arguments that make a non-idempotent write safe to retry.
 #[derive(Debug, Args)]
-pub struct IdempotencyArgs {
+pub(crate) struct IdempotencyArgs {
     /// Makes it safe to retry after a timeout: repeating a write with the same key within 24 hours
     /// has no effect [default: a random key, printed if a retry is needed]
     #[arg(long, value_name = "KEY")]
@@ -128,13 +128,13 @@ pub struct IdempotencyArgs {
 
 impl IdempotencyArgs {
     /// Returns the given idempotency key, or generates a random one.
-    pub fn key(self) -> String {
+    pub(crate) fn key(self) -> String {
         self.idempotency_key.unwrap_or_else(random_key)
     }
 }
 
 /// Generates a key that identifies all attempts of one write.
-pub fn random_key() -> String {
+pub(crate) fn random_key() -> String {
     // `RandomState` is seeded randomly per process and differs on each use. With 128 bits,
     // collisions are negligible.
     let random = || RandomState::new().build_hasher().finish();
@@ -143,7 +143,7 @@ pub fn random_key() -> String {
 
 /// Converts a client error. If the write's outcome is unknown, attaches the idempotency key needed
 /// to retry safely.
-pub fn with_retry_hint(error: ClientError, key: &str) -> CliError {
+pub(crate) fn with_retry_hint(error: ClientError, key: &str) -> CliError {
     if error.may_have_run() {
         CliError::OutcomeUnknown {
             message: error.to_string(),
@@ -171,7 +171,7 @@ fn read_limited(source: impl Read, label: &str, limit: usize) -> Result<Bytes, C
 
 /// Converts a duration such as `10m` or `1h ago` to the time that long ago. Returns any other text
 /// unchanged, for the server to validate.
-pub fn absolute_time(text: &str) -> Result<String, String> {
+pub(crate) fn absolute_time(text: &str) -> Result<String, String> {
     let Ok(age) = humantime::parse_duration(text.trim_end_matches(" ago")) else {
         return Ok(text.to_owned());
     };
@@ -183,7 +183,7 @@ pub fn absolute_time(text: &str) -> Result<String, String> {
 }
 
 /// Prompts for `word` on a terminal before an action that cannot be undone.
-pub fn confirm(action: &str, word: &str) -> Result<(), CliError> {
+pub(crate) fn confirm(action: &str, word: &str) -> Result<(), CliError> {
     if !std::io::stdin().is_terminal() {
         return Err(CliError::Usage(format!(
             "{action} cannot be undone, so nothing was changed: add --yes to confirm"

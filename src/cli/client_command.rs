@@ -10,14 +10,14 @@ use crate::error::{CliError, CommandOutcome};
 use crate::output::Output;
 
 /// Connection settings and output shared by client commands.
-pub struct Context {
-    pub connection: ConnectionArgs,
-    pub output: Output,
+pub(crate) struct Context {
+    pub(crate) connection: ConnectionArgs,
+    pub(crate) output: Output,
 }
 
 impl Context {
     /// Prints `json` if `--json` is set, and `text` otherwise.
-    pub fn show(&mut self, json: &impl Serialize, text: &str) -> Result<(), CliError> {
+    pub(crate) fn show(&mut self, json: &impl Serialize, text: &str) -> Result<(), CliError> {
         if self.connection.json {
             self.output.json(json)
         } else {
@@ -26,7 +26,7 @@ impl Context {
     }
 
     /// Prints `json` if `--json` is set, and nothing otherwise.
-    pub fn show_if_json(&mut self, json: &impl Serialize) -> Result<(), CliError> {
+    pub(crate) fn show_if_json(&mut self, json: &impl Serialize) -> Result<(), CliError> {
         if self.connection.json {
             self.output.json(json)?;
         }
@@ -35,7 +35,7 @@ impl Context {
 }
 
 /// Runs a command and returns its exit code.
-pub fn run(
+pub(crate) fn run(
     connection: ConnectionArgs,
     command: impl AsyncFnOnce(&mut Context) -> Result<CommandOutcome, CliError>,
 ) -> ExitCode {

@@ -8,7 +8,7 @@ use crate::endpoints::BaseUrl;
 
 /// Connection and output options.
 #[derive(Debug, Clone, Args)]
-pub struct ConnectionArgs {
+pub(crate) struct ConnectionArgs {
     /// Node to connect to; may be repeated
     ///
     /// Data commands use the first endpoint. `status` and `digest` query all endpoints and reach
@@ -22,19 +22,19 @@ pub struct ConnectionArgs {
         global = true,
         help_heading = "Connection"
     )]
-    pub endpoints: Vec<BaseUrl>,
+    pub(crate) endpoints: Vec<BaseUrl>,
 
     /// Print structured output as JSON
     #[arg(long, global = true, help_heading = "Connection")]
-    pub json: bool,
+    pub(crate) json: bool,
 
     #[command(flatten)]
-    pub options: RequestOptions,
+    pub(crate) options: RequestOptions,
 }
 
 impl ConnectionArgs {
     /// Returns the configured endpoints, or the default endpoint if there are none.
-    pub fn nodes(&self) -> Vec<BaseUrl> {
+    pub(crate) fn nodes(&self) -> Vec<BaseUrl> {
         if self.endpoints.is_empty() {
             return vec![BaseUrl::default_node()];
         }
@@ -42,7 +42,7 @@ impl ConnectionArgs {
     }
 
     /// Creates a client for the first endpoint, which data commands use.
-    pub fn client(&self) -> Result<Client, ClientError> {
+    pub(crate) fn client(&self) -> Result<Client, ClientError> {
         Client::new(self.nodes().swap_remove(0), &self.options)
     }
 }

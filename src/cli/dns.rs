@@ -22,7 +22,7 @@ use crate::{node, text};
 
 /// Subcommands of `dns`.
 #[derive(Debug, Subcommand)]
-pub enum DnsCommand {
+pub(crate) enum DnsCommand {
     /// Run an authoritative name server that returns the nearest healthy region
     ///
     /// SIGHUP reloads regions.toml, the CA certificates and the GeoIP database.
@@ -43,7 +43,7 @@ pub enum DnsCommand {
 
 /// Arguments of `atoll dns serve`.
 #[derive(Debug, Args)]
-pub struct DnsServeArgs {
+pub(crate) struct DnsServeArgs {
     /// Cluster configuration file with a `dns` table
     #[arg(long, value_name = "FILE", default_value = "regions.toml")]
     config: PathBuf,
@@ -62,7 +62,7 @@ pub struct DnsServeArgs {
 }
 
 impl DnsCommand {
-    pub fn run(self, connection: ConnectionArgs) -> ExitCode {
+    pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
         match self {
             Self::Serve(args) => {
                 let encoding = args.log_format.into();

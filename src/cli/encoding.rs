@@ -4,7 +4,7 @@
 
 /// The reason input is not usable as UTF-8 text. Each message explains how to convert it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotText {
+pub(crate) enum NotText {
     /// UTF-16, as written by PowerShell and by the "Unicode text" export of spreadsheets.
     #[error("the input is UTF-16: save it as UTF-8, or convert it with `iconv -f UTF-16 -t UTF-8`")]
     Utf16,
@@ -21,7 +21,7 @@ pub enum NotText {
 
 /// Strips a UTF-8 byte order mark, and rejects UTF-16 and compressed input. `start` can be the
 /// whole input or only its first bytes.
-pub fn strip_bom(start: &[u8]) -> Result<&[u8], NotText> {
+pub(crate) fn strip_bom(start: &[u8]) -> Result<&[u8], NotText> {
     match start {
         [0xef, 0xbb, 0xbf, text @ ..] => Ok(text),
         // Without a byte order mark, detect UTF-16 by the zero bytes in Latin text. Require two,

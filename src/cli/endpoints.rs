@@ -22,7 +22,7 @@ const DEFAULT_CONFIG: &str = "regions.toml";
 
 /// A node's base URL: `http://host:port` or `https://host:port`, without a trailing slash.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct BaseUrl {
+pub(crate) struct BaseUrl {
     is_https: bool,
     address: HostPort,
     /// Path prefix for all requests, if the node is behind a gateway.
@@ -34,17 +34,17 @@ pub struct BaseUrl {
 /// Error for a malformed endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an endpoint: use http://HOST:PORT or https://HOST:PORT, such as {DEFAULT_NODE}")]
-pub struct EndpointError(String);
+pub(crate) struct EndpointError(String);
 
 impl BaseUrl {
     /// Returns the endpoint used if none is specified.
-    pub fn default_node() -> Self {
+    pub(crate) fn default_node() -> Self {
         DEFAULT_NODE.parse().expect("the default endpoint is valid")
     }
 
     /// Returns a URL that connects to `node` at `address`. The TLS certificate is always verified
     /// against the node's advertised host name, even if `address` has a different host.
-    pub fn for_node(config: &ClusterConfig, node: &NodeConfig, address: HostPort) -> Self {
+    pub(crate) fn for_node(config: &ClusterConfig, node: &NodeConfig, address: HostPort) -> Self {
         Self {
             is_https: config.https.is_some(),
             server_name: Some(node.http.host().to_owned()).filter(|name| name != address.host()),
@@ -55,7 +55,7 @@ impl BaseUrl {
 
     /// Returns this URL with its host replaced by the node's advertised host name. The two differ
     /// if this URL uses the node's listen address.
-    pub fn advertised(&self) -> Self {
+    pub(crate) fn advertised(&self) -> Self {
         let named = self
             .server_name
             .as_ref()
@@ -67,16 +67,16 @@ impl BaseUrl {
         }
     }
 
-    pub fn address(&self) -> &HostPort {
+    pub(crate) fn address(&self) -> &HostPort {
         &self.address
     }
 
-    pub fn is_https(&self) -> bool {
+    pub(crate) fn is_https(&self) -> bool {
         self.is_https
     }
 
     /// Returns the URL's host and port, omitting the scheme's default port.
-    pub fn authority(&self) -> String {
+    pub(crate) fn authority(&self) -> String {
         let default_port = if self.is_https { HTTPS_PORT } else { HTTP_PORT };
         let address = self.address.to_string();
         let short = address.strip_suffix(&format!(":{default_port}"));
@@ -85,7 +85,7 @@ impl BaseUrl {
 
     /// Returns the TLS settings for verifying the node, or `None` for plain HTTP. `ca_file` is a
     /// file of trusted CA certificates.
-    pub fn tls(&self, ca_file: Option<&Path>) -> Result<Option<ClientTls>, TrustError> {
+    pub(crate) fn tls(&self, ca_file: Option<&Path>) -> Result<Option<ClientTls>, TrustError> {
         let name = self.server_name.as_deref().unwrap_or(self.address.host());
         self.is_https.then(|| ClientTls::new(name, ca_file)).transpose()
     }
@@ -132,23 +132,23 @@ impl fmt::Display for BaseUrl {
 
 /// A node to contact and its configured region.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeEndpoint {
+pub(crate) struct NodeEndpoint {
     /// The region from `regions.toml`, or `None` if it is unknown until the node responds.
-    pub region: Option<String>,
-    pub url: BaseUrl,
+    pub(crate) region: Option<String>,
+    pub(crate) url: BaseUrl,
 }
 
 impl NodeEndpoint {
     /// Returns a display name for the endpoint: its configured region, or else its URL. Used until
     /// the node reports its region.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         self.region.clone().unwrap_or_else(|| self.url.to_string())
     }
 }
 
 /// Arguments that locate the nodes for cluster-wide commands.
 #[derive(Debug, Clone, Args)]
-pub struct SurveyArgs {
+pub(crate) struct SurveyArgs {
     /// Cluster configuration whose nodes are queried in addition to --endpoint [default:
     /// ./regions.toml, unless --endpoint is given]. `status` and `digest` reach any remaining
     /// regions through these nodes
@@ -161,7 +161,7 @@ impl SurveyArgs {
     ///
     /// If endpoints are given, `./regions.toml` is not used implicitly. It may describe another
     /// cluster, and mixing clusters would make `digest` report a false difference.
-    pub fn endpoints(&self, given: &[BaseUrl]) -> Result<Vec<NodeEndpoint>, ConfigError> {
+    pub(crate) fn endpoints(&self, given: &[BaseUrl]) -> Result<Vec<NodeEndpoint>, ConfigError> {
         let default = Path::new(DEFAULT_CONFIG);
         let is_default = given.is_empty() && default.is_file();
         let mut endpoints = Vec::new();

@@ -14,11 +14,11 @@ use crate::client::{self, ClientError, DotSegment};
 use crate::text;
 
 /// Exit code for invalid arguments.
-pub const USAGE_EXIT_CODE: u8 = 2;
+pub(crate) const USAGE_EXIT_CODE: u8 = 2;
 
 /// The result of a command that completed without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CommandOutcome {
+pub(crate) enum CommandOutcome {
     /// The command succeeded (exit code 0).
     Success,
     /// The command completed with a negative result, such as "not found" or "not equal" (exit code
@@ -34,7 +34,7 @@ impl From<bool> for CommandOutcome {
 
 /// An error that terminates a command.
 #[derive(Debug, thiserror::Error)]
-pub enum CliError {
+pub(crate) enum CliError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// A non-idempotent write failed but may have been applied.
@@ -70,7 +70,7 @@ impl From<DotSegment> for CliError {
 
 impl CliError {
     /// Creates an I/O error with the message "cannot `action`".
-    pub fn io(action: impl Into<String>, source: io::Error) -> Self {
+    pub(crate) fn io(action: impl Into<String>, source: io::Error) -> Self {
         Self::Io {
             action: action.into(),
             source,
@@ -78,12 +78,12 @@ impl CliError {
     }
 
     /// Creates an I/O error with the message "cannot `verb` `path`".
-    pub fn file(verb: &str, path: &Path, source: io::Error) -> Self {
+    pub(crate) fn file(verb: &str, path: &Path, source: io::Error) -> Self {
         Self::io(format!("{verb} {}", path.display()), source)
     }
 
     /// Prints the error with its causes and a hint, and returns the exit code.
-    pub fn report(&self) -> ExitCode {
+    pub(crate) fn report(&self) -> ExitCode {
         if matches!(self, Self::OutputClosed) {
             return ExitCode::SUCCESS;
         }
@@ -96,7 +96,7 @@ impl CliError {
     }
 
     /// The text that [`CliError::report`] prints.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let mut message = format!("atoll: {self}");
         let mut cause = self.source();
         while let Some(error) = cause {
@@ -134,7 +134,7 @@ impl CliError {
 }
 
 /// Prints a message to stderr, ignoring write errors.
-pub fn note(message: &str) {
+pub(crate) fn note(message: &str) {
     let _ = writeln!(io::stderr(), "{message}");
 }
 

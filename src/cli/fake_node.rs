@@ -1,7 +1,7 @@
 //! A fake node for unit tests: an HTTP server on a free port that serves the test's router.
 
 use atoll_net::https::test_certificate::TestCertificate;
-use atoll_node::http::{ConnectionLimits, Server};
+use atoll_node::internals::{ConnectionLimits, Server};
 use atoll_runtime::supervision::Supervisor;
 use axum::Router;
 use axum::body::Body;
@@ -13,7 +13,7 @@ use tower::ServiceExt as _;
 use crate::endpoints::BaseUrl;
 
 /// Serves `router` until the test's runtime shuts down.
-pub async fn start(router: Router) -> BaseUrl {
+pub(crate) async fn start(router: Router) -> BaseUrl {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap())
         .parse()
@@ -27,7 +27,7 @@ pub async fn start(router: Router) -> BaseUrl {
     not(feature = "devtools"),
     allow(dead_code, reason = "only `devtools` calls this")
 )]
-pub async fn start_https(router: Router, certificate: &TestCertificate) -> BaseUrl {
+pub(crate) async fn start_https(router: Router, certificate: &TestCertificate) -> BaseUrl {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap())
         .parse()
@@ -51,12 +51,12 @@ pub async fn start_https(router: Router, certificate: &TestCertificate) -> BaseU
 ///
 /// Uses a privileged port, because a recently freed ephemeral port could be reassigned to another
 /// test.
-pub fn unreachable_url() -> BaseUrl {
+pub(crate) fn unreachable_url() -> BaseUrl {
     "http://127.0.0.1:1".parse().unwrap()
 }
 
 /// Adds the missing fields that version 1.0.0 always sends to a status.
-pub fn status_json(mut status: Value) -> Value {
+pub(crate) fn status_json(mut status: Value) -> Value {
     let defaults = json!({
         "cluster": "test", "incarnation": 1, "state_for_ms": 0, "reasons": [], "problems": [],
         "requests": {"count": 0, "errors": 0, "seconds": 0.0},

@@ -52,30 +52,32 @@
 #![recursion_limit = "256"]
 
 mod args;
-pub mod client;
-pub mod client_command;
-pub mod commands;
-pub mod connection;
+mod client;
+mod client_command;
+mod commands;
+mod connection;
 #[cfg(feature = "devtools")]
 pub mod devtools;
 mod dns;
 mod dns_server;
 mod encoding;
-pub mod endpoints;
-pub mod error;
+mod endpoints;
+mod error;
 mod generate;
-pub mod limits;
-pub mod lines;
-pub mod node;
-pub mod output;
+#[doc(hidden)]
+pub mod internals;
+mod limits;
+mod lines;
+mod node;
+mod output;
 mod pages;
 mod progress;
 mod retry;
 mod survey;
-pub mod text;
+mod text;
 
 #[cfg(test)]
-pub mod fake_node;
+mod fake_node;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -101,7 +103,7 @@ use crate::error::{CliError, CommandOutcome, USAGE_EXIT_CODE};
 /// proves it.
 #[derive(Debug, Parser)]
 #[command(name = "atoll", version, max_term_width = 110, after_help = EXAMPLES)]
-pub struct Cli<C: Subcommand> {
+pub(crate) struct Cli<C: Subcommand> {
     #[command(flatten)]
     connection: ConnectionArgs,
 
@@ -121,7 +123,7 @@ const EXAMPLES: &str = "Examples:
 Exit codes: 0 success; 1 failure, not found or not equal; 2 usage error.";
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Run a single node, for production
     Serve(node::ServeArgs),
     /// Route clients to the nearest healthy region: run a name server, show its state, drain regions
@@ -151,7 +153,7 @@ pub enum Command {
 
 /// Commands that connect to running nodes.
 #[derive(Debug, Subcommand)]
-pub enum ClientCommand {
+pub(crate) enum ClientCommand {
     #[command(flatten)]
     Record(RecordCommand),
     /// Apply several writes to keys in one group atomically
@@ -298,7 +300,7 @@ pub fn main() -> ExitCode {
 }
 
 /// Parses the process arguments as a command of type `C` and passes the command to `run`.
-pub fn parse_and_run<C: Subcommand>(run: impl FnOnce(C, ConnectionArgs) -> ExitCode) -> ExitCode {
+pub(crate) fn parse_and_run<C: Subcommand>(run: impl FnOnce(C, ConnectionArgs) -> ExitCode) -> ExitCode {
     match Cli::<C>::try_parse() {
         Ok(cli) => run(cli.command, cli.connection),
         Err(error) => {
@@ -318,7 +320,7 @@ pub fn parse_and_run<C: Subcommand>(run: impl FnOnce(C, ConnectionArgs) -> ExitC
 
 impl Command {
     /// Runs the command. `C` is the binary's full command set, for completions and man pages.
-    pub fn run<C: Subcommand>(self, connection: ConnectionArgs) -> ExitCode {
+    pub(crate) fn run<C: Subcommand>(self, connection: ConnectionArgs) -> ExitCode {
         match self {
             Self::Serve(args) => args.run(),
             Self::Dns(command) => command.run(connection),

@@ -42,12 +42,12 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
     }
 
     /// Returns the number of input bytes consumed so far.
-    pub fn bytes_read(&self) -> u64 {
+    pub(crate) fn bytes_read(&self) -> u64 {
         self.bytes_read
     }
 
     /// Returns the line number of the last line read.
-    pub fn lines_read(&self) -> u64 {
+    pub(crate) fn lines_read(&self) -> u64 {
         self.lines_read
     }
 

@@ -18,13 +18,13 @@ use crate::text;
 
 /// Buffered standard output of a command. Call [`Output::flush`] at the end, because write errors
 /// are ignored when the buffer is dropped.
-pub struct Output {
+pub(crate) struct Output {
     writer: BufWriter<Box<dyn Write>>,
     terminal: bool,
 }
 
 impl Output {
-    pub fn stdout() -> Self {
+    pub(crate) fn stdout() -> Self {
         Self::new(Box::new(io::stdout()), io::stdout().is_terminal())
     }
 
@@ -35,33 +35,33 @@ impl Output {
         }
     }
 
-    pub fn is_terminal(&self) -> bool {
+    pub(crate) fn is_terminal(&self) -> bool {
         self.terminal
     }
 
-    pub fn bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.writer.write_all(bytes).map_err(write_error)
     }
 
     /// Writes a line without escaping.
-    pub fn raw_line(&mut self, line: &str) -> Result<(), CliError> {
+    pub(crate) fn raw_line(&mut self, line: &str) -> Result<(), CliError> {
         self.bytes(line.as_bytes())?;
         self.bytes(b"\n")
     }
 
-    pub fn line(&mut self, line: &str) -> Result<(), CliError> {
+    pub(crate) fn line(&mut self, line: &str) -> Result<(), CliError> {
         self.raw_line(&text::escape_lines(line))
     }
 
     /// Writes a value as JSON on one line.
-    pub fn json(&mut self, value: &impl Serialize) -> Result<(), CliError> {
+    pub(crate) fn json(&mut self, value: &impl Serialize) -> Result<(), CliError> {
         let json = serde_json::to_string(value).expect("output types are plain data with string keys");
         self.raw_line(&text::json_line(&json))
     }
 
     /// Writes a register value to stdout. Files and pipes receive the exact bytes. On a terminal,
     /// control characters are escaped and binary data is replaced with a notice.
-    pub fn value(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+    pub(crate) fn value(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         if !self.terminal {
             return self.bytes(bytes);
         }
@@ -74,13 +74,13 @@ impl Output {
         }
     }
 
-    pub fn flush(&mut self) -> Result<(), CliError> {
+    pub(crate) fn flush(&mut self) -> Result<(), CliError> {
         self.writer.flush().map_err(write_error)
     }
 }
 
 /// Prints a line to stdout, for commands that do not connect to a node.
-pub fn print_line(text: &str) -> Result<(), CliError> {
+pub(crate) fn print_line(text: &str) -> Result<(), CliError> {
     let mut output = Output::stdout();
     output.line(text)?;
     output.flush()
@@ -88,7 +88,7 @@ pub fn print_line(text: &str) -> Result<(), CliError> {
 
 /// Returns the options for creating a temporary file that will replace `path`. The new file grants
 /// other users no more permissions than the existing file does.
-pub fn replacement_options(path: &Path) -> OpenOptions {
+pub(crate) fn replacement_options(path: &Path) -> OpenOptions {
     let mode = path
         .metadata()
         .map_or(0o666, |existing| existing.mode() & 0o777 | 0o600);
@@ -98,7 +98,7 @@ pub fn replacement_options(path: &Path) -> OpenOptions {
 }
 
 /// Ignores a closed pipe, which would end the command with status 0, even if a job has failed.
-pub fn ignore_closed_output(printed: Result<(), CliError>) -> Result<(), CliError> {
+pub(crate) fn ignore_closed_output(printed: Result<(), CliError>) -> Result<(), CliError> {
     match printed {
         Err(CliError::OutputClosed) => Ok(()),
         printed => printed,

@@ -10,7 +10,7 @@ use crate::error::CliError;
 
 /// Position in a paginated listing.
 #[derive(Debug)]
-pub struct Paginator {
+pub(crate) struct Paginator {
     after: Option<String>,
     /// Number of entries still to fetch: `None` if unlimited, and 0 once the listing has ended.
     remaining: Option<u64>,
@@ -19,7 +19,7 @@ pub struct Paginator {
 impl Paginator {
     /// Creates the pagination state for a listing. `after` is an optional cursor to start after,
     /// and `limit` is an optional maximum number of entries.
-    pub fn new(after: Option<String>, limit: Option<u64>) -> Self {
+    pub(crate) fn new(after: Option<String>, limit: Option<u64>) -> Self {
         Self {
             after,
             remaining: limit,
@@ -28,7 +28,7 @@ impl Paginator {
 
     /// Returns the query for the next page, or `None` if the listing has ended or reached its
     /// limit.
-    pub fn query(&self) -> Option<PageQuery<'_>> {
+    pub(crate) fn query(&self) -> Option<PageQuery<'_>> {
         let page = limits::LISTING_DEFAULT;
         let limit = self.remaining.map_or(page, |remaining| {
             usize::try_from(remaining).map_or(page, |n| n.min(page))
@@ -45,7 +45,7 @@ impl Paginator {
 
     /// Records a page of `received` entries and moves the cursor to `next`. Fails if the cursor did
     /// not change.
-    pub fn advance(&mut self, received: usize, next: Option<String>) -> Result<(), CliError> {
+    pub(crate) fn advance(&mut self, received: usize, next: Option<String>) -> Result<(), CliError> {
         if let Some(remaining) = &mut self.remaining {
             *remaining = remaining.saturating_sub(received as u64);
             if *remaining == 0 {

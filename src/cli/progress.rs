@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::error::note;
 
 /// Refresh interval of bars and spinners, short enough to appear responsive.
-pub const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between status lines if stderr is not a terminal.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -19,7 +19,7 @@ const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The length of the pauses between polls.
 #[derive(Debug, Clone, Copy)]
-pub enum PollPace {
+pub(crate) enum PollPace {
     /// For operations that may finish within a second.
     Fast,
     /// For operations that move or scan data.
@@ -29,14 +29,14 @@ pub enum PollPace {
 }
 
 /// Paces a polling loop and prints each change of its progress.
-pub struct Poller {
+pub(crate) struct Poller {
     pace: PollPace,
     resumed_at: Instant,
     last_report: Vec<String>,
 }
 
 impl Poller {
-    pub fn new(pace: PollPace) -> Self {
+    pub(crate) fn new(pace: PollPace) -> Self {
         Self {
             pace,
             resumed_at: Instant::now(),
@@ -45,7 +45,7 @@ impl Poller {
     }
 
     /// Prints the lines that were not part of the previous report. The caller escapes them.
-    pub fn report(&mut self, lines: Vec<String>) {
+    pub(crate) fn report(&mut self, lines: Vec<String>) {
         for line in lines.iter().filter(|line| !self.last_report.contains(line)) {
             note(line);
         }
@@ -53,7 +53,7 @@ impl Poller {
     }
 
     /// Waits until the next poll is due.
-    pub async fn pause(&mut self) {
+    pub(crate) async fn pause(&mut self) {
         let duration = match self.pace {
             PollPace::Fast => FAST_POLL_INTERVAL,
             PollPace::Slow => SLOW_POLL_INTERVAL,
@@ -64,14 +64,14 @@ impl Poller {
     }
 
     /// Prints `progress` if it has changed, and waits until the next poll is due.
-    pub async fn report_and_pause(&mut self, progress: String) {
+    pub(crate) async fn report_and_pause(&mut self, progress: String) {
         self.report(vec![progress]);
         self.pause().await;
     }
 }
 
 /// Shows progress in place on a terminal, and otherwise as occasional lines.
-pub struct StatusLine {
+pub(crate) struct StatusLine {
     spinner: ProgressBar,
     log_at: Instant,
 }
@@ -86,7 +86,7 @@ impl Default for StatusLine {
 }
 
 impl StatusLine {
-    pub fn show(&mut self, line: String) {
+    pub(crate) fn show(&mut self, line: String) {
         if self.spinner.is_hidden() && Instant::now() >= self.log_at {
             note(&line);
             self.log_at = Instant::now() + LOG_INTERVAL;
@@ -97,13 +97,13 @@ impl StatusLine {
 }
 
 /// Creates a spinner from an `indicatif` template. It is hidden unless stderr is a terminal.
-pub fn spinner(template: &'static str) -> ProgressBar {
+pub(crate) fn spinner(template: &'static str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the constant templates are valid");
     ProgressBar::new_spinner().with_style(style)
 }
 
 /// Like [`spinner`], for a known amount of work.
-pub fn bar(length: u64, template: &'static str) -> ProgressBar {
+pub(crate) fn bar(length: u64, template: &'static str) -> ProgressBar {
     let bar = spinner(template);
     bar.set_length(length);
     bar

@@ -8,7 +8,7 @@ use crate::client::ClientError;
 use crate::limits;
 
 /// The remaining retries of one idempotent request.
-pub struct RequestRetries {
+pub(crate) struct RequestRetries {
     failures: u32,
     failures_max: u32,
     /// Number of further rate-limited attempts that do not count as failures.
@@ -17,7 +17,7 @@ pub struct RequestRetries {
 
 impl RequestRetries {
     /// Allows a retry after each of the first `failures_max` transient failures.
-    pub fn new(failures_max: u32) -> Self {
+    pub(crate) fn new(failures_max: u32) -> Self {
         Self {
             failures: 0,
             failures_max,
@@ -26,7 +26,7 @@ impl RequestRetries {
     }
 
     /// Does not count rate limiting as a failure, so that the command runs at its key's rate limit.
-    pub fn tolerate_rate_limit(self) -> Self {
+    pub(crate) fn tolerate_rate_limit(self) -> Self {
         Self {
             exempt_attempts: limits::RETRIES_MAX,
             ..self
@@ -34,12 +34,12 @@ impl RequestRetries {
     }
 
     /// Returns the number of failures that were retried so far.
-    pub fn failures(&self) -> u32 {
+    pub(crate) fn failures(&self) -> u32 {
         self.failures
     }
 
     /// Records a failed attempt. Returns the delay before the retry, or `None` if `error` is final.
-    pub fn delay_after(&mut self, error: &ClientError) -> Option<Duration> {
+    pub(crate) fn delay_after(&mut self, error: &ClientError) -> Option<Duration> {
         let step = if error.is_rate_limited() && self.exempt_attempts > 0 {
             self.exempt_attempts -= 1;
             0

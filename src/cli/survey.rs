@@ -24,22 +24,22 @@ use crate::error::CliError;
 use crate::{limits, text};
 
 /// A node to query, with an HTTP client that is reused for repeated queries.
-pub struct SurveyTarget {
-    pub endpoint: NodeEndpoint,
-    pub client: Client,
+pub(crate) struct SurveyTarget {
+    pub(crate) endpoint: NodeEndpoint,
+    pub(crate) client: Client,
 }
 
 /// Response or error from one node.
-pub struct NodeQueryResult<T> {
-    pub endpoint: NodeEndpoint,
+pub(crate) struct NodeQueryResult<T> {
+    pub(crate) endpoint: NodeEndpoint,
     /// Whether the result is for a query that the contacted node forwarded to another region,
     /// `endpoint.region`.
-    pub is_forwarded: bool,
-    pub result: Result<T, ClientError>,
+    pub(crate) is_forwarded: bool,
+    pub(crate) result: Result<T, ClientError>,
 }
 
 /// A response that identifies the regions of the cluster.
-pub trait RegionInfo {
+pub(crate) trait RegionInfo {
     /// Returns the region that responded.
     fn region(&self) -> Option<&str>;
 
@@ -54,7 +54,7 @@ where
     WithRawJson<T>: RegionInfo,
 {
     /// Returns the result as JSON: either the response under the key `field`, or the error.
-    pub fn to_json(&self, field: &str) -> Value {
+    pub(crate) fn to_json(&self, field: &str) -> Value {
         let endpoint = self.endpoint.url.to_string();
         match &self.result {
             Ok(response) => {
@@ -110,7 +110,7 @@ impl RegionInfo for (Option<String>, Digest) {
 }
 
 /// Describes a failed query of the node `name` in one line.
-pub fn failure_line(name: &str, error: &ClientError) -> String {
+pub(crate) fn failure_line(name: &str, error: &ClientError) -> String {
     let status = match error {
         ClientError::Rejected { .. } => "rejected",
         _ => "unreachable",
@@ -123,7 +123,7 @@ pub fn failure_line(name: &str, error: &ClientError) -> String {
 }
 
 /// Returns the nodes to query, which `--placement` can restrict.
-pub async fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, CliError> {
+pub(crate) async fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, CliError> {
     let nodes = connect(args, context)?;
     let Some(name) = context
         .connection
@@ -142,14 +142,14 @@ pub async fn prepare(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyT
 }
 
 /// Returns the placements from the first node that responds. `nodes` must not be empty.
-pub async fn placements(nodes: &[SurveyTarget]) -> Result<Vec<Placement>, ClientError> {
+pub(crate) async fn placements(nodes: &[SurveyTarget]) -> Result<Vec<Placement>, ClientError> {
     let ((_, list), _) = select_ok(nodes.iter().map(|node| Box::pin(node.client.placements()))).await?;
     Ok(list.placements)
 }
 
 /// Returns targets that query a placement. Nodes of other regions would only forward the query, so
 /// they are omitted unless no node would remain.
-pub fn within(nodes: &[SurveyTarget], placement: &Placement) -> Vec<SurveyTarget> {
+pub(crate) fn within(nodes: &[SurveyTarget], placement: &Placement) -> Vec<SurveyTarget> {
     let is_serving = |region: &String| placement.state(region) == RegionMembership::Active;
     let may_serve = |node: &SurveyTarget| node.endpoint.region.as_ref().is_none_or(is_serving);
     let has_member = nodes.iter().any(may_serve);
@@ -195,7 +195,7 @@ fn connect(args: &SurveyArgs, context: &Context) -> Result<Vec<SurveyTarget>, Cl
 /// `query` receives the target region, or `None` for the node's local region. Direct results come
 /// first, in node order, followed by forwarded results in region order. The number of queries is
 /// bounded by the number of configured nodes and regions.
-pub async fn query_all<T: RegionInfo>(
+pub(crate) async fn query_all<T: RegionInfo>(
     nodes: &[SurveyTarget],
     query: impl AsyncFn(&Client, Option<&str>) -> Result<T, ClientError>,
 ) -> Vec<NodeQueryResult<T>> {

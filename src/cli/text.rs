@@ -11,14 +11,14 @@ use comfy_table::{CellAlignment, Table, TableComponent, presets};
 
 /// Escapes backslashes and control characters (`\n`, `\t`, `\u{1b}`, …). The result is a single
 /// line, and the escaping is reversible.
-pub fn escape(text: &str) -> Cow<'_, str> {
+pub(crate) fn escape(text: &str) -> Cow<'_, str> {
     let is_escaped = |c: char| c == '\\' || needs_escape(c);
     replace_chars(text, is_escaped, |c, output| output.extend(c.escape_default()))
 }
 
 /// Like [`escape`], but preserves line feeds, tabs and backslashes. Used for messages and
 /// tab-separated lines.
-pub fn escape_lines(text: &str) -> Cow<'_, str> {
+pub(crate) fn escape_lines(text: &str) -> Cow<'_, str> {
     let is_escaped = |c: char| needs_escape(c) && !matches!(c, '\n' | '\t');
     replace_chars(text, is_escaped, |c, output| output.extend(c.escape_default()))
 }
@@ -27,7 +27,7 @@ pub fn escape_lines(text: &str) -> Cow<'_, str> {
 ///
 /// Control characters below U+0020 occur only between tokens and become spaces. Other unsafe
 /// characters occur only in strings and become `\u` escapes.
-pub fn json_line(json: &str) -> Cow<'_, str> {
+pub(crate) fn json_line(json: &str) -> Cow<'_, str> {
     replace_chars(json, needs_escape, |c, output| {
         if c < ' ' {
             output.push(' ');
@@ -64,14 +64,14 @@ fn needs_escape(c: char) -> bool {
 
 /// Returns up to `chars_max` characters of `bytes`, quoted and escaped, or just the size if the
 /// bytes are not UTF-8.
-pub fn preview(bytes: &[u8], chars_max: usize) -> String {
+pub(crate) fn preview(bytes: &[u8], chars_max: usize) -> String {
     truncated(bytes, chars_max, |text| {
         format!("\"{}\"", escape(text).replace('"', "\\\""))
     })
 }
 
 /// Like [`preview`], but for JSON, which needs no additional quotes.
-pub fn preview_json(bytes: &[u8], chars_max: usize) -> String {
+pub(crate) fn preview_json(bytes: &[u8], chars_max: usize) -> String {
     truncated(bytes, chars_max, |text| json_line(text).into_owned())
 }
 
@@ -86,7 +86,7 @@ fn truncated(bytes: &[u8], chars_max: usize, show: impl Fn(&str) -> String) -> S
 }
 
 /// Formats a duration: `0 ms`, `0.4 ms`, `87 ms`, `3.2 s`, `4 min 05 s`, `3 h 20 min`.
-pub fn milliseconds(ms: f64) -> String {
+pub(crate) fn milliseconds(ms: f64) -> String {
     const SECOND: f64 = 1000.0;
     if !ms.is_finite() || ms < 0.0 {
         return "?".to_owned();
@@ -112,7 +112,7 @@ pub fn milliseconds(ms: f64) -> String {
 }
 
 /// Formats a count with digits in groups of three: `1 234 567`.
-pub fn count(number: u64) -> String {
+pub(crate) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut grouped = String::with_capacity(digits.len() + digits.len() / 3);
     for (index, digit) in digits.chars().enumerate() {
@@ -125,7 +125,7 @@ pub fn count(number: u64) -> String {
 }
 
 /// Formats a count with a noun: `1 key`, `2 keys`.
-pub fn plural(number: u64, noun: &str) -> String {
+pub(crate) fn plural(number: u64, noun: &str) -> String {
     if number == 1 {
         format!("1 {noun}")
     } else {
@@ -134,7 +134,7 @@ pub fn plural(number: u64, noun: &str) -> String {
 }
 
 /// Creates a table with a header separator. The columns in `numeric_columns` are right-aligned.
-pub fn table(header: &[&str], numeric_columns: Range<usize>) -> Table {
+pub(crate) fn table(header: &[&str], numeric_columns: Range<usize>) -> Table {
     let mut table = Table::new();
     table
         .load_preset(presets::NOTHING)
@@ -151,7 +151,7 @@ pub fn table(header: &[&str], numeric_columns: Range<usize>) -> Table {
 }
 
 /// Formats sorted numbers as ranges: `3, 7, 12-15`.
-pub fn ranges<T: Copy + Into<usize>>(numbers: &[T]) -> String {
+pub(crate) fn ranges<T: Copy + Into<usize>>(numbers: &[T]) -> String {
     let numbers: Vec<usize> = numbers.iter().copied().map(Into::into).collect();
     let runs = numbers
         .chunk_by(|one, next| one + 1 == *next)
@@ -163,7 +163,7 @@ pub fn ranges<T: Copy + Into<usize>>(numbers: &[T]) -> String {
 }
 
 /// Formats rows as aligned columns without borders, or returns `if_empty` if there are no rows.
-pub fn columns<const N: usize>(
+pub(crate) fn columns<const N: usize>(
     header: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
     if_empty: &str,

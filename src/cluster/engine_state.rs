@@ -4,53 +4,31 @@ use std::sync::Arc;
 
 use atoll_auth::audit::AuditLog;
 use atoll_core::config::ReplicationOptions;
-use atoll_core::model::cluster::pauses::LinkPauses;
+use atoll_core::model::cluster::LinkPauses;
 use atoll_core::model::cluster::placement::PlacementId;
 use atoll_core::model::consensus::LocalMembership;
 use atoll_core::model::health::HealthThresholds;
-use atoll_core::model::replication::resync::ResyncProgress;
-use atoll_core::model::time::hlc::HybridClock;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::replication::ResyncProgress;
+use atoll_core::model::time::{HybridClock, Tick};
 use atoll_runtime::admission::Admissions;
-use atoll_runtime::env::chunks::ChunkStore;
-use atoll_runtime::env::clock::ClusterClock;
-use atoll_runtime::env::entropy::Entropy;
-use atoll_runtime::env::shards::ShardStore;
+use atoll_runtime::env::{ChunkStore, ClusterClock, Entropy, ShardStore};
 use atoll_runtime::supervision::Registry;
-use atoll_runtime::telemetry::counts::NodeCounters;
-use atoll_runtime::telemetry::tracer::{TraceOptions, Tracer};
-use atoll_runtime::telemetry::violations::Violations;
+use atoll_runtime::telemetry::{NodeCounters, TraceOptions, Tracer, Violations};
 use atoll_storage::partition::ReadError;
 use atoll_storage::{Database, NodeChunks};
 use parking_lot::Mutex;
 
-use crate::health::checker::{HealthChecker, PendingPlacements};
-use crate::health::conditions::Conditions;
-use crate::health::durability::DurabilityCache;
-use crate::health::monitor::HealthMonitor;
-use crate::health::scrub::ScrubState;
-use crate::health::status::StatusReporter;
-use crate::metadata::access::{AccessCatalog, AccessRules};
-use crate::metadata::authorizer::Authorizer;
-use crate::metadata::cluster_catalogs::ClusterCatalogs;
-use crate::metadata::consumers::ConsumerCatalog;
-use crate::metadata::homes::Homes;
+use crate::health::checker::PendingPlacements;
+use crate::health::{Conditions, DurabilityCache, HealthChecker, HealthMonitor, ScrubState, StatusReporter};
 use crate::metadata::namespaces::NamespaceCatalog;
-use crate::metadata::quotas::Quotas;
-use crate::metadata::scope::EngineScope;
-use crate::rpc::fetch_rows::RowFetcher;
-use crate::rpc::request_handler::RequestHandlerSlot;
-use crate::rpc::serve_rows::RowServer;
-use crate::state::continuity::Continuity;
-use crate::state::counterparts::Counterparts;
-use crate::state::group_table::GroupTable;
-use crate::state::identity::NodeIdentity;
-use crate::state::local_replica::LocalReplica;
-use crate::state::node_table::NodeTable;
-use crate::state::partition_table::PartitionTable;
-use crate::state::pauses::PauseTable;
-use crate::state::peer_regions::PeerRegions;
-use crate::state::salvage::SalvageRequests;
+use crate::metadata::{
+    AccessCatalog, AccessRules, Authorizer, ClusterCatalogs, ConsumerCatalog, EngineScope, Homes, Quotas,
+};
+use crate::rpc::{RequestHandlerSlot, RowFetcher, RowServer};
+use crate::state::{
+    Continuity, Counterparts, GroupTable, LocalReplica, NodeIdentity, NodeTable, PartitionTable, PauseTable,
+    PeerRegions, SalvageRequests,
+};
 
 /// Creates a shared component in a crate's constructor. Each field is cloned from the
 /// [`EngineState`] field or the local variable of the same name.

@@ -36,9 +36,13 @@
 //! - **A system table:** follow the steps in `tables/mod.rs`.
 //! - **A health problem:** call `Conditions::set` from the component that detects the problem.
 
-pub mod engine_state;
+mod engine_state;
 pub mod health;
+#[doc(hidden)]
+pub mod internals;
 pub mod metadata;
 pub mod rpc;
 pub mod state;
 pub mod tables;
+
+pub use engine_state::{EngineState, EngineStateParts};

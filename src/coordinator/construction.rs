@@ -3,54 +3,40 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use atoll_cluster::component;
-use atoll_cluster::engine_state::EngineState;
 use atoll_cluster::rpc::PeerConnections;
-use atoll_cluster::state::region_table::RegionTable;
-use atoll_core::format::session::TokenCodec;
-use atoll_replication::geo::shipper::Shippers;
+use atoll_cluster::state::RegionTable;
+use atoll_cluster::{EngineState, component};
+use atoll_core::format::TokenCodec;
+use atoll_replication::geo::Shippers;
 use atoll_replication::multiraft::RaftHandles;
 use atoll_replication::partition::PartitionHandle;
-use atoll_runtime::env::back_reference::BackReference;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::{BackReference, Clock as _};
 use atoll_runtime::supervision::Supervisor;
 use parking_lot::RwLock;
 
-use crate::cluster::agreement::Agreement;
-use crate::cluster::membership::RegionListManager;
 use crate::cluster::rollback_check::RollbackCheck;
 use crate::cluster::rollback_survey::RollbackSurvey;
+use crate::cluster::{Agreement, RegionListManager};
 use crate::consistency::barriers::{Barriers, inactive_condition};
-use crate::consistency::frontiers::Frontiers;
-use crate::consistency::global_quorum::GlobalQuorum;
 use crate::consistency::guarantees::Guarantees;
 use crate::consistency::release_gate::ReleaseGate;
-use crate::consistency::sessions::Sessions;
 use crate::consistency::staleness::Staleness;
+use crate::consistency::{Frontiers, GlobalQuorum, Sessions};
 use crate::iam::IamRecords;
-use crate::namespaces::bindings::Bindings;
 use crate::namespaces::buckets::Buckets;
-use crate::namespaces::confirmations::Confirmations;
 use crate::namespaces::elections::ArbiterElections;
-use crate::namespaces::handovers::Handovers;
 use crate::namespaces::missed_bindings::MissedBindings;
 use crate::namespaces::settings::Settings;
-use crate::namespaces::settings_store::SettingsStore;
-use crate::request::admitter::Admitter;
+use crate::namespaces::{Bindings, Confirmations, Handovers, SettingsStore};
 use crate::request::escrow::{Escrow, Rebalancer};
-use crate::request::executor::Executor;
-use crate::request::forwarded::ForwardedExecutor;
 use crate::request::reader::Reader;
-use crate::request::replicas::Replicas;
-use crate::request::writer::Writer;
+use crate::request::{Admitter, Executor, ForwardedExecutor, Replicas, Writer};
 use crate::routing::failover::Failover;
 use crate::routing::forward::Forwarder;
 use crate::routing::gather::Gatherer;
 use crate::routing::home_claims::HomeClaims;
 use crate::routing::node_forwarder::NodeForwarder;
-use crate::routing::placements::PlacementRouter;
-use crate::routing::regions::ClusterRegions;
-use crate::routing::relay::RelayRouter;
+use crate::routing::{ClusterRegions, PlacementRouter, RelayRouter};
 
 /// The coordinator's dependencies, other than the engine's state.
 pub struct CoordinatorParts {

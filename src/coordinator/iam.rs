@@ -7,18 +7,17 @@ use std::time::Duration;
 use atoll_cluster::tables::SystemRecord;
 use atoll_cluster::tables::iam::CONSUMERS;
 use atoll_core::format::consumer::{ConsumerId, ConsumerRecord};
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::limits;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 use atoll_core::model::records::rows::RegisterRow;
 use atoll_core::model::request::{Action, BatchRejection, Request, WriteRequest};
-use atoll_core::model::services::feed::Cursor;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::services::Cursor;
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 
-use crate::request::executor::Executor;
+use crate::request::Executor;
 use crate::system_transaction::SystemTransaction;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);

@@ -53,9 +53,14 @@
 
 pub mod cluster;
 pub mod consistency;
-pub mod construction;
-pub mod iam;
+mod construction;
+mod iam;
+#[doc(hidden)]
+pub mod internals;
 pub mod namespaces;
 pub mod request;
 pub mod routing;
 mod system_transaction;
+
+pub use construction::{Coordinator, CoordinatorParts};
+pub use iam::IamRecords;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::records::idempotency::Idempotency;
 use atoll_core::model::request::{

@@ -11,7 +11,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use atoll_core::format::chunks::SEALED_OVERHEAD_BYTES;
+use atoll_core::format::SEALED_OVERHEAD_BYTES;
 use data_encoding::HEXLOWER;
 use parking_lot::{Mutex, RwLock};
 

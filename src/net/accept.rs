@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::model::ids::ClusterName;
-use atoll_runtime::env::link::{CloseCode, LinkError};
+use atoll_runtime::env::{CloseCode, LinkError};
 use atoll_runtime::supervision::{Activity, Failure};
 use quinn::{Endpoint, Incoming};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -110,7 +110,7 @@ impl HandshakeAcceptor {
 /// Rejects a peer from another cluster. Such a peer passes TLS verification if two clusters share a
 /// CA.
 pub(super) fn confirm_cluster(connection: &QuicConnection, cluster: ClusterName) -> Result<(), LinkError> {
-    use atoll_runtime::env::link::Connection;
+    use atoll_runtime::env::Connection;
     let found = connection.peer().cluster;
     if found == cluster {
         return Ok(());

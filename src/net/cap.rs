@@ -13,7 +13,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use atoll_core::model::ids::RegionId;
-use atoll_runtime::env::link::{BandwidthCaps, Priority};
+use atoll_runtime::env::{BandwidthCaps, Priority};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

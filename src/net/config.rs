@@ -36,14 +36,14 @@ pub struct QuicConfig {
     /// The node's certificate, key and trusted CAs.
     pub certificates: CertificateFiles,
     /// Interval between certificate reloads. Defaults to 10 s.
-    pub certificates_read_interval: Duration,
+    pub(crate) certificates_read_interval: Duration,
     /// Interval between keep-alives on an idle connection. Defaults to 1 s and must be less than
     /// half of `idle_timeout`.
-    pub keep_alive_interval: Duration,
+    pub(crate) keep_alive_interval: Duration,
     /// Time without incoming packets after which a connection is considered lost. Defaults to 5 s.
     pub idle_timeout: Duration,
     /// Timeout for a dial or an incoming handshake. Defaults to 5 s.
-    pub dial_timeout: Duration,
+    pub(crate) dial_timeout: Duration,
     /// Clock for certificate validity checks. Defaults to the system clock.
     pub time: Arc<dyn TimeProvider>,
 }

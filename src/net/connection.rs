@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_runtime::env::link::{CloseCode, Connection, LinkError, PeerIdentity, Stream, Traffic};
+use atoll_runtime::env::{CloseCode, Connection, LinkError, PeerIdentity, Stream, Traffic};
 use rustls::pki_types::CertificateDer;
 
 use super::cap::{Cap, Caps};

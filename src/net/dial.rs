@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_core::model::ids::ClusterName;
 use atoll_core::model::limits;
-use atoll_runtime::env::link::{CloseCode, Connection, DialTarget, LinkError};
+use atoll_runtime::env::{CloseCode, Connection, DialTarget, LinkError};
 use parking_lot::Mutex;
 use quinn::{ConnectError, Connecting, Endpoint, EndpointConfig, VarInt};
 use tokio::time::{Instant, sleep, timeout, timeout_at};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_runtime::env::link::LinkError;
+use atoll_runtime::env::LinkError;
 use atoll_runtime::env::link_conformance::{dial_error, target};
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;

@@ -30,10 +30,12 @@
 //! - **Congestion control:** edit `congestion/window.rs`, and extend `congestion/window_test.rs`.
 //! - **A certificate check:** edit `certificates/load.rs` for local files, and `trust.rs` for peers.
 
-pub mod cap;
+mod cap;
 pub mod certificates;
 pub mod https;
-pub mod tls;
+#[doc(hidden)]
+pub mod internals;
+mod tls;
 
 mod accept;
 mod config;
@@ -44,7 +46,7 @@ mod error;
 mod link;
 mod permits;
 mod quic;
-pub mod reasons;
+mod reasons;
 mod rejections;
 mod reorder;
 mod send_buffer;
@@ -52,10 +54,11 @@ mod socket;
 mod stream;
 mod trust;
 
+pub use cap::{Cap, Caps};
 pub use config::QuicConfig;
 pub use error::BindError;
 pub use quic::QuicNetwork;
-pub use rejections::HandshakeRejection;
+pub(crate) use rejections::HandshakeRejection;
 
 #[cfg(test)]
 mod handshake_test;

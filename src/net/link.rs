@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use atoll_runtime::env::link::{CloseCode, LinkError};
+use atoll_runtime::env::{CloseCode, LinkError};
 use quinn::{ConnectionError, VarInt};
 
 use super::reasons::{link_error, truncate_reason};

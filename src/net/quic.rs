@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use atoll_core::model::health::Condition;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
-use atoll_runtime::env::link::{
+use atoll_runtime::env::{
     BandwidthCaps, CloseCode, Connection, CredentialsFn, DialTarget, LinkError, Network, PeerIdentity,
 };
 use atoll_runtime::supervision::{Spec, Supervisor};
@@ -112,7 +112,7 @@ impl QuicNetwork {
 
     /// Returns the bound address, including the assigned port if port 0 was requested.
     #[must_use]
-    pub fn local_address(&self) -> SocketAddr {
+    pub(crate) fn local_address(&self) -> SocketAddr {
         self.local_address
     }
 
@@ -132,7 +132,7 @@ impl QuicNetwork {
 
     /// Returns recent failed incoming handshakes, one per host and reason, oldest first.
     #[must_use]
-    pub fn recent_rejections(&self) -> Vec<HandshakeRejection> {
+    pub(crate) fn recent_rejections(&self) -> Vec<HandshakeRejection> {
         self.rejections.latest()
     }
 

@@ -6,9 +6,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use atoll_core::model::limits;
-use atoll_runtime::env::link::{BandwidthCaps, CloseCode, Connection, LinkError, Network, Priority};
-use atoll_runtime::env::link_conformance as conformance;
 use atoll_runtime::env::link_conformance::{target, within};
+use atoll_runtime::env::{
+    BandwidthCaps, CloseCode, Connection, LinkError, Network, Priority, link_conformance as conformance,
+};
 use atoll_runtime::supervision::Supervisor;
 use bytes::Bytes;
 use futures_util::FutureExt as _;

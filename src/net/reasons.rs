@@ -7,7 +7,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_core::model::limits;
-use atoll_runtime::env::link::{CloseCode, LinkError};
+use atoll_runtime::env::{CloseCode, LinkError};
 use quinn::{ConnectionError, TransportErrorCode};
 use rustls::AlertDescription;
 

@@ -21,15 +21,15 @@ const BUDGET_PERIOD: Duration = Duration::from_secs(60);
 
 /// An incoming handshake that failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HandshakeRejection {
+pub(crate) struct HandshakeRejection {
     /// The peer's address.
-    pub address: SocketAddr,
+    pub(crate) address: SocketAddr,
     /// Human-readable failure reason.
-    pub reason: String,
+    pub(crate) reason: String,
     /// Time of the most recent failure with this host and reason.
-    pub at: SystemTime,
+    pub(crate) at: SystemTime,
     /// Number of failures since this entry was created.
-    pub count: u64,
+    pub(crate) count: u64,
 }
 
 /// The incoming handshakes that recently failed on an endpoint.

@@ -9,7 +9,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use atoll_runtime::env::link::Priority;
+use atoll_runtime::env::Priority;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 

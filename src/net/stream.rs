@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use atoll_core::model::limits;
-use atoll_runtime::env::link::{CloseCode, FrameReceiver, FrameSender, LinkError, Priority};
+use atoll_runtime::env::{CloseCode, FrameReceiver, FrameSender, LinkError, Priority};
 use bytes::{Buf, Bytes};
 use quinn::{ReadError, RecvStream, SendStream, WriteError};
 

@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use atoll_core::model::ids::{NodeId, RegionId};
-use atoll_runtime::env::link::{BandwidthCaps, Connection, DialTarget, LinkError, Network};
 use atoll_runtime::env::link_conformance::{Harness, TestNode, within};
+use atoll_runtime::env::{BandwidthCaps, Connection, DialTarget, LinkError, Network};
 use atoll_runtime::supervision::Supervisor;
 
 use super::certificates::{CertificateDir, Overwrite, Validity, create_ca};

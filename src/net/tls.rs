@@ -15,7 +15,7 @@ use rustls::{ClientConfig, ServerConfig, version};
 use super::certificates::{NodeCertificates, client_verifier, provider, roots};
 
 /// The ALPN protocol name. Incompatible changes get a new number.
-pub const ALPN: &[u8] = b"atoll/1";
+pub(crate) const ALPN: &[u8] = b"atoll/1";
 
 /// A node's client and server TLS configurations.
 pub struct TlsConfigs {

@@ -7,8 +7,7 @@
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{CloseCode, PeerIdentity, TlsCredentialStatus, TrustedCa};
+use atoll_runtime::env::{CloseCode, PeerIdentity, TlsCredentialStatus, TrustedCa, error_chain};
 use atoll_runtime::supervision::Supervisor;
 use parking_lot::Mutex;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use atoll_runtime::env::link::{Connection, LinkError, Network as _, TlsCredentialStatus};
 use atoll_runtime::env::link_conformance::within;
+use atoll_runtime::env::{Connection, LinkError, Network as _, TlsCredentialStatus};
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 

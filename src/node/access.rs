@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use atoll_auth::AuthKey;
 use atoll_auth::oidc::Providers;
-use atoll_cluster::metadata::access::AccessRules;
+use atoll_cluster::metadata::AccessRules;
 use atoll_core::config::{ClusterConfig, HostPort, NodeConfig};
-use atoll_core::model::security::access::Role;
+use atoll_core::model::security::Role;
 
 use crate::options::NodeOptions;
 use crate::start_error::StartError;
@@ -80,7 +80,7 @@ fn exposed_address(node: &NodeConfig, http: SocketAddr) -> Option<HostPort> {
 
 #[cfg(test)]
 mod tests {
-    use atoll_runtime::telemetry::tracer::TraceOptions;
+    use atoll_runtime::telemetry::TraceOptions;
 
     use super::*;
 

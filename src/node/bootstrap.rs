@@ -10,31 +10,25 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use atoll_cluster::rpc::fencing::Fencing;
-use atoll_cluster::rpc::{Handshaker, Peers};
-use atoll_cluster::state::fenced_nodes::FencedNodes;
-use atoll_cluster::state::node_table::NodeTable;
-use atoll_cluster::state::region_table::RegionTable;
+use atoll_cluster::rpc::{Fencing, Handshaker, Peers};
+use atoll_cluster::state::{FencedNodes, NodeTable, RegionTable};
 use atoll_core::config::ClusterConfig;
+use atoll_core::format::Introduction;
 use atoll_core::format::bootstrap::{decode_bootstrap, encode_bootstrap};
 use atoll_core::format::keys::{meta, raft};
-use atoll_core::format::messages::Introduction;
 use atoll_core::format::raft::{
     StoredApplied, StoredLogId, StoredMembers, decode_applied, encode_applied, encode_log_id,
 };
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::consensus::{
-    BootstrapState, Layout, LocalMembership, MemberId, NodeRole, REGION_GROUP, SplitLevel,
+    BootstrapState, Layout, LocalMembership, MemberId, NodeRole, REGION_GROUP, RaftIndex, RaftNodeId,
+    SplitLevel, Term,
 };
 use atoll_core::model::ids::{Incarnation, NodeId};
-use atoll_replication::multiraft::bootstrap::{BootstrapParts, bootstrap_region};
-use atoll_replication::multiraft::peers::RegionPeers;
-use atoll_runtime::env::clock::ClusterClock;
-use atoll_runtime::env::link::DialTarget;
+use atoll_replication::multiraft::{BootstrapParts, RegionPeers, bootstrap_region};
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet, commit};
-use atoll_storage::partition::InitialSync;
-use atoll_storage::partition::{ReadError, is_synced, set_all_synced};
+use atoll_runtime::env::{ClusterClock, DialTarget};
+use atoll_storage::partition::{InitialSync, ReadError, is_synced, set_all_synced};
 use atoll_storage::{IDENTITY_KEY, Identity};
 
 use crate::engine::EngineSeed;

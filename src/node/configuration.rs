@@ -7,11 +7,11 @@ use std::time::SystemTime;
 
 use atoll_auth::AuthKey;
 use atoll_core::config::{ClusterConfig, ConfigError};
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_net::certificates::{CertificateDir, CertificateFiles, NodeCertificates, NodeName};
 use atoll_runtime::env::error_chain;
-use atoll_services::admin::configuration::{ConfigProvider, ConfigurationView, ReloadMode};
+use atoll_services::admin::{ConfigProvider, ConfigurationView, ReloadMode};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use atoll_core::format::keys::row::KeyRange;
+use atoll_core::format::keys::KeyRange;
 use atoll_runtime::env::store::{
     Committer, Completion, DiskSpace, Durability, Family, ReserveShare, Store, StoreError, StoreView, Visit,
     WriteSet, commit,

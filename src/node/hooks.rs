@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use atoll_api::RequestObserver;
 use atoll_replication::maintenance::watch::LagObserver;
-use atoll_runtime::env::link::CredentialsFn;
-use atoll_services::admin::configuration::ConfigProvider;
-use atoll_services::admin::encryption::EncryptionAdmin;
+use atoll_runtime::env::CredentialsFn;
+use atoll_services::admin::{ConfigProvider, EncryptionAdmin};
 
 use crate::engine::EngineComponents;
 

@@ -48,32 +48,34 @@
 #![recursion_limit = "256"]
 
 mod access;
-pub mod bootstrap;
+mod bootstrap;
 mod cold;
 mod configuration;
 mod encryption;
 mod engine;
 mod fence;
 mod hooks;
+#[doc(hidden)]
+pub mod internals;
 pub mod metrics;
 mod node_core;
 mod open;
 mod open_files;
 mod options;
 mod otlp;
-pub mod peer_requests;
+mod peer_requests;
 mod peers;
-pub mod placements;
-pub mod ports;
+mod placements;
+mod ports;
 mod reloadable_server;
 mod servers;
 mod start;
-pub mod start_error;
+mod start_error;
 mod telemetry;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_kit;
 pub mod verify;
-pub mod wiring;
+mod wiring;
 
 pub use atoll_api::DevCluster;
 pub use configuration::{ConfigFile, LoadConfig, version_of};
@@ -81,6 +83,7 @@ pub use encryption::{KeyError, add_root_key, load_cipher};
 pub use engine::{EngineComponents, EngineSeed};
 pub use fence::CommitGate;
 pub use hooks::NodeHooks;
+pub use http::{Code, Problem};
 pub use node_core::NodeCore;
 pub use options::NodeOptions;
 pub use otlp::{OtlpError, OtlpSink};
@@ -92,8 +95,8 @@ pub use start_error::StartError;
 pub use telemetry::{LogEncoding, LogGuard, init_telemetry};
 
 /// The parts of a node's HTTP server that development tools reuse.
-pub mod http {
-    pub use atoll_api::problem::{Code, Problem};
+mod http {
+    pub use atoll_api::{Code, Problem};
     #[cfg(any(test, feature = "testing"))]
-    pub use atoll_api::server::{ConnectionLimits, Server};
+    pub use atoll_api::{ConnectionLimits, Server};
 }

@@ -4,17 +4,16 @@
 use std::sync::Arc;
 
 use atoll_api::{ApiService, EngineRouter};
-use atoll_cluster::engine_state::EngineState;
-use atoll_coordinator::construction::Coordinator;
-use atoll_coordinator::request::executor::Executor;
-use atoll_coordinator::routing::placements::PlacementRouter;
+use atoll_cluster::EngineState;
+use atoll_coordinator::Coordinator;
+use atoll_coordinator::request::Executor;
+use atoll_coordinator::routing::PlacementRouter;
 use atoll_core::config::ClusterConfig;
-use atoll_core::model::errors::RequestError;
-use atoll_objects::construction::ObjectLayer;
+use atoll_core::model::RequestError;
+use atoll_objects::ObjectLayer;
 use atoll_replication::partition::PartitionHandle;
-use atoll_services::admin::configuration::{ConfigurationView, ReloadMode};
-use atoll_services::cluster_metadata::ClusterMetadata;
-use atoll_services::construction::ServiceLayer;
+use atoll_services::admin::{ConfigurationView, ReloadMode};
+use atoll_services::{ClusterMetadata, ServiceLayer};
 use atoll_storage::Identity;
 use futures_util::future::{OptionFuture, join};
 use tokio::time::Instant;

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use atoll_cluster::state::continuity::Continuity;
+use atoll_cluster::state::Continuity;
 use atoll_core::config::ClusterConfig;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::{Clock, SystemClock};
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::{Clock, SystemClock};
 use atoll_storage::{
     DiskError, Disks, ExpectedIdentity, FileChunks, FileShards, Identity, OpenReport, RocksConfig,
     RocksStore, bump_incarnation, check_format, check_or_create,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_api::server::ConnectionLimits;
+use atoll_api::ConnectionLimits;
 use atoll_core::config::{ClusterConfig, HttpOptions};
 use atoll_core::model::limits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

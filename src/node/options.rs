@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use atoll_api::DevCluster;
 use atoll_core::model::ids::{NodeId, RegionId};
-use atoll_runtime::telemetry::tracer::TraceOptions;
+use atoll_runtime::telemetry::TraceOptions;
 
 /// Node startup options that are not part of the cluster configuration.
 #[derive(Clone)]

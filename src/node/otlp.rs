@@ -4,9 +4,9 @@
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_net::https::{self, ClientTls, TrustError, http_client};
-use atoll_runtime::env::spans::{FinishedSpan, SpanKind, SpanSink, SpanValue};
+use atoll_runtime::env::{FinishedSpan, SpanKind, SpanSink, SpanValue};
 use http_body_util::{BodyExt as _, Full, Limited};
 use opentelemetry::trace::{
     SpanContext, SpanId, SpanKind as OtelKind, Status, TraceFlags, TraceId, TraceState,

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use atoll_core::model::trace::{SpanId as OwnSpanId, TraceContext, TraceId as OwnTraceId};
-use atoll_runtime::env::spans::SpanValue;
+use atoll_core::model::{SpanId as OwnSpanId, TraceContext, TraceId as OwnTraceId};
+use atoll_runtime::env::SpanValue;
 use axum::Router;
 use axum::routing::post;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;

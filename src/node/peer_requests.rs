@@ -2,61 +2,51 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::rpc::request_handler::{PeerRequestHandler, RequestHandlerSlot};
-use atoll_cluster::rpc::{Rpc, RpcResult, calls};
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_coordinator::cluster::agreement::Agreement;
+use atoll_cluster::rpc::{PeerRequestHandler, RequestHandlerSlot, Rpc, RpcResult, calls};
+use atoll_cluster::state::NodeIdentity;
+use atoll_coordinator::cluster::Agreement;
 use atoll_coordinator::cluster::rollback_survey::{GetRollbackReport, RollbackSurvey};
-use atoll_coordinator::consistency::frontiers::Frontiers;
-use atoll_coordinator::namespaces::confirmations::Confirmations;
-use atoll_coordinator::request::executor::Executor;
-use atoll_coordinator::request::forwarded::ForwardedExecutor;
+use atoll_coordinator::consistency::Frontiers;
+use atoll_coordinator::namespaces::Confirmations;
 use atoll_coordinator::request::response::{ExecuteRequest, ReadWithFootprint};
+use atoll_coordinator::request::{Executor, ForwardedExecutor};
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::relay::RelayOutcome;
-use atoll_core::format::request_scope::{RpcScope, ScopeRejection};
-use atoll_core::format::requests::{ChunkRequest, PeerRequest, encode_response};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::errors::RequestError;
+use atoll_core::format::{
+    ChunkRequest, PeerRequest, RelayOutcome, RpcScope, ScopeRejection, encode_response,
+};
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_objects::chunks::local::LocalChunks;
-use atoll_objects::chunks::quorum::QuorumChunks;
-use atoll_objects::chunks::reads::ChunkReads;
-use atoll_objects::chunks::replicator::ChunkReplicator;
-use atoll_objects::erasure_coding::region::PackRegion;
-use atoll_runtime::env::link::Stream;
-use atoll_runtime::telemetry::counts::NodeCounters;
-use atoll_runtime::telemetry::violations::{Violation, Violations};
-use atoll_services::admin::bandwidth::BandwidthAllocator;
-use atoll_services::admin::departure_survey::DepartureSurvey;
-use atoll_services::admin::durability::Inventory;
-use atoll_services::admin::exposure;
-use atoll_services::admin::inspector::Inspector;
-use atoll_services::cdc::region_log::RegionLog;
+use atoll_objects::chunks::{ChunkReads, ChunkReplicator, LocalChunks, QuorumChunks};
+use atoll_objects::erasure_coding::PackRegion;
+use atoll_runtime::env::Stream;
+use atoll_runtime::telemetry::{NodeCounters, Violation, Violations};
+use atoll_services::admin::{BandwidthAllocator, DepartureSurvey, Inspector, Inventory, exposure};
+use atoll_services::cdc::RegionLog;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 /// The handlers of an engine's peer requests.
-pub struct PeerHandler {
-    pub identity: NodeIdentity,
-    pub counters: Arc<NodeCounters>,
-    pub violations: Arc<Violations>,
-    pub agreement: Arc<Agreement>,
-    pub bandwidth: Arc<BandwidthAllocator>,
-    pub chunk_replicator: Arc<ChunkReplicator>,
-    pub confirmations: Arc<Confirmations>,
-    pub departure_survey: Arc<DepartureSurvey>,
-    pub executor: Arc<Executor>,
-    pub forwarded: Arc<ForwardedExecutor>,
-    pub frontiers: Arc<Frontiers>,
-    pub inspector: Arc<Inspector>,
-    pub inventory: Arc<Inventory>,
-    pub local_chunks: Arc<LocalChunks>,
-    pub pack_region: Arc<PackRegion>,
-    pub region_log: Arc<RegionLog>,
-    pub rollback_survey: Arc<RollbackSurvey>,
+pub(crate) struct PeerHandler {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) violations: Arc<Violations>,
+    pub(crate) agreement: Arc<Agreement>,
+    pub(crate) bandwidth: Arc<BandwidthAllocator>,
+    pub(crate) chunk_replicator: Arc<ChunkReplicator>,
+    pub(crate) confirmations: Arc<Confirmations>,
+    pub(crate) departure_survey: Arc<DepartureSurvey>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) forwarded: Arc<ForwardedExecutor>,
+    pub(crate) frontiers: Arc<Frontiers>,
+    pub(crate) inspector: Arc<Inspector>,
+    pub(crate) inventory: Arc<Inventory>,
+    pub(crate) local_chunks: Arc<LocalChunks>,
+    pub(crate) pack_region: Arc<PackRegion>,
+    pub(crate) region_log: Arc<RegionLog>,
+    pub(crate) rollback_survey: Arc<RollbackSurvey>,
     /// The HTTP API, which executes relayed requests.
-    pub relay_handler: Arc<RequestHandlerSlot>,
+    pub(crate) relay_handler: Arc<RequestHandlerSlot>,
 }
 
 impl PeerHandler {

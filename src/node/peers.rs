@@ -4,17 +4,14 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use atoll_cluster::state::region_table::{RegionTable, RegionTableParts};
+use atoll_cluster::state::{RegionTable, RegionTableParts};
 use atoll_core::config::{ClusterConfig, NodeConfig};
 use atoll_core::format::keys::meta;
-use atoll_core::format::pauses::decode_pause;
-use atoll_core::format::region_list::{decode_region_list, encode_region_list};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::cluster::pauses::{LinkPause, LinkPauses};
-use atoll_core::model::cluster::region_list::NodeAddress;
+use atoll_core::format::{decode_pause, decode_region_list, encode_region_list};
+use atoll_core::model::cluster::{LinkPause, LinkPauses, NodeAddress, PeerNode};
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_runtime::env::clock::ClusterClock;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_runtime::env::ClusterClock;
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet, commit};
 use atoll_storage::Identity;
 use atoll_storage::partition::{ReadError, is_synced};
@@ -110,8 +107,8 @@ pub(super) fn stored_pauses(store: &dyn Store) -> Result<LinkPauses, StartError>
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::format::pauses::encode_pause;
-    use atoll_core::model::time::hlc::WallTime;
+    use atoll_core::format::encode_pause;
+    use atoll_core::model::time::WallTime;
     use atoll_storage::MemoryStore;
 
     use super::*;

@@ -4,19 +4,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use atoll_auth::audit::AuditLog;
-use atoll_cluster::metadata::access::AccessRules;
-use atoll_cluster::state::continuity::Continuity;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_cluster::metadata::AccessRules;
+use atoll_cluster::state::Continuity;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_runtime::env::blocking::BlockingWork;
-use atoll_runtime::env::chunks::ChunkStore;
-use atoll_runtime::env::clock::Clock;
-use atoll_runtime::env::cold::ColdTier;
-use atoll_runtime::env::entropy::Entropy;
-use atoll_runtime::env::link::Network;
-use atoll_runtime::env::shards::ShardStore;
 use atoll_runtime::env::store::{Committer, Store};
+use atoll_runtime::env::{ChunkStore, Clock, ColdTier, Entropy, Network, ShardStore};
 use atoll_runtime::supervision::Supervisor;
-use atoll_runtime::telemetry::tracer::TraceOptions;
+use atoll_runtime::telemetry::TraceOptions;
 use atoll_storage::{Database, DirectoryFingerprint};
 
 use crate::placements::PlacementStorage;

@@ -4,8 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::ApiService;
-use atoll_api::problem::Problem;
+use atoll_api::{ApiService, Problem};
 use atoll_core::model::limits;
 use atoll_runtime::wait::ChangeNotifier;
 use axum::Router;

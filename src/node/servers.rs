@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use atoll_api::s3::S3Port;
-use atoll_api::server::{ConnectionLimits, Server};
+use atoll_api::{ConnectionLimits, Server};
 use atoll_core::config::{ClusterConfig, HostPort, NodeConfig};
 use atoll_core::model::ids::NodeId;
 use atoll_net::certificates::HttpsCertificate;

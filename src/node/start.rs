@@ -5,23 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_auth::audit::{AuditCall, AuditLog};
-use atoll_cluster::metadata::access::AccessRules;
-use atoll_cluster::state::continuity::Continuity;
+use atoll_cluster::metadata::AccessRules;
+use atoll_cluster::state::Continuity;
 use atoll_core::config::ClusterConfig;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_core::model::limits;
 use atoll_net::QuicNetwork;
 use atoll_net::certificates::HttpsCertificate;
 use atoll_runtime::env::blocking::BlockingWork;
-use atoll_runtime::env::clock::{Clock as _, SystemClock};
-use atoll_runtime::env::entropy::SystemEntropy;
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::Network as _;
 use atoll_runtime::env::store::{Store, StoreError};
+use atoll_runtime::env::{Clock as _, Network as _, SystemClock, SystemEntropy, error_chain};
 use atoll_runtime::supervision::Supervisor;
-use atoll_services::admin::configuration::{ConfigProvider, ReloadMode};
-use atoll_services::admin::encryption::EncryptionAdmin;
+use atoll_services::admin::{ConfigProvider, EncryptionAdmin, ReloadMode};
 use atoll_storage::{
     CommitterThread, DirectoryFingerprint, DiskOwner, Disks, FileChunks, FileShards, Identity, RocksStore,
     permissions, read as read_identity,

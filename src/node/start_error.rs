@@ -8,10 +8,9 @@ use atoll_core::config::{ConfigError, HostPort};
 use atoll_core::model::ids::{KmsKeyName, NodeId, RegionId};
 use atoll_net::BindError;
 use atoll_net::certificates::CertificateError;
-use atoll_replication::multiraft::bootstrap::BootstrapRegionError;
-use atoll_runtime::env::cold::ColdError;
-use atoll_runtime::env::error_chain;
+use atoll_replication::multiraft::BootstrapRegionError;
 use atoll_runtime::env::store::StoreError;
+use atoll_runtime::env::{ColdError, error_chain};
 use atoll_storage::partition::{ReadError, SnapshotError};
 use atoll_storage::{DiskError, IdentityError};
 

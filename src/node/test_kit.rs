@@ -10,25 +10,23 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use atoll_api::IgnoreRequests;
-use atoll_cluster::metadata::access::AccessRules;
-use atoll_cluster::state::continuity::Continuity;
+use atoll_cluster::metadata::AccessRules;
+use atoll_cluster::state::Continuity;
 use atoll_core::config::ClusterConfig;
-use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
+use atoll_core::model::cluster::{FeatureLevel, LevelState};
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::{Tick, WallTime};
 use atoll_replication::maintenance::watch::IgnoreLag;
 use atoll_runtime::env::blocking::BlockingWork;
-use atoll_runtime::env::clock::Clock;
-use atoll_runtime::env::entropy::SystemEntropy;
-use atoll_runtime::env::link::{Connection, DialTarget, LinkError, Network, TlsCredentialStatus};
 use atoll_runtime::env::store::{Committer, Completion, Durability, Store, WriteSet};
+use atoll_runtime::env::{
+    Clock, Connection, DialTarget, LinkError, Network, SystemEntropy, TlsCredentialStatus,
+};
 use atoll_runtime::supervision::Supervisor;
-use atoll_runtime::telemetry::tracer::TraceOptions;
-use atoll_services::admin::configuration::FixedConfiguration;
-use atoll_storage::partition::InitialSync;
-use atoll_storage::partition::set_all_synced;
+use atoll_runtime::telemetry::TraceOptions;
+use atoll_services::admin::FixedConfiguration;
+use atoll_storage::partition::{InitialSync, set_all_synced};
 use atoll_storage::{ExpectedIdentity, MemoryChunks, MemoryShards, MemoryStore, check_or_create, read};
 use tokio::time::Instant;
 

@@ -22,23 +22,20 @@ use atoll_core::format::codec::DecodeError;
 use atoll_core::format::idempotency::{decode_record, decode_tally};
 use atoll_core::format::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
 use atoll_core::format::keys::log::LogKey;
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::references::{ReferenceKey, Referrer};
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::format::keys::{purge, search};
+use atoll_core::format::keys::{NameKey, ReferenceKey, Referrer, RowKey, purge, search};
 use atoll_core::format::values;
 use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::ids::{LogIndex, PartitionCount, PartitionId};
 use atoll_core::model::limits::GC_PASSES_PER_GRACE_PERIOD;
 use atoll_core::model::namespaces::usage::{Growth, NamespaceUsage, UsageChanges};
-use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
 use atoll_core::model::partitions::partition::PartitionState;
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::partitions::{DigestTree, RowHasher};
 use atoll_core::model::records::rows::{Row, Summary, TombstoneTally, chunks_of};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::records::{RecordId, RecordType};
+use atoll_core::model::time::WallTime;
 use atoll_crypto::Cipher;
-use atoll_runtime::env::clock::{Clock as _, SystemClock};
 use atoll_runtime::env::store::{Family, Store, StoreError};
+use atoll_runtime::env::{Clock as _, SystemClock};
 use atoll_storage::partition::{
     LoadError, PurgeEntries, ReadError, SearchIndex, SnapshotError, StoredRows, finish_drops, load,
 };

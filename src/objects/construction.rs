@@ -3,17 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::component;
-use atoll_cluster::engine_state::EngineState;
-use atoll_coordinator::construction::Coordinator;
+use atoll_cluster::{EngineState, component};
+use atoll_coordinator::Coordinator;
 use atoll_core::config::{ClusterConfig, ConfigError, ObjectsOptions};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_runtime::env::cold::ColdTier;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_runtime::env::ColdTier;
 use atoll_runtime::supervision::Supervisor;
 use tokio::sync::RwLock;
 
-use crate::chunks::local::LocalChunks;
-use crate::chunks::replicator::ChunkReplicator;
+use crate::chunks::{ChunkReplicator, LocalChunks};
 use crate::erasure_coding::{self, Compactor, PackReader, PackRegion, StorageStats};
 use crate::lifecycle::ParseRules;
 use crate::{

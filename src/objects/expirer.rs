@@ -9,32 +9,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_coordinator::request::admitter::Admitter;
-use atoll_coordinator::request::executor::Executor;
-use atoll_coordinator::routing::regions::ClusterRegions;
-use atoll_core::model::causality::session::{Consistency, SessionToken};
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::state::{NodeIdentity, PartitionTable, PeerRegions};
+use atoll_coordinator::request::{Admitter, Executor};
+use atoll_coordinator::routing::ClusterRegions;
+use atoll_core::model::causality::{Consistency, SessionToken};
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
-use atoll_core::model::objects::lifecycle::{
-    ExpirationCandidate, ExpirationRule, ExpiredKind, TransitionMinimum,
-};
-use atoll_core::model::objects::notification::{Cause, EventType, Notification};
 use atoll_core::model::objects::object::upload_part;
-use atoll_core::model::objects::storage_class::{ObjectStorage, StorageClass};
-use atoll_core::model::partitions::partition_set::PartitionSet;
-use atoll_core::model::partitions::partitioning::partition_of;
-use atoll_core::model::records::record::Version;
+use atoll_core::model::objects::{
+    Cause, EventType, ExpirationCandidate, ExpirationRule, ExpiredKind, Notification, ObjectStorage,
+    StorageClass, TransitionMinimum,
+};
+use atoll_core::model::partitions::{PartitionSet, partition_of};
+use atoll_core::model::records::Version;
 use atoll_core::model::records::rows::ObjectSummary;
 use atoll_core::model::request::{
     Action, Operation, Origin, Precondition, Query, Request, Transaction, WriteRequest,
 };
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{RequestError, limits};
 
 /// Maximum number of upload parts removed per write. One operation is reserved for part 0, which
 /// holds the upload's metadata.
@@ -64,14 +58,14 @@ impl ExpiryContext<'_> {
 }
 
 /// Executes the requests of lifecycle scans.
-pub struct Expirer {
-    pub identity: NodeIdentity,
-    pub executor: Arc<Executor>,
-    pub admitter: Arc<Admitter>,
-    pub regions: Arc<ClusterRegions>,
-    pub namespaces: Arc<NamespaceCatalog>,
-    pub partitions: Arc<PartitionTable>,
-    pub peers: Arc<PeerRegions>,
+pub(crate) struct Expirer {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) admitter: Arc<Admitter>,
+    pub(crate) regions: Arc<ClusterRegions>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) peers: Arc<PeerRegions>,
 }
 
 impl Expirer {

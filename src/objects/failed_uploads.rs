@@ -10,7 +10,7 @@ use std::time::Duration;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_runtime::env::chunks::ChunkPin;
+use atoll_runtime::env::ChunkPin;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -55,7 +55,7 @@ impl FailedUpload {
 
 /// The uploads on this node that have stored chunks but no row.
 #[derive(Default)]
-pub struct FailedUploads {
+pub(crate) struct FailedUploads {
     /// The chunk references of each complete upload whose row has not been written yet.
     unwritten: Mutex<BTreeSet<Vec<ChunkId>>>,
     queue: Mutex<Vec<FailedUpload>>,

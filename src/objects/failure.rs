@@ -1,6 +1,6 @@
 //! Decides which chunk store errors of a background job count against the node's health.
 
-use atoll_runtime::env::chunks::ChunkError;
+use atoll_runtime::env::ChunkError;
 use atoll_runtime::env::store::StoreError;
 use atoll_runtime::supervision::{Failure, external};
 

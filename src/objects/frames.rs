@@ -6,8 +6,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use atoll_auth::envelope::Secret;
-use atoll_core::model::errors::RequestError;
+use atoll_auth::Secret;
+use atoll_core::model::RequestError;
 use atoll_core::model::objects::object::ObjectVersion;
 use atoll_core::model::objects::sse::{FRAME_BYTES, Segment, TAG_BYTES, frame_count, sealed_size};
 use atoll_crypto::{FrameOpener, FrameSealer, KeyBytes, SingleUseKey};

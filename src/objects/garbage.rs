@@ -4,20 +4,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::consumers::ConsumerCatalog;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::metadata::ConsumerCatalog;
+use atoll_cluster::state::{GroupTable, NodeIdentity};
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::objects::quarantine::{Amount, UnknownKind};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::chunks::ChunkError;
-use atoll_runtime::env::clock::ClusterClock;
+use atoll_core::model::objects::{Amount, UnknownKind};
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::{ChunkError, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle};
 use atoll_storage::{Garbage, NodeChunks};
 use tokio::time::Instant;
 
-use crate::chunks::replicator::ChunkReplicator;
+use crate::chunks::ChunkReplicator;
 use crate::failure::chunk_failure;
 
 /// Maximum delay before the first pass, so that a node that restarts frequently still collects

@@ -47,7 +47,7 @@
 #![recursion_limit = "256"]
 
 pub mod chunks;
-pub mod construction;
+mod construction;
 pub mod erasure_coding;
 mod expirer;
 mod exposure;
@@ -69,23 +69,26 @@ mod reservation;
 mod scrubber;
 mod service;
 mod sweep;
-pub mod tiering;
+mod tiering;
 mod upload;
 
-pub use expirer::Expirer;
-pub use exposure::ExposureMeter;
-pub use failed_uploads::FailedUploads;
+pub use construction::ObjectLayer;
+pub(crate) use expirer::Expirer;
+pub(crate) use exposure::ExposureMeter;
+pub(crate) use failed_uploads::FailedUploads;
 pub use frames::Sealer;
 pub use garbage::GarbageCollector;
 pub use lifecycle::Lifecycle;
 pub use missing::{MissingObject, MissingObjects, ScanDepth, ScanPosition};
-pub use orphaned_uploads::OrphanedUploads;
-pub use pull::ChunkPuller;
-pub use pull_worker::PullWorker;
+pub(crate) use orphaned_uploads::OrphanedUploads;
+pub(crate) use pull::ChunkPuller;
+pub(crate) use pull_worker::PullWorker;
 pub use records::RecordExecutor;
 pub use replicas::ChunkReplicas;
-pub use reservation::{Reservations, UploadDestination, UploadKind};
-pub use scrubber::ChunkScrubber;
+pub(crate) use reservation::Reservations;
+pub use reservation::{UploadDestination, UploadKind};
+pub(crate) use scrubber::ChunkScrubber;
 pub use service::Objects;
 pub use sweep::Sweeper;
-pub use upload::{StoreFailure, Stored, Uploader};
+pub(crate) use upload::Uploader;
+pub use upload::{StoreFailure, Stored};

@@ -9,29 +9,27 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::{GroupTable, NodeIdentity};
 use atoll_core::config::ObjectsOptions;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Namespace, Tenant};
-use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::{
     self, Bucket, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
 };
-use atoll_core::model::objects::lifecycle::{
+use atoll_core::model::objects::{
     Day, ExpirationCandidate, ExpirationRule, ExpiredKind, TransitionMinimum, VersionScanState,
     common_rule_prefix, is_upload_expired,
 };
-use atoll_core::model::partitions::partition_set::PartitionSet;
-use atoll_core::model::records::record::Version;
+use atoll_core::model::partitions::PartitionSet;
+use atoll_core::model::records::Version;
 use atoll_core::model::request::{Action, Query};
 use atoll_core::model::results::{ListedObject, ObjectPage};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admissions;
-use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::env::ClusterClock;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::telemetry::NodeCounters;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use tokio::time::Instant;
@@ -149,8 +147,8 @@ pub struct Lifecycle {
     pub groups: Arc<GroupTable>,
     pub admissions: Arc<Admissions>,
     pub counters: Arc<NodeCounters>,
-    pub expirer: Expirer,
-    pub parse_rules: ParseRules,
+    pub(crate) expirer: Expirer,
+    pub(crate) parse_rules: ParseRules,
     pub options: ObjectsOptions,
 }
 

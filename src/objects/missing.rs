@@ -9,21 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Key, Namespace, NodeId, SubKey};
-use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use atoll_core::model::objects::object::{ChunkId, ObjectBytes};
-use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::partitions::partition_of;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::{ListedObject, ObjectEntry, ObjectPage, QueryResult};
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admission;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
+use crate::chunks::{ChunkReplicator, ChunkSource};
 use crate::service::Objects;
 
 /// Number of versions that are checked concurrently, which hides the latency of other nodes.

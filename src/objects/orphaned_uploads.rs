@@ -17,7 +17,7 @@ use crate::lifecycle::Lifecycle;
 const ORPHANED_UPLOAD_DELAY: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_DEFAULT);
 
 /// Runs a lifecycle scan of each bucket shortly after its deletion.
-pub struct OrphanedUploads {
+pub(crate) struct OrphanedUploads {
     lifecycle: Arc<Lifecycle>,
     namespaces: Arc<NamespaceCatalog>,
     /// Buckets that were deleted before the previous run ended. Must start empty, because a
@@ -26,7 +26,11 @@ pub struct OrphanedUploads {
 }
 
 impl OrphanedUploads {
-    pub fn start(lifecycle: Arc<Lifecycle>, namespaces: Arc<NamespaceCatalog>, supervisor: &Supervisor) {
+    pub(crate) fn start(
+        lifecycle: Arc<Lifecycle>,
+        namespaces: Arc<NamespaceCatalog>,
+        supervisor: &Supervisor,
+    ) {
         let schedule = Schedule::every(ORPHANED_UPLOAD_DELAY).first_after(Duration::ZERO);
         supervisor.spawn_worker(Spec::new("orphaned-uploads"), schedule, move || Self {
             lifecycle: Arc::clone(&lifecycle),

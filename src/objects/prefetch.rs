@@ -4,12 +4,11 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::objects::object::{ChunkId, ChunkRef};
 use atoll_core::model::objects::transfer_window::TransferWindow;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::{Permit, Queue};
+use atoll_runtime::admission::{Admission, Permit, Queue};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream, Fuse};

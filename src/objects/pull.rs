@@ -10,24 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::GroupTable;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_runtime::admission::Admissions;
-use atoll_runtime::env::chunks::ChunkError;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::link::Priority;
 use atoll_runtime::env::store::Store;
+use atoll_runtime::env::{ChunkError, Clock as _, ClusterClock, Priority};
 use atoll_runtime::supervision::Throttle;
-use atoll_storage::NodeChunks;
-use atoll_storage::new_references::NewReferences;
+use atoll_storage::{NewReferences, NodeChunks};
 use futures_util::future::join_all;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, sleep};
 
-use crate::chunks::local::LocalChunks;
-use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
+use crate::chunks::{ChunkReplicator, ChunkSource, LocalChunks};
 use crate::exposure::find_losses;
 use crate::pull_queue::{Pull, PullPlan};
 
@@ -75,14 +71,14 @@ fn costs(sources: &[ChunkSource], is_behind_hub: impl Fn(&ChunkSource) -> bool) 
 }
 
 /// Finds, locates and downloads missing chunks.
-pub struct ChunkPuller {
-    pub clock: Arc<ClusterClock>,
-    pub store: Arc<dyn Store>,
-    pub chunks: Arc<NodeChunks>,
-    pub local_chunks: Arc<LocalChunks>,
-    pub replicator: Arc<ChunkReplicator>,
-    pub groups: Arc<GroupTable>,
-    pub admissions: Arc<Admissions>,
+pub(crate) struct ChunkPuller {
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) store: Arc<dyn Store>,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) local_chunks: Arc<LocalChunks>,
+    pub(crate) replicator: Arc<ChunkReplicator>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) admissions: Arc<Admissions>,
 }
 
 impl ChunkPuller {
@@ -300,7 +296,7 @@ impl ChunkPuller {
 #[cfg(test)]
 mod tests {
     use atoll_cluster::rpc::test_kit::MemoryConnection;
-    use atoll_core::model::cluster::hubs::routes::PeerNode;
+    use atoll_core::model::cluster::PeerNode;
 
     use super::*;
 

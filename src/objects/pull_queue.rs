@@ -8,10 +8,10 @@ use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::objects::transfer_window::TransferWindow;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::link::Priority;
+use atoll_core::model::time::Tick;
+use atoll_runtime::env::Priority;
 
-use crate::chunks::replicator::ChunkSource;
+use crate::chunks::ChunkSource;
 
 /// Duration of a failed request that indicates starvation. A lost connection fails a request sooner.
 const STARVATION: Duration = Duration::from_secs(30);

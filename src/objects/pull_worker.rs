@@ -7,17 +7,15 @@ use std::time::Duration;
 
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::limits;
-use atoll_core::model::objects::missing_chunks::DueChunk;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::objects::transfer_window;
-use atoll_runtime::env::chunks::ChunkError;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::objects::{DueChunk, transfer_window};
+use atoll_runtime::env::{ChunkError, Clock as _};
 use atoll_runtime::supervision::{Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Worker};
-use atoll_storage::new_references::NewReferences;
+use atoll_storage::NewReferences;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{JoinError, JoinSet};
 
-use crate::chunks::replicator::ChunkSource;
+use crate::chunks::ChunkSource;
 use crate::failure::chunk_failure;
 use crate::pull::{ChunkPuller, Download};
 use crate::pull_queue::{Pull, PullPlan, PullQueue};
@@ -32,7 +30,7 @@ const SEARCHES_MAX: usize = 128;
 const BYPASS_MS: u64 = 3000;
 
 /// The supervised instance of a [`ChunkPuller`]. Dropping it cancels its requests.
-pub struct PullWorker {
+pub(crate) struct PullWorker {
     puller: Arc<ChunkPuller>,
     /// References that were received since the previous run.
     new_references: Option<NewReferences>,
@@ -108,7 +106,7 @@ impl Worker for PullWorker {
 }
 
 impl PullWorker {
-    pub fn start(puller: ChunkPuller, supervisor: &Supervisor) {
+    pub(crate) fn start(puller: ChunkPuller, supervisor: &Supervisor) {
         let schedule = Schedule::every(IDLE_TIMEOUT)
             .first_after(Duration::ZERO)
             .retry(Backoff::new(RETRY_DELAY, RETRY_DELAY));

@@ -6,13 +6,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::limits;
 use atoll_core::model::objects::object::{ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::{Permit, Queue};
-use atoll_runtime::env::chunks::{ChunkPin, ChunkStore};
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::admission::{Admission, Permit, Queue};
+use atoll_runtime::env::{ChunkPin, ChunkStore};
 use atoll_runtime::wait::RetryPolicy;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};

@@ -5,23 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::peer_region::PeerRegion;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_coordinator::consistency::global_quorum::GlobalQuorum;
-use atoll_coordinator::consistency::sessions::Sessions;
-use atoll_coordinator::request::executor::Executor;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::{Committed, RequestError};
+use atoll_cluster::state::{NodeIdentity, PeerRegions};
+use atoll_coordinator::consistency::{GlobalQuorum, Sessions};
+use atoll_coordinator::request::Executor;
+use atoll_core::model::causality::Consistency;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::limits;
 use atoll_core::model::objects::object::{ChunkId, ObjectBytes, ObjectVersion};
-use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::partitions::partition_of;
 use atoll_core::model::request::{Action, Operation, Request};
 use atoll_core::model::results::QueryResult;
+use atoll_core::model::{Committed, RequestError, limits};
 use atoll_runtime::admission::Admission;
-use atoll_runtime::env::link::Connection;
+use atoll_runtime::env::Connection;
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::StreamExt as _;
 use futures_util::future::OptionFuture;
@@ -29,7 +26,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
+use crate::chunks::{ChunkReplicator, ChunkSource};
 use crate::replicas::ChunkReplicas;
 
 /// Interval between checks for whether another region has received an object's chunks.

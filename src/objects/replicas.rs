@@ -8,29 +8,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{GroupTable, PeerRegions};
 use atoll_core::format::manifest;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion};
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::time::Tick;
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::admission::{Admission, Queue};
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::wait::{Retrier, RetryPolicy};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Shared, WeakShared};
-use futures_util::stream;
-use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::chunks::local::LocalChunks;
-use crate::chunks::reads::ChunkReads;
-use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
+use crate::chunks::{ChunkReads, ChunkReplicator, ChunkSource, LocalChunks};
 use crate::erasure_coding::PackReader;
 
 /// Time to wait for this region's nodes to report whether they have an object's chunks, before

@@ -8,18 +8,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::metadata::Quotas;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_coordinator::request::executor::Executor;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_coordinator::request::Executor;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Key, Namespace, Tenant};
-use atoll_core::model::limits;
 use atoll_core::model::namespaces::usage::Growth;
 use atoll_core::model::objects::bucket::ObjectQuery;
-use atoll_core::model::objects::chunk::{ChunkOwner, ChunkScope};
 use atoll_core::model::objects::object::null_version;
+use atoll_core::model::objects::{ChunkOwner, ChunkScope};
 use atoll_core::model::request::{Action, Query, Request};
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admission;
 use atoll_runtime::wait::{ChangeNotifier, RetryPolicy};
 use atoll_storage::NodeChunks;
@@ -132,7 +131,7 @@ impl Drop for UploadReservation {
 
 /// Reserves quota and disk space for this node's uploads.
 #[derive(Clone)]
-pub struct Reservations {
+pub(crate) struct Reservations {
     executor: Arc<Executor>,
     namespaces: Arc<NamespaceCatalog>,
     quotas: Arc<Quotas>,
@@ -143,7 +142,7 @@ pub struct Reservations {
 }
 
 impl Reservations {
-    pub fn new(
+    pub(crate) fn new(
         executor: Arc<Executor>,
         namespaces: Arc<NamespaceCatalog>,
         quotas: Arc<Quotas>,

@@ -29,7 +29,7 @@ struct Cursor {
 }
 
 /// Verifies one batch of chunks per run.
-pub struct ChunkScrubber {
+pub(crate) struct ChunkScrubber {
     region: RegionId,
     chunks: Arc<NodeChunks>,
     interval: Duration,
@@ -39,7 +39,12 @@ pub struct ChunkScrubber {
 
 impl ChunkScrubber {
     /// Starts verifying all chunks once per `interval`, or less often if throttled.
-    pub fn start(region: RegionId, chunks: Arc<NodeChunks>, interval: Duration, supervisor: &Supervisor) {
+    pub(crate) fn start(
+        region: RegionId,
+        chunks: Arc<NodeChunks>,
+        interval: Duration,
+        supervisor: &Supervisor,
+    ) {
         let schedule = Schedule::every(interval).first_after(Duration::ZERO).retry(RETRY);
         let cursor = Arc::new(Mutex::new(Cursor::default()));
         supervisor.spawn_worker(Spec::new("scrubber"), schedule, move || Self {

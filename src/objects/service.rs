@@ -5,29 +5,26 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_auth::envelope::Secret;
+use atoll_auth::Secret;
+use atoll_cluster::metadata::Quotas;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::{Committed, RequestError};
+use atoll_cluster::state::NodeIdentity;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Key, Namespace, PartitionId};
-use atoll_core::model::objects::chunk::Chunk;
 use atoll_core::model::objects::object::{ChunkId, ObjectVersion};
-use atoll_core::model::objects::sse;
-use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::objects::{Chunk, sse};
+use atoll_core::model::partitions::partition_of;
 use atoll_core::model::request::{Action, Operation, Request};
 use atoll_core::model::results::QueryResult;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_storage::NodeChunks;
-use atoll_storage::chunk_sweeps::InDoubt;
+use atoll_core::model::{Committed, RequestError};
+use atoll_runtime::admission::{Admission, Queue};
+use atoll_runtime::env::{Clock as _, ClusterClock};
+use atoll_storage::{InDoubt, NodeChunks};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
 use tokio::time::Instant;
 
-use crate::chunks::local::LocalChunks;
+use crate::chunks::LocalChunks;
 use crate::frames::{Opener, Sealer};
 use crate::read::ObjectReader;
 use crate::records::RecordExecutor;
@@ -82,7 +79,7 @@ pub struct Objects {
     pub chunks: Arc<NodeChunks>,
     pub local_chunks: Arc<LocalChunks>,
     pub replicas: Arc<ChunkReplicas>,
-    pub uploader: Uploader,
+    pub(crate) uploader: Uploader,
     pub records: RecordExecutor,
 }
 

@@ -8,13 +8,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_coordinator::request::writer::Writer;
+use atoll_cluster::metadata::Quotas;
+use atoll_coordinator::request::Writer;
 use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
-use atoll_core::model::objects::quarantine::Remainder;
-use atoll_runtime::env::chunks::ChunkError;
-use atoll_runtime::env::clock::ClusterClock;
+use atoll_core::model::objects::{ChunkId, ChunkOwner, Remainder};
+use atoll_runtime::env::{ChunkError, ClusterClock};
 use atoll_runtime::supervision::{
     Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external,
 };
@@ -24,8 +22,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Mutex, RwLock};
 use tokio::time::{Instant, sleep};
 
-use crate::chunks::local::LocalChunks;
-use crate::chunks::replicator::ChunkReplicator;
+use crate::chunks::{ChunkReplicator, LocalChunks};
 use crate::erasure_coding::PackRegion;
 use crate::failed_uploads::FailedUploads;
 
@@ -63,7 +60,7 @@ pub struct Sweeper {
     pub quotas: Arc<Quotas>,
     pub writer: Arc<Writer>,
     pub region: Arc<PackRegion>,
-    pub failed_uploads: Arc<FailedUploads>,
+    pub(crate) failed_uploads: Arc<FailedUploads>,
     /// Shared only by budget sweeps, because two sweeps must not share a candidate.
     pub running: RwLock<()>,
 }

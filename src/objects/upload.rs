@@ -5,19 +5,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::NodeIdentity;
 use atoll_core::format::manifest;
 use atoll_core::inject_bug;
-use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::{Chunk, ChunkScope};
 use atoll_core::model::objects::object::{ChunkId, ChunkRef, ManifestRef, ObjectBytes, ObjectVersion};
 use atoll_core::model::objects::sse::{self, Segment};
-use atoll_core::model::partitions::partitioning::partition_of;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::chunks::ChunkPin;
+use atoll_core::model::objects::{Chunk, ChunkScope};
+use atoll_core::model::partitions::partition_of;
+use atoll_core::model::{Committed, RequestError, limits};
+use atoll_runtime::admission::{Admission, Queue};
+use atoll_runtime::env::ChunkPin;
 use atoll_storage::NodeChunks;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
@@ -25,7 +23,7 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
-use crate::chunks::replicator::ChunkReplicator;
+use crate::chunks::ChunkReplicator;
 use crate::failed_uploads::{FailedUploads, UploadGuard};
 use crate::replicas::ChunkReplicas;
 use crate::reservation::{Reservations, UploadDestination, UploadKind, UploadReservation};
@@ -87,15 +85,15 @@ pub(super) enum UploadEncoding {
 
 /// Stores the data of new objects and upload parts.
 #[derive(Clone)]
-pub struct Uploader {
-    pub identity: NodeIdentity,
+pub(crate) struct Uploader {
+    pub(crate) identity: NodeIdentity,
     /// Retention time of unreferenced chunks.
-    pub grace: Duration,
-    pub chunks: Arc<NodeChunks>,
-    pub replicator: Arc<ChunkReplicator>,
-    pub replicas: Arc<ChunkReplicas>,
-    pub reservations: Reservations,
-    pub failed: Arc<FailedUploads>,
+    pub(crate) grace: Duration,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) replicator: Arc<ChunkReplicator>,
+    pub(crate) replicas: Arc<ChunkReplicas>,
+    pub(crate) reservations: Reservations,
+    pub(crate) failed: Arc<FailedUploads>,
 }
 
 impl Uploader {

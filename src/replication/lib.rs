@@ -64,6 +64,6 @@ pub mod geo;
 pub mod maintenance;
 pub mod multiraft;
 pub mod partition;
-pub mod raft;
+mod raft;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_kit;

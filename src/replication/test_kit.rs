@@ -7,50 +7,44 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use atoll_cluster::engine_state::{EngineState, EngineStateParts};
-use atoll_cluster::metadata::access::AccessRules;
-use atoll_cluster::state::continuity::Continuity;
-use atoll_cluster::state::group_table::{GroupTable, GroupView};
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::node_table::NodeTable;
+use atoll_cluster::metadata::AccessRules;
 use atoll_cluster::state::peer_region::{LinkSettings, PeerRegion};
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{Continuity, GroupTable, GroupView, NodeIdentity, NodeTable, PeerRegions};
+use atoll_cluster::{EngineState, EngineStateParts};
 use atoll_core::config::ReplicationOptions;
-use atoll_core::format::messages::Message;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
-use atoll_core::model::cluster::pauses::LinkPauses;
-use atoll_core::model::consensus::raft::Term;
+use atoll_core::format::Message;
+use atoll_core::model::causality::{Dot, VersionVector};
+use atoll_core::model::cluster::LinkPauses;
+use atoll_core::model::consensus::Term;
 use atoll_core::model::health::HealthThresholds;
 use atoll_core::model::ids::{Key, LogIndex, NodeId, PartitionCount, PartitionId, RegionId, SubKey};
-use atoll_core::model::partitions::digest::RowHasher;
+use atoll_core::model::partitions::RowHasher;
 use atoll_core::model::records::change::{
     Change, Commit, ConflictPolicy, Content, Delta, EncodedCommit, Replaces,
 };
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
+use atoll_core::model::replication::LogTruncation;
 use atoll_core::model::replication::leadership::LeadershipClaim;
-use atoll_core::model::replication::retention::LogTruncation;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::{Hlc, Tick, WallTime};
 use atoll_runtime::env::blocking::BlockingWork;
-use atoll_runtime::env::clock::{Clock, ClusterClock};
-use atoll_runtime::env::entropy::SeededEntropy;
-use atoll_runtime::env::link::{DialTarget, Stream};
 use atoll_runtime::env::store::{Committer, Completion, Durability, WriteSet};
+use atoll_runtime::env::{Clock, ClusterClock, DialTarget, SeededEntropy, Stream};
 use atoll_runtime::supervision::{Activity, Failure, Registry, Spec, Supervised, Supervisor};
-use atoll_runtime::telemetry::tracer::TraceOptions;
+use atoll_runtime::telemetry::TraceOptions;
 use atoll_storage::partition::{EntryBuilder, StoredRows, load};
 use atoll_storage::{Database, MemoryChunks, MemoryShards, MemoryStore};
 use ractor::{Actor, ActorRef};
 use tokio::sync::mpsc;
 
+use crate::geo::Shippers;
 use crate::geo::heartbeats::Peer;
 use crate::geo::links::LinkService;
-use crate::geo::shipper::{ShipperHandle, ShipperMessage, Shippers};
+use crate::geo::shipper::{ShipperHandle, ShipperMessage};
 use crate::partition::{PartitionHandle, PartitionMessage};
 
 pub use atoll_cluster::rpc::test_kit::MemoryConnection;
 pub use atoll_core::model::samples::dot;
-pub use atoll_runtime::env::link_conformance::memory_stream;
+pub(crate) use atoll_runtime::env::link_conformance::memory_stream;
 
 pub const P: PartitionId = PartitionId(0);
 pub const Q: PartitionId = PartitionId(1);

@@ -2,25 +2,20 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::component;
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::metadata::cluster_catalogs::ClusterCatalogs;
-use atoll_coordinator::cluster::membership::RegionListManager;
-use atoll_coordinator::construction::Coordinator;
-use atoll_coordinator::iam::IamRecords;
-use atoll_coordinator::routing::placements::PlacementRouter;
+use atoll_cluster::metadata::ClusterCatalogs;
+use atoll_cluster::{EngineState, component};
+use atoll_coordinator::cluster::RegionListManager;
+use atoll_coordinator::routing::PlacementRouter;
+use atoll_coordinator::{Coordinator, IamRecords};
 use atoll_core::config::{ClusterConfig, ConfigError};
 use atoll_runtime::supervision::Supervisor;
 use atoll_storage::DirectoryFingerprint;
 
-use crate::access::access_keys::AccessKeyAdmin;
-use crate::access::audit_head::AuditHeadPublisher;
-use crate::access::kms_keys::KmsKeys;
-use crate::admin::bandwidth::BandwidthAllocator;
-use crate::admin::upgrades::Upgrades;
+use crate::access::{AccessKeyAdmin, AuditHeadPublisher, KmsKeys};
+use crate::admin::{BandwidthAllocator, Upgrades};
 use crate::backup::Sites;
 use crate::construction::{erasure_records, region_log};
-use crate::merge_handlers::registry::MergeHandlers;
+use crate::merge_handlers::MergeHandlers;
 use crate::redaction::ErasureRecords;
 
 /// The handle through which every engine of a node reads and changes cluster-wide metadata. The

@@ -4,39 +4,31 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use atoll_cluster::component;
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::health::status::RequestTotalsFn;
-use atoll_cluster::rpc::fetch_rows::RowFetcher;
-use atoll_cluster::rpc::placements::PlacementListeners;
-use atoll_coordinator::construction::Coordinator;
+use atoll_cluster::health::RequestTotalsFn;
+use atoll_cluster::rpc::{PlacementListeners, RowFetcher};
+use atoll_cluster::{EngineState, component};
+use atoll_coordinator::Coordinator;
 use atoll_core::config::ClusterConfig;
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_objects::construction::ObjectLayer;
 use atoll_objects::erasure_coding::Compactor;
-use atoll_objects::{Objects, Sweeper};
-use atoll_replication::maintenance::redaction::Redactor;
+use atoll_objects::{ObjectLayer, Objects, Sweeper};
+use atoll_replication::maintenance::Redactor;
 use atoll_replication::multiraft::RaftHandles;
-use atoll_runtime::env::link::CredentialsFn;
+use atoll_runtime::env::CredentialsFn;
 use atoll_runtime::supervision::Supervisor;
 use atoll_storage::Database;
 
-use crate::admin::configuration::ConfigProvider;
-use crate::admin::departure_survey::DepartureSurvey;
-use crate::admin::departures::Departures;
 use crate::admin::dropped_data::DroppedData;
-use crate::admin::durability::{DurabilityMonitor, DurabilitySurveyor, Inventory};
-use crate::admin::encryption::EncryptionAdmin;
-use crate::admin::inspector::Inspector;
-use crate::admin::node_admin::NodeAdmin;
-use crate::admin::placement_admin::PlacementAdmin;
-use crate::admin::region_admin::RegionAdmin;
-use crate::admin::replication_admin::ReplicationAdmin;
+use crate::admin::durability::{DurabilityMonitor, DurabilitySurveyor};
 use crate::admin::usage::UsageRefresher;
+use crate::admin::{
+    ConfigProvider, DepartureSurvey, Departures, EncryptionAdmin, Inspector, Inventory, NodeAdmin,
+    PlacementAdmin, RegionAdmin, ReplicationAdmin,
+};
 use crate::backup::{BackupService, ColdClaim, Jobs};
+use crate::cdc::RegionLog;
 use crate::cdc::feed::Feeds;
-use crate::cdc::region_log::RegionLog;
 use crate::cdc::sink::SinkService;
 use crate::cluster_metadata::ClusterMetadata;
 use crate::redaction::{self, Deleter, ErasurePurger, ErasureRecords, ErasureService, Repeater};

@@ -54,8 +54,13 @@ pub mod access;
 pub mod admin;
 pub mod backup;
 pub mod cdc;
-pub mod cluster_metadata;
-pub mod construction;
+mod cluster_metadata;
+mod construction;
+#[doc(hidden)]
+pub mod internals;
 pub mod jobs;
 pub mod merge_handlers;
 pub mod redaction;
+
+pub use cluster_metadata::ClusterMetadata;
+pub use construction::{ErasureParts, ServiceLayer, ServiceParts};

@@ -3,19 +3,15 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::chunks as keys;
-use atoll_core::format::keys::exposure::Unconfirmed;
-use atoll_core::format::keys::references::Referrer;
-use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::format::keys::{KeyRange, Referrer, RowKey, Unconfirmed, chunks as keys};
 use atoll_core::format::packs::decode;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::ChunkId;
-use atoll_core::model::objects::storage_class::{Demand, Tier};
-use atoll_core::model::partitions::partition_set::PartitionSet;
-use atoll_core::model::records::overlay::RowSource as _;
+use atoll_core::model::objects::{ChunkId, Demand, Tier};
+use atoll_core::model::partitions::PartitionSet;
+use atoll_core::model::records::RowSource as _;
 use atoll_core::model::records::rows::{ObjectSummary, Row, chunked_versions, manifests_of};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 
 use crate::chunk_references::{all_needed_by, reference_key};
@@ -77,12 +73,12 @@ impl DemandReader<'_> {
     }
 
     /// Returns when a client last read the chunk from an `INTELLIGENT_TIERING` object on this node.
-    pub fn accessed_at(self, chunk: &ChunkId) -> Result<WallTime, ReadError> {
+    pub(crate) fn accessed_at(self, chunk: &ChunkId) -> Result<WallTime, ReadError> {
         Ok(read_value(self.store, Family::Chunks, &keys::access(chunk), decode)?.unwrap_or_default())
     }
 
     /// Returns whether an active pack makes this node's replica of a chunk unnecessary.
-    pub fn is_covered(self, chunk: &ChunkId) -> Result<bool, ReadError> {
+    pub(crate) fn is_covered(self, chunk: &ChunkId) -> Result<bool, ReadError> {
         match PackCatalog(self.store).locate(chunk)? {
             Some((pack, _)) if pack.is_active() => {
                 Ok(self.demand(chunk, &PartitionSet::default())?.is_met_by(pack.tier))

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use atoll_core::format::keys::references::Referrer;
+use atoll_core::format::keys::Referrer;
 use atoll_core::format::values::encode_held_chunk;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::objects::quarantine::{ChunkRelease, HeldChunk, Uptime};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::objects::{ChunkRelease, HeldChunk, Uptime};
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Store, StoreError};
 
 use crate::chunk_references::{PART_MARKER, ReferenceStatus, reference_key};

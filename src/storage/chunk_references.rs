@@ -5,16 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use atoll_core::format::keys::references::{ReferenceKey, Referrer};
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::{ReferenceKey, Referrer, RowKey};
 use atoll_core::format::manifest;
 use atoll_core::format::values::{decode_held_chunk, decode_unused_since, encode_unused_since};
 use atoll_core::model::limits;
+use atoll_core::model::objects::Uptime;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::objects::quarantine::Uptime;
-use atoll_core::model::records::record::RowId;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::time::steady_time::STEP_MAX;
+use atoll_core::model::records::RowId;
+use atoll_core::model::time::{STEP_MAX, WallTime};
 use atoll_runtime::env::store::{Family, Store, StoreError, WriteSet};
 
 pub(super) fn reference_key(chunk: ChunkId, referrer: Referrer) -> Vec<u8> {

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::chunks::{ChunkPin, ChunkStore};
-use atoll_runtime::telemetry::counts::Counter;
+use atoll_core::model::objects::{ChunkId, ChunkOwner};
+use atoll_core::model::time::Tick;
+use atoll_runtime::env::{ChunkPin, ChunkStore};
+use atoll_runtime::telemetry::Counter;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -70,7 +70,7 @@ impl ChunkSweeps {
             .any(|owners| owners.contains(&owner))
     }
 
-    pub fn quarantined_bytes(&self, owner: ChunkOwner) -> u64 {
+    pub(crate) fn quarantined_bytes(&self, owner: ChunkOwner) -> u64 {
         self.quarantined.lock().get(&owner).copied().unwrap_or(0)
     }
 

@@ -60,7 +60,7 @@ impl CommitQueue {
 
     /// Returns the number of queued write sets and their total size in bytes.
     #[must_use]
-    pub fn waiting(&self) -> (usize, usize) {
+    pub(crate) fn waiting(&self) -> (usize, usize) {
         let waiting = self.lock();
         (waiting.submitted.len(), waiting.bytes)
     }

@@ -28,7 +28,7 @@ fn try_compress(bytes: &[u8], level: i32) -> Option<Vec<u8>> {
 /// Returns whether a sample of `bytes` compresses. Takes a few tens of microseconds. Level 0
 /// disables compression.
 #[must_use]
-pub fn is_compressible(bytes: &[u8], level: i32) -> bool {
+pub(crate) fn is_compressible(bytes: &[u8], level: i32) -> bool {
     let mut samples = bytes.chunks(SAMPLE_INTERVAL_BYTES).filter_map(|part| {
         // The middle is more typical than the start, which may be a file header.
         let start = part.len().checked_sub(SAMPLE_BYTES)? / 2;

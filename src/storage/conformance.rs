@@ -6,7 +6,7 @@ use atoll_runtime::env::store::{Durability, Family, Store, StoreView, WriteSet};
 use bytes::Bytes;
 
 /// A store under test that can be closed or crashed, and then reopened.
-pub trait StoreHarness {
+pub(crate) trait StoreHarness {
     fn store(&self) -> &dyn Store;
     /// Closes or crashes the store and reopens it.
     fn reopen(&mut self);
@@ -37,7 +37,7 @@ const CHECKS: &[Check] = &[
 ];
 
 /// Runs each check against a fresh store.
-pub fn check(new_harness: &dyn Fn() -> Box<dyn StoreHarness>) {
+pub(crate) fn check(new_harness: &dyn Fn() -> Box<dyn StoreHarness>) {
     for check in CHECKS {
         check(new_harness().as_mut());
     }

@@ -31,7 +31,7 @@ impl Reading {
 
 /// The free-space check that precedes every write.
 #[derive(Debug)]
-pub struct DiskReserve {
+pub(crate) struct DiskReserve {
     dir: PathBuf,
     reserve_bytes: AtomicU64,
     reading: Mutex<Option<Reading>>,

@@ -6,9 +6,7 @@ use atoll_core::format::raft::{
     StoredApplied, StoredEntry, StoredLogId, StoredMembers, StoredPayload, StoredVote, decode_entry,
     decode_log_id, decode_vote, encode_applied, encode_entry, encode_log_id, encode_vote,
 };
-use atoll_core::model::consensus::GroupId;
-use atoll_core::model::consensus::lost_quorum::Rebuild;
-use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
+use atoll_core::model::consensus::{GroupId, RaftIndex, RaftNodeId, Rebuild, Term};
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 
 use crate::partition::{SnapshotError, read_applied, read_checkpoint, read_value};

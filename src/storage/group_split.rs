@@ -18,8 +18,7 @@ use atoll_core::format::raft::{
     encode_entry, encode_log_id, encode_split_level,
 };
 use atoll_core::inject_bug;
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::consensus::{GroupId, Layout, SplitLevel};
+use atoll_core::model::consensus::{GroupId, Layout, RaftIndex, SplitLevel};
 use atoll_core::model::limits;
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 

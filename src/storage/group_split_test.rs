@@ -2,8 +2,7 @@
 
 use atoll_core::format::group::PartitionProposal;
 use atoll_core::format::raft::StoredApplied;
-use atoll_core::model::consensus::raft::Term;
-use atoll_core::model::consensus::{LeaderEpoch, REGION_GROUP};
+use atoll_core::model::consensus::{LeaderEpoch, REGION_GROUP, Term};
 use atoll_core::model::ids::{PartitionCount, PartitionId};
 use atoll_core::model::samples::member;
 use bytes::Bytes;

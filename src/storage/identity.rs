@@ -10,10 +10,9 @@ use std::path::{Path, PathBuf};
 
 use atoll_core::format::keys::meta;
 use atoll_core::inject_bug;
-use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
+use atoll_core::model::cluster::{FeatureLevel, LevelState};
 use atoll_core::model::ids::{ClusterName, Incarnation, NodeId, PartitionCount, RegionId};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::time::steady_time::is_far_future;
+use atoll_core::model::time::{WallTime, is_far_future};
 use atoll_runtime::env::store::{CORRUPTION_ADVICE, Durability, Family, Store, StoreError, WriteSet};
 use serde::{Deserialize, Serialize};
 

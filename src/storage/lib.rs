@@ -54,10 +54,10 @@
 //!   declare in `rocks/codec.rs` whether its keys contain user data.
 //! - **A file in the data directory:** list it in `permissions.rs`.
 
-pub mod chunk_demand;
+mod chunk_demand;
 mod chunk_markers;
 mod chunk_references;
-pub mod chunk_sweeps;
+mod chunk_sweeps;
 mod chunks;
 mod commit_queue;
 mod committer;
@@ -65,27 +65,31 @@ pub mod compression;
 mod database;
 #[cfg(any(test, feature = "rocksdb"))]
 mod disk_reserve;
-pub mod disks;
+mod disks;
 mod fingerprint;
-pub mod group_rebuild;
-pub mod group_split;
+mod group_rebuild;
+mod group_split;
 mod identity;
+#[doc(hidden)]
+pub mod internals;
 #[cfg(any(test, feature = "testing"))]
 mod memory;
-pub mod missing_manifests;
-pub mod new_references;
+mod missing_manifests;
+mod new_references;
 mod node_chunks;
-pub mod pack_catalog;
+mod pack_catalog;
 pub mod partition;
 pub mod permissions;
 mod quarantine;
 #[cfg(any(test, feature = "rocksdb"))]
+#[doc(hidden)]
 pub mod rocks;
 mod shards;
 #[cfg(any(test, feature = "rocksdb"))]
-pub mod torn_tail;
-pub mod verify_chunks;
+mod torn_tail;
+mod verify_chunks;
 #[cfg(any(test, feature = "rocksdb"))]
+#[doc(hidden)]
 pub mod wal_tail;
 
 #[cfg(test)]
@@ -93,8 +97,10 @@ mod conformance;
 #[cfg(test)]
 mod stopping_store;
 
+pub use chunk_demand::{DemandReader, expired_accesses};
 pub use chunk_markers::Garbage;
 pub use chunk_references::{needed_after, rows_needing};
+pub use chunk_sweeps::InDoubt;
 pub use chunks::FileChunks;
 #[cfg(any(test, feature = "testing"))]
 pub use chunks::{ChunkMemory, MemoryChunks};
@@ -108,6 +114,8 @@ pub use disks::{
     permit_adoption,
 };
 pub use fingerprint::DirectoryFingerprint;
+pub use group_rebuild::rebuild_group;
+pub use group_split::{GroupSplit, read_split_level};
 pub use identity::{
     ExpectedIdentity, FORMAT_VERSION, IDENTITY_KEY, Identity, IdentityError, bump_incarnation,
     check_or_create, read,
@@ -116,7 +124,9 @@ pub use identity::{
 pub use identity::{decode as decode_identity, encode as encode_identity};
 #[cfg(any(test, feature = "testing"))]
 pub use memory::{FailedWrite, MemoryStore};
+pub use new_references::NewReferences;
 pub use node_chunks::NodeChunks;
+pub use pack_catalog::PackCatalog;
 pub use quarantine::QuarantineStore;
 #[cfg(any(test, feature = "rocksdb"))]
 pub use rocks::encryption::is_encrypted;

@@ -7,9 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
-use atoll_core::model::objects::quarantine::Uptime;
-use atoll_core::model::partitions::partition_set::PartitionSet;
+use atoll_core::model::objects::{ChunkId, ChunkOwner, Uptime};
+use atoll_core::model::partitions::PartitionSet;
 
 use crate::chunk_demand::Unexpanded;
 use crate::quarantine::QuarantineStore;

@@ -4,11 +4,10 @@
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use atoll_core::format::keys::references::ReferenceKey;
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::{ReferenceKey, RowKey};
 use atoll_core::model::ids::Key;
 use atoll_core::model::objects::object::{ChunkRef, null_version};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::store::{Committer, Completion};
 use bytes::Bytes;

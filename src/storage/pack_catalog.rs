@@ -3,12 +3,10 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::row::KeyRange;
-use atoll_core::format::keys::{chunks, packs as keys};
+use atoll_core::format::keys::{KeyRange, chunks, packs as keys};
 use atoll_core::format::packs::{decode, encode};
 use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::ChunkId;
-use atoll_core::model::objects::pack::{CatalogTotals, Extent, Pack, PackChange, PackContents, PackId};
+use atoll_core::model::objects::{CatalogTotals, ChunkId, Extent, Pack, PackChange, PackContents, PackId};
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 use serde::de::DeserializeOwned;
 
@@ -77,7 +75,7 @@ impl PackCatalog<'_> {
     }
 
     /// Returns up to [`limits::CHUNK_PAGE_MAX`] indexed chunks that follow `after`.
-    pub fn chunks_after(self, after: Option<ChunkId>) -> Result<Vec<ChunkId>, ReadError> {
+    pub(crate) fn chunks_after(self, after: Option<ChunkId>) -> Result<Vec<ChunkId>, ReadError> {
         let mut ids = Vec::new();
         scan(
             self.0,
@@ -250,9 +248,8 @@ impl PackCatalog<'_> {
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::objects::pack::PackState;
-    use atoll_core::model::objects::storage_class::Tier;
-    use atoll_core::model::time::hlc::WallTime;
+    use atoll_core::model::objects::{PackState, Tier};
+    use atoll_core::model::time::WallTime;
     use atoll_runtime::env::store::Durability;
 
     use super::*;

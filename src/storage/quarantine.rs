@@ -8,14 +8,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::quarantine as keys;
-use atoll_core::format::keys::row::KeyRange;
+use atoll_core::format::keys::{KeyRange, quarantine as keys};
 use atoll_core::format::packs::{decode, encode};
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::objects::pack::PackId;
-use atoll_core::model::objects::quarantine::{Amount, HeldPack, UnknownKind, Uptime};
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::Clock;
+use atoll_core::model::RequestError;
+use atoll_core::model::objects::{Amount, HeldPack, PackId, UnknownKind, Uptime};
+use atoll_core::model::time::Tick;
+use atoll_runtime::env::Clock;
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 use parking_lot::Mutex;
 
@@ -61,7 +59,7 @@ impl QuarantineStore {
     }
 
     /// Returns whether a quarantine that started at `since` is over.
-    pub fn has_expired(&self, since: Uptime) -> bool {
+    pub(crate) fn has_expired(&self, since: Uptime) -> bool {
         since.plus(self.period) <= self.now()
     }
 

@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, StoreView, Visit, WriteSet};
 use bytes::Bytes;
 
-pub struct StoppingStore {
+pub(crate) struct StoppingStore {
     inner: Arc<dyn Store>,
     remaining: AtomicUsize,
 }
 
 impl StoppingStore {
-    pub fn after(writes: usize, inner: Arc<dyn Store>) -> Arc<dyn Store> {
+    pub(crate) fn after(writes: usize, inner: Arc<dyn Store>) -> Arc<dyn Store> {
         let remaining = AtomicUsize::new(writes);
         Arc::new(Self { inner, remaining })
     }

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::chunks as keys;
-use atoll_core::format::keys::references::Referrer;
+use atoll_core::format::keys::{Referrer, chunks as keys};
 use atoll_core::format::manifest;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::records::record::{RecordType, RowId};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::records::{RecordType, RowId};
+use atoll_core::model::time::WallTime;
 use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{Family, Store, StoreError};
 use serde::Serialize;

@@ -1,7 +1,7 @@
 //! Handwritten samples of release 1.0.0, for the formats that the sampler cannot generate.
 
 use atoll_auth::audit::AuditLine;
-use atoll_cluster::metadata::restore::RestoreState;
+use atoll_cluster::metadata::RestoreState;
 use atoll_cluster::tables::SystemTable;
 use atoll_core::format::namespace::StoredSetting;
 use atoll_core::format::values::{decode_conflict_log_entry, encode_conflict_log_entry};

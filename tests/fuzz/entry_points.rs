@@ -9,18 +9,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use atoll_api::query::QueryParams;
+use atoll_api::internals::QueryParams;
 use atoll_api::{endpoints, path, routes};
-use atoll_cli::commands::data::load::record::InputRecordReader;
-use atoll_cli::lines::LineReader;
+use atoll_cli::internals::{InputRecordReader, LineReader};
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
-use atoll_core::model::records::record::Version;
+use atoll_core::model::records::Version;
 use atoll_core::model::request::Operation;
-use atoll_core::model::security::access::{Grant, Role};
+use atoll_core::model::security::{Grant, Role};
 use atoll_node::{NodeCore, NodePorts, test_kit};
 use atoll_replication::partition::conflict_log;
-use atoll_runtime::env::entropy::SeededEntropy;
+use atoll_runtime::env::SeededEntropy;
 use atoll_storage::{Identity, TruncatedTail};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -159,7 +158,7 @@ pub fn log_checksum(covered: &[u8]) -> u32 {
 /// Reads the marker that records a torn write at the end of a data directory's write-ahead log.
 #[must_use]
 pub fn torn_tail_mark(dir: &Path) -> Option<TruncatedTail> {
-    atoll_storage::torn_tail::read_marker(dir).ok().flatten()
+    atoll_storage::internals::read_marker(dir).ok().flatten()
 }
 
 /// A record parsed by `atoll load`: key, value and content type.
@@ -183,11 +182,11 @@ pub fn load_lines(input: &[u8]) -> Vec<Option<LoadedRecord>> {
 /// Sanitizes text received from a peer for display.
 #[must_use]
 pub fn sanitize_peer_text(bytes: &[u8]) -> String {
-    atoll_net::reasons::sanitize_peer_text(bytes)
+    atoll_net::internals::sanitize_peer_text(bytes)
 }
 
 /// Rewrites a certificate validity error with a human-readable time.
 #[must_use]
 pub fn describe_validity_error(words: &str) -> Option<String> {
-    atoll_net::reasons::describe_validity(words)
+    atoll_net::internals::describe_validity(words)
 }

@@ -5,7 +5,7 @@ pub mod traffic;
 
 use std::time::Duration;
 
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::PartitionId;
 
 use crate::evidence::Moment;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use atoll_core::model::objects::object::ObjectValue;
+use atoll_core::model::records::Version;
 use atoll_core::model::records::change::Delta;
-use atoll_core::model::records::record::Version;
 use bytes::Bytes;
 
 use super::journal::{ChangeNumber, Journal, RowFacts};

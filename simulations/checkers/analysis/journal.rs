@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::{PartitionId, RegionId, ReplicaId, SubKey};
 use atoll_core::model::records::change::{Change, Commit, Delta};
-use atoll_core::model::records::record::{RecordId, Version};
+use atoll_core::model::records::{RecordId, Version};
 
 use crate::evidence::{Evidence, Moment};
 

@@ -4,7 +4,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::{ReplicaId, Seq};
 use atoll_core::model::records::change::{Delta, Replaces};
 use atoll_core::model::records::rows::Purge;

@@ -2,8 +2,8 @@
 //! each change, a row holds the adds and versions that no applied change has superseded.
 
 use atoll_core::model::objects::object::NULL_VERSION;
+use atoll_core::model::records::RecordType;
 use atoll_core::model::records::change::{ConflictPolicy, Delta, Replaces};
-use atoll_core::model::records::record::RecordType;
 
 use super::expectation::is_equal;
 use super::journal::{ChangeNumber, Journal, RecordNumber, RegionLogs, RowNumber};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_core::model::ids::{Key, RegionId};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use bytes::Bytes;
 
 use super::region::SIBLINGS;

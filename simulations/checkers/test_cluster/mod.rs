@@ -12,19 +12,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::{NameKey, RowKey};
 use atoll_core::format::values::{encode_row, encode_summary};
-use atoll_core::model::causality::lineage::Lineage;
+use atoll_core::model::causality::Lineage;
 use atoll_core::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, ReplicaId};
-use atoll_core::model::partitions::digest::{DigestTree, DigestUpdate, RowHasher, combined_root};
 use atoll_core::model::partitions::partition::{CommitOrder, delivery};
-use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::partitions::{DigestTree, DigestUpdate, RowHasher, combined_root, partition_of};
 use atoll_core::model::records::change::Commit;
-use atoll_core::model::records::overlay::{Preparation, Workspace};
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::{Preparation, RecordId, Workspace};
 use atoll_core::model::request::WriteRequest;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use data_encoding::HEXLOWER;
 
 use crate::evidence::{

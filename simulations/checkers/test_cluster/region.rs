@@ -6,14 +6,13 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use atoll_core::format::values::ConflictLogEntry;
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{PartitionId, ReplicaId, SubKey};
 use atoll_core::model::records::change::{Commit, ConflictPolicy, Content};
-use atoll_core::model::records::overlay::{Overlay, RowSource};
-use atoll_core::model::records::record::{RecordId, RecordType, RowId};
 use atoll_core::model::records::rows::{RegisterRow, Row, Summary};
+use atoll_core::model::records::{Overlay, RecordId, RecordType, RowId, RowSource};
 use atoll_core::model::request::{self, Applied, Precondition, WriteEffect, WriteRejection, WriteRequest};
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::time::{Hlc, WallTime};
 use bytes::Bytes;
 
 use super::actions::rejected_with;
@@ -207,7 +206,7 @@ pub(super) fn to_write_request(operation: &Operation) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
-        lock_time: atoll_core::model::time::hlc::WallTime::default(),
+        lock_time: atoll_core::model::time::WallTime::default(),
     }
 }
 

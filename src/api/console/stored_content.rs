@@ -16,7 +16,7 @@ const INERT_DESTINATIONS: [&str; 8] = [
 
 /// The way in which a browser will use a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BrowserUse {
+pub(crate) enum BrowserUse {
     Inert,
     /// Browsers omit `Sec-Fetch-Dest` over plain HTTP, except to loopback addresses.
     Unknown,
@@ -27,7 +27,7 @@ impl BrowserUse {
     ///
     /// # Errors
     /// 403 if the browser would execute the response.
-    pub fn of(request: &HeaderMap) -> Result<Option<Self>, Problem> {
+    pub(crate) fn of(request: &HeaderMap) -> Result<Option<Self>, Problem> {
         if let Some(destination) = request.get(&SEC_FETCH_DEST) {
             if INERT_DESTINATIONS.iter().any(|inert| destination == inert) {
                 return Ok(Some(Self::Inert));
@@ -48,7 +48,7 @@ impl BrowserUse {
     }
 
     /// Restricts a response whose content type is executable.
-    pub fn restrict(self, response: &mut HeaderMap) {
+    pub(crate) fn restrict(self, response: &mut HeaderMap) {
         response.insert(
             header::X_CONTENT_TYPE_OPTIONS,
             HeaderValue::from_static("nosniff"),

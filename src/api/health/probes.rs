@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use atoll_client::admin::health::{DnsDrainStatus, DurabilityHealth, Health, HealthState};
-use atoll_cluster::health::status::HealthView;
-use atoll_cluster::metadata::dns_drains::DnsDrain;
+use atoll_cluster::health::HealthView;
+use atoll_cluster::metadata::DnsDrain;
 use atoll_core::model::durability::DurabilityState;
 use axum::http::StatusCode;
 

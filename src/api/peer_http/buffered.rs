@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use atoll_cluster::rpc::calls::RelayHttp;
 use atoll_cluster::rpc::{CallError, Rpc, query};
-use atoll_core::format::codec;
-use atoll_core::format::relay::{RelayOutcome, RelayedRequest, RelayedResponse};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_runtime::env::link::Connection;
+use atoll_core::format::{RelayOutcome, RelayedRequest, RelayedResponse, codec};
+use atoll_core::model::cluster::PeerNode;
+use atoll_runtime::env::Connection;
 use bytes::Bytes;
 
 use crate::NativeApi;

@@ -4,15 +4,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_auth::relay::StreamCipher;
-use atoll_cluster::rpc::error::CallError;
-use atoll_core::format::codec;
-use atoll_core::format::messages::Message;
-use atoll_core::format::relay::{ProxiedRequest, ProxyFrame, RelayOutcome, RelayedHeaders, RelayedRequest};
-use atoll_core::format::requests::decode_response;
+use atoll_auth::StreamCipher;
+use atoll_cluster::rpc::CallError;
+use atoll_core::format::{
+    Message, ProxiedRequest, ProxyFrame, RelayOutcome, RelayedHeaders, RelayedRequest, codec, decode_response,
+};
 use atoll_core::model::ids::NodeId;
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{Connection, Stream};
+use atoll_runtime::env::{Connection, Stream, error_chain};
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Response, StatusCode, header};

@@ -7,14 +7,14 @@
 //! The users of this module choose the node and the admission rules: `relay` for `Atoll-Target`,
 //! and `placements` for data that this region does not store.
 
-pub mod buffered;
+pub(crate) mod buffered;
 pub(crate) mod channel;
 pub(crate) mod client;
-pub mod server;
+pub(crate) mod server;
 
-use atoll_auth::relay::RelayCipher;
-use atoll_core::format::relay::RelayedHeaders;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_auth::RelayCipher;
+use atoll_core::format::RelayedHeaders;
+use atoll_core::model::cluster::PeerNode;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 

@@ -3,16 +3,15 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use atoll_auth::relay::{RelayCipher, StreamCipher};
-use atoll_cluster::rpc::request_handler::{PeerRequestHandler, reject_proxied};
+use atoll_auth::{RelayCipher, StreamCipher};
+use atoll_cluster::rpc::{PeerRequestHandler, reject_proxied};
 use atoll_core::format::codec::{self, DecodeError};
-use atoll_core::format::relay::{
+use atoll_core::format::{
     ProxiedRequest, ProxiedResponse, ProxyFrame, RelayOutcome, RelayedHeaders, RelayedRequest,
-    RelayedResponse,
+    RelayedResponse, encode_response,
 };
-use atoll_core::format::requests::encode_response;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_runtime::env::link::Stream;
+use atoll_core::model::cluster::PeerNode;
+use atoll_runtime::env::Stream;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::Request;
 use axum::http::Response;

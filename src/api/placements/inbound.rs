@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::rpc::request_handler::reject_proxied;
-use atoll_coordinator::consistency::proxied::member::{BucketAccess, DependencyReadiness};
-use atoll_core::format::codec;
-use atoll_core::format::relay::{ProxiedRequest, RelayOutcome};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::errors::RequestError;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::env::link::Stream;
+use atoll_cluster::rpc::reject_proxied;
+use atoll_coordinator::consistency::{BucketAccess, DependencyReadiness};
+use atoll_core::format::{ProxiedRequest, RelayOutcome, codec};
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::PeerNode;
+use atoll_runtime::admission::Queue;
+use atoll_runtime::env::{Clock as _, Stream};
 use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
 use axum::response::IntoResponse as _;
@@ -22,7 +20,7 @@ use crate::placements::switching::{CATCH_UP_HEADER, DEPENDENCIES_HEADER, catch_u
 use crate::{EngineApi, NativeApi, s3};
 
 /// Serves the stream of one proxied request. `api` belongs to the global engine.
-pub async fn serve(api: &NativeApi, from: PeerNode, mut proxied: ProxiedRequest, stream: Stream) {
+pub(crate) async fn serve(api: &NativeApi, from: PeerNode, mut proxied: ProxiedRequest, stream: Stream) {
     let (engine, permits) = match admit(api, &proxied) {
         Ok(admitted) => admitted,
         Err(outcome) => return reject_proxied(stream, outcome).await,

@@ -15,18 +15,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::metadata::authorizer::Authorizer;
-use atoll_coordinator::consistency::proxied::member::BucketAccess;
+use atoll_cluster::EngineState;
+use atoll_cluster::metadata::Authorizer;
+use atoll_cluster::state::PeerRegions;
+use atoll_coordinator::consistency::BucketAccess;
 use atoll_coordinator::consistency::proxied::record::Recorder;
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord, Transit};
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::namespaces::binding::{Binding, Location};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_runtime::env::back_reference::BackReference;
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_core::model::namespaces::{Binding, Location};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_runtime::env::BackReference;
+use atoll_runtime::telemetry::NodeCounters;
 use atoll_runtime::wait::{ChangeNotifier, Subscription, wait_until_before};
 use parking_lot::RwLock;
 use tokio::time::Instant;
@@ -36,7 +36,7 @@ use crate::problem::Problem;
 
 pub(super) use inbound::serve;
 pub(super) use outbound::proxy;
-pub use residency::Residency;
+pub(crate) use residency::Residency;
 
 /// Maximum wait for a binding to settle or for an engine to start. Covers the round trips of a
 /// binding change, and leaves clients time to use another node.
@@ -81,7 +81,7 @@ pub(super) enum EngineRoute {
 }
 
 /// The regions that can execute a request instead of this region.
-pub struct Remote {
+pub(crate) struct Remote {
     engine: Location,
     /// The placement that prevents local execution. Differs from `engine` for the source of a copy.
     pub(super) placement: PlacementName,
@@ -94,7 +94,7 @@ pub struct Remote {
 /// The node's map of running engines, and its routes to the engines in other regions.
 pub struct EngineRouter {
     residency: Residency,
-global_peers: Arc<PeerRegions>,
+    global_peers: Arc<PeerRegions>,
     pub(super) counters: Arc<NodeCounters>,
     latencies: selection::Latencies,
     last_members: switching::LastMembers,
@@ -115,7 +115,7 @@ impl EngineRouter {
                 groups: Arc::clone(&global.groups),
             },
             global_peers: Arc::clone(&global.scope.global_peers),
-counters: Arc::clone(&global.counters),
+            counters: Arc::clone(&global.counters),
             latencies: selection::Latencies::default(),
             last_members: switching::LastMembers::default(),
             recorder: Recorder::default(),
@@ -138,11 +138,13 @@ counters: Arc::clone(&global.counters),
         self.running.write().remove(&Some(name));
     }
 
-    pub fn residency(&self) -> &Residency {
+    pub(crate) fn residency(&self) -> &Residency {
         &self.residency
     }
 
-pub(super) fn count_cross_region_request(&self) { self.counters.cross_region_requests.increment(); }
+    pub(super) fn count_cross_region_request(&self) {
+        self.counters.cross_region_requests.increment();
+    }
 
     /// Returns whether the cluster has placements.
     pub(super) fn is_active(&self) -> bool {

@@ -1,10 +1,10 @@
 //! Selects the engine for a request to the native API, as its endpoint declares.
 
-use atoll_coordinator::routing::relay::RelayTarget;
+use atoll_coordinator::routing::RelayTarget;
 use atoll_core::model::cluster::placement::{PlacementError, PlacementName, Transit};
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::namespaces::binding::Location;
-use atoll_core::model::security::access::Grant;
+use atoll_core::model::namespaces::Location;
+use atoll_core::model::security::Grant;
 use atoll_services::backup::BackupService;
 use axum::extract::Request;
 use axum::http::HeaderMap;
@@ -21,7 +21,7 @@ use crate::query::QueryParams;
 use crate::{NativeApi, credentials, path};
 
 /// Returns the valid namespace or tenant that a request names in its path or query.
-pub fn namespace(grant: &Grant, route: &RouteMatch<'_>, parts: &Parts) -> Option<Namespace> {
+pub(crate) fn namespace(grant: &Grant, route: &RouteMatch<'_>, parts: &Parts) -> Option<Namespace> {
     if route.endpoint.is_in_namespace() {
         return path::configurable(grant, route.params[0]).ok();
     }
@@ -34,7 +34,7 @@ pub fn namespace(grant: &Grant, route: &RouteMatch<'_>, parts: &Parts) -> Option
 }
 
 /// Routes a request. Returns `None` if the current engine executes or relays the request.
-pub async fn route(
+pub(crate) async fn route(
     api: &NativeApi,
     route: &RouteMatch<'_>,
     parts: &Parts,
@@ -190,7 +190,7 @@ fn check_relay(
 }
 
 /// Proxies or redirects an authorized request.
-pub async fn forward(
+pub(crate) async fn forward(
     api: &NativeApi,
     remote: &Remote,
     http: &HttpRequest<'_>,

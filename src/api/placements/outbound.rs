@@ -3,20 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_coordinator::consistency::proxied::member::{BucketAccess, FAILOVER_ADVICE};
+use atoll_coordinator::IamRecords;
 use atoll_coordinator::consistency::proxied::record::{Dependencies, DependencyUpdate, record_id};
-use atoll_coordinator::iam::IamRecords;
-use atoll_core::format::codec;
-use atoll_core::format::relay::{ProxiedRequest, ProxiedResponse};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_coordinator::consistency::{BucketAccess, FAILOVER_ADVICE};
+use atoll_core::format::{ProxiedRequest, ProxiedResponse, codec};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::limits;
-use atoll_core::model::records::record::RecordId;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::env::link::Connection;
+use atoll_core::model::records::RecordId;
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::admission::Queue;
+use atoll_runtime::env::{Clock as _, Connection};
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{Response, header};
@@ -65,7 +62,7 @@ impl From<PeerHttpError> for Failure {
 }
 
 /// Executes an authenticated request in the best available region of `remote`.
-pub async fn proxy(
+pub(crate) async fn proxy(
     engines: &EngineRouter,
     remote: &Remote,
     caller: &Caller,

@@ -9,19 +9,19 @@ use crate::placements::{EngineRouter, Remote};
 use crate::problem::{Code, Problem};
 
 /// The protocol-independent content of a redirect.
-pub struct Redirect {
+pub(crate) struct Redirect {
     placement: PlacementName,
     regions: Vec<RegionId>,
     /// Base URLs, best first.
-    pub endpoints: Vec<String>,
+    pub(crate) endpoints: Vec<String>,
     /// `None` if `regions.toml` lists no endpoint in the placement.
-    pub location: Option<HeaderValue>,
-    pub detail: String,
+    pub(crate) location: Option<HeaderValue>,
+    pub(crate) detail: String,
 }
 
 impl EngineRouter {
     /// Builds a redirect to `target`, a path and query, on one of `urls`.
-    pub fn redirect(&self, remote: &Remote, urls: &[(RegionId, String)], target: &str) -> Redirect {
+    pub(crate) fn redirect(&self, remote: &Remote, urls: &[(RegionId, String)], target: &str) -> Redirect {
         let placement = remote.placement;
         let regions = self.rank(remote);
         self.counters.placements.get(placement).redirected.increment();

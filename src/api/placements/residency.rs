@@ -2,27 +2,27 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::metadata::scope::EngineScope;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_cluster::metadata::EngineScope;
+use atoll_cluster::state::GroupTable;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::cluster::placement::Transit;
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::namespaces::binding::{Binding, Location};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::namespaces::{Binding, Location};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::wait::Subscription;
 
 /// This region's relation to the placements.
 #[derive(Clone)]
-pub struct Residency {
-    pub region: RegionId,
-    pub scope: EngineScope,
+pub(crate) struct Residency {
+    pub(crate) region: RegionId,
+    pub(crate) scope: EngineScope,
     /// The global engine's replicas.
-    pub groups: Arc<GroupTable>,
+    pub(crate) groups: Arc<GroupTable>,
 }
 
 impl Residency {
     /// Returns the cluster's active feature level.
-    pub fn active_level(&self) -> FeatureLevel {
+    pub(crate) fn active_level(&self) -> FeatureLevel {
         self.scope.global_peers.levels.active()
     }
 
@@ -39,7 +39,7 @@ impl Residency {
     }
 
     /// Returns whether the keys of every namespace may be relayed to `region`.
-    pub fn may_relay_keys_to(&self, region: RegionId) -> bool {
+    pub(crate) fn may_relay_keys_to(&self, region: RegionId) -> bool {
         if region == self.region {
             return true;
         }
@@ -54,7 +54,7 @@ impl Residency {
 
     /// Returns whether the keys of `namespace` may appear in this region's logs. Pass `None` if the
     /// keys could belong to any namespace.
-    pub fn may_log(&self, namespace: Option<&Namespace>) -> bool {
+    pub(crate) fn may_log(&self, namespace: Option<&Namespace>) -> bool {
         // A node with an empty disk may not even have the placement definitions.
         if !self.groups.holds(SYSTEM_PARTITION) {
             return false;

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::placements::query_readiness;
-use atoll_core::model::causality::session::Consistency;
+use atoll_cluster::rpc::query_readiness;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Key, Namespace, RegionId};
 use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use atoll_core::model::replication::leadership::LeadershipClaim;
 use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
 use atoll_runtime::admission::Admission;
-use atoll_runtime::env::link::Connection;
+use atoll_runtime::env::Connection;
 use axum::http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -34,9 +34,12 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct Rejections(Mutex<BTreeMap<(PlacementName, RegionId), Instant>>);
 
 impl Rejections {
-    pub(super) fn record(&self, member: (PlacementName, RegionId)) { self.0.lock().insert(member, Instant::now()); }
+    pub(super) fn record(&self, member: (PlacementName, RegionId)) {
+        self.0.lock().insert(member, Instant::now());
+    }
 
-pub(super) fn clear(&self, member: (PlacementName, RegionId)) { self.0.lock().remove(&member);
+    pub(super) fn clear(&self, member: (PlacementName, RegionId)) {
+        self.0.lock().remove(&member);
     }
 }
 
@@ -118,7 +121,7 @@ impl EngineRouter {
 
 /// The idempotency key of a proxied write. Only a hash is stored, because clients may derive the
 /// idempotency key from a record key.
-pub struct PinKey(IdempotencyScope);
+pub(crate) struct PinKey(IdempotencyScope);
 
 impl PinKey {
     pub(super) fn new(namespace: &Namespace, key: &HeaderValue) -> Self {

@@ -4,11 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use atoll_coordinator::consistency::retries::Retry;
+use atoll_coordinator::consistency::Retry;
+use atoll_core::format::RelayedHeaders;
 use atoll_core::format::codec::{self, DecodeError};
-use atoll_core::format::relay::RelayedHeaders;
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::namespaces::binding::Location;
+use atoll_core::model::namespaces::Location;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use atoll_coordinator::routing::relay::RelayTarget;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_runtime::env::back_reference::BackReference;
+use atoll_coordinator::routing::RelayTarget;
+use atoll_core::model::cluster::PeerNode;
+use atoll_runtime::env::BackReference;
 use parking_lot::Mutex;
 
 use crate::{ApiService, NativeApi};

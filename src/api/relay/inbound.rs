@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use atoll_core::format::relay::{ProxiedRequest, RelayedRequest};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_runtime::env::link::Stream;
+use atoll_core::format::{ProxiedRequest, RelayedRequest};
+use atoll_core::model::cluster::PeerNode;
+use atoll_runtime::env::Stream;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::Response;

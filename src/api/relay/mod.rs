@@ -9,12 +9,11 @@ mod outbound;
 
 use std::sync::{Arc, OnceLock};
 
-use atoll_runtime::env::link::Connection;
+use atoll_coordinator::routing::{RelayRouter, RelayTarget};
+use atoll_core::model::cluster::{FeatureLevel, PeerNode};
 use atoll_core::model::ids::RegionId;
-use atoll_coordinator::routing::relay::{RelayRouter, RelayTarget};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
 use atoll_core::model::limits;
+use atoll_runtime::env::Connection;
 use axum::http::{HeaderMap, HeaderName};
 
 use crate::problem::Problem;
@@ -54,17 +53,19 @@ impl Relay {
         self.router.peers.levels.active()
     }
 
-fn is_expelled(&self) -> bool { self.router.groups.expelled().is_some() }
+    fn is_expelled(&self) -> bool {
+        self.router.groups.expelled().is_some()
+    }
 
-/// Returns the connections to the responsive nodes of a region, best first.
-pub(super) fn connections(&self, region: RegionId) -> Vec<Arc<dyn Connection>> {
-let mut connections = self.router.peers.connections(&region);
-connections.retain(|connection| {
-let node = Some(connection.peer().node);
-self.router.connection(RelayTarget { region, node }).is_ok()
-});
-connections
-}
+    /// Returns the connections to the responsive nodes of a region, best first.
+    pub(super) fn connections(&self, region: RegionId) -> Vec<Arc<dyn Connection>> {
+        let mut connections = self.router.peers.connections(&region);
+        connections.retain(|connection| {
+            let node = Some(connection.peer().node);
+            self.router.connection(RelayTarget { region, node }).is_ok()
+        });
+        connections
+    }
 
     pub(super) fn is_dev(&self) -> bool {
         self.dev_cluster.get().is_some()

@@ -3,17 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::error::CallError;
+use atoll_cluster::rpc::CallError;
 use atoll_coordinator::request::response::no_response_error;
-use atoll_coordinator::routing::relay::RelayTarget;
-use atoll_core::format::relay::{ProxiedRequest, RelayedRequest, RelayedResponse};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
-use atoll_core::model::security::access::Principal;
-use atoll_runtime::admission::Admissions;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::link::Connection;
+use atoll_coordinator::routing::RelayTarget;
+use atoll_core::format::{ProxiedRequest, RelayedRequest, RelayedResponse};
+use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::security::Principal;
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::admission::{Admissions, Queue};
+use atoll_runtime::env::Connection;
 use axum::body::{Body, to_bytes};
 use axum::http::Response;
 use axum::http::request::Parts;
@@ -39,7 +37,7 @@ const ROUND_TRIP_MARGIN: Duration = Duration::from_secs(2);
 
 /// Executes a request on `target`. The future is boxed because, under `atoll dev`, it calls the
 /// request pipeline recursively.
-pub fn forward<'a>(
+pub(crate) fn forward<'a>(
     api: &'a NativeApi,
     target: RelayTarget,
     http: &'a HttpRequest<'a>,

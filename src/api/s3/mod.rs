@@ -58,15 +58,16 @@
 //! 3. Read the setting from `OpenBucket::settings` where it applies. Older nodes ignore it, so
 //!    require a feature level if that would be unsafe.
 
-pub mod access_log;
+pub(crate) mod access_log;
 pub mod buckets;
 mod multipart;
 mod objects;
 mod operations;
-pub mod protocol;
-pub mod request;
-pub mod security;
-pub mod state;
+pub(crate) mod protocol;
+pub(crate) mod request;
+pub(crate) mod security;
+pub(crate) mod state;
+#[doc(hidden)]
 pub mod table;
 
 use std::convert::Infallible;
@@ -102,7 +103,7 @@ use crate::{ObservedRequest, RequestKind, traces};
 use access_log::record::PendingRecord;
 use operations::Operations;
 
-pub use crate::s3::security::guard::PRESIGNED_SECONDS_MAX;
+pub(crate) use crate::s3::security::guard::PRESIGNED_SECONDS_MAX;
 
 /// Request extension that marks a request as received on the S3 port.
 #[derive(Debug, Clone, Copy)]

@@ -2,26 +2,17 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::metadata::access::AccessCatalog;
-use atoll_cluster::metadata::authorizer::Authorizer;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::scope::EngineScope;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_coordinator::consistency::lookups::RemoteLookups;
-use atoll_coordinator::consistency::sessions::Sessions;
-use atoll_coordinator::request::admitter::Admitter;
-use atoll_coordinator::request::executor::Executor;
-use atoll_coordinator::request::replicas::Replicas;
-use atoll_coordinator::routing::placements::PlacementRouter;
-use atoll_coordinator::routing::regions::ClusterRegions;
+use atoll_cluster::metadata::{AccessCatalog, Authorizer, EngineScope};
+use atoll_cluster::state::{GroupTable, NodeIdentity, PeerRegions};
+use atoll_coordinator::consistency::{RemoteLookups, Sessions};
+use atoll_coordinator::request::{Admitter, Executor, Replicas};
+use atoll_coordinator::routing::{ClusterRegions, PlacementRouter};
 use atoll_objects::Objects;
-use atoll_objects::chunks::replicator::ChunkReplicator;
-use atoll_runtime::env::clock::ClusterClock;
-use atoll_runtime::env::entropy::Entropy;
-use atoll_runtime::telemetry::tracer::Tracer;
-use atoll_services::access::kms_keys::KmsKeys;
+use atoll_objects::chunks::ChunkReplicator;
+use atoll_runtime::env::{ClusterClock, Entropy};
+use atoll_runtime::telemetry::Tracer;
+use atoll_services::access::KmsKeys;
 
 use crate::observer::RequestObserver;
 use crate::placements::EngineRouter;
@@ -33,7 +24,7 @@ pub struct S3Api {
     pub engines: Arc<EngineRouter>,
     pub identity: NodeIdentity,
     pub settings: Arc<ApiSettings>,
-    pub security: Arc<Security>,
+    pub(crate) security: Arc<Security>,
     pub access: Arc<AccessCatalog>,
     pub authorizer: Arc<Authorizer>,
     pub clock: Arc<ClusterClock>,
@@ -45,7 +36,7 @@ pub struct S3Api {
     pub admitter: Arc<Admitter>,
     pub executor: Arc<Executor>,
     pub peers: Arc<PeerRegions>,
-    pub replicator: Arc<ChunkReplicator>,
+    pub(crate) replicator: Arc<ChunkReplicator>,
     pub sessions: Arc<Sessions>,
     pub regions: Arc<ClusterRegions>,
     pub kms_keys: Arc<KmsKeys>,
@@ -53,6 +44,6 @@ pub struct S3Api {
     pub lookups: RemoteLookups,
     pub objects: Objects,
     pub access_logs: AccessLogBuffer,
-    pub tracer: Arc<Tracer>,
-    pub observer: Arc<dyn RequestObserver>,
+    pub(crate) tracer: Arc<Tracer>,
+    pub(crate) observer: Arc<dyn RequestObserver>,
 }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use atoll_core::model::limits;
-use atoll_core::model::security::network::{IpNetwork, network_of};
+use atoll_core::model::security::{IpNetwork, network_of};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
@@ -59,13 +59,13 @@ impl ConnectionLimits {
 /// Identifies the tenant or access key that owns a connection, for fair sharing of the connection
 /// limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ConnectionOwner(pub usize);
+pub(crate) struct ConnectionOwner(pub(crate) usize);
 
 impl ConnectionOwner {
     /// Anonymous clients, and connections on which no request has been authenticated yet.
-    pub const ANONYMOUS: Self = Self(0);
+    pub(crate) const ANONYMOUS: Self = Self(0);
     /// Logins created from `auth.key`.
-    pub const OPERATOR: Self = Self(1);
+    pub(crate) const OPERATOR: Self = Self(1);
 
     fn load(self, amount: usize) -> usize {
         amount
@@ -366,7 +366,7 @@ pub(super) enum ClientSpan {
 
 /// One open connection. Requests carry it in their extensions. Unregisters itself on drop.
 #[derive(Debug)]
-pub struct HttpConnection {
+pub(crate) struct HttpConnection {
     port: Arc<Connections>,
     number: u64,
     pub(super) progress: Arc<Progress>,
@@ -391,7 +391,7 @@ impl HttpConnection {
 
     /// Attributes the connection to `owner`. Returns `false` if the connection limit is exceeded
     /// and no other connection can be evicted. The request must then be rejected.
-    pub fn claim(&self, owner: ConnectionOwner) -> bool {
+    pub(crate) fn claim(&self, owner: ConnectionOwner) -> bool {
         if self.owner.load(Ordering::Relaxed) == owner.0 && !self.progress.is_overflow() {
             return true;
         }
@@ -437,7 +437,7 @@ impl HttpConnection {
 
     /// Records that the client sent an unusually large amount of data before authentication.
     /// Buffers do not shrink, so the connection is closed after the response.
-    pub fn hold_large_head(&self) {
+    pub(crate) fn hold_large_head(&self) {
         self.progress.close_after_response();
         self.hold_buffer(limits::HEAD_BYTES_MAX);
     }

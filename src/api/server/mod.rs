@@ -41,7 +41,7 @@ use proxy::OriginatingClient;
 use socket::{HttpStream, Socket};
 
 pub use connections::ConnectionLimits;
-pub use connections::{ConnectionOwner, HttpConnection};
+pub(crate) use connections::{ConnectionOwner, HttpConnection};
 
 /// The server of one port. Dropping it closes the port and all connections.
 #[derive(Debug)]
@@ -294,7 +294,7 @@ fn add_extensions(
 ///
 /// # Errors
 /// 503 if the connection is above the limit and no other owner holds more connections.
-pub fn claim_connection(extensions: &Extensions, owner: ConnectionOwner) -> Result<(), Problem> {
+pub(crate) fn claim_connection(extensions: &Extensions, owner: ConnectionOwner) -> Result<(), Problem> {
     match extensions.get::<Arc<HttpConnection>>() {
         Some(connection) if !connection.claim(owner) => Err(connection_limit_reached()),
         _ => Ok(()),
@@ -303,7 +303,7 @@ pub fn claim_connection(extensions: &Extensions, owner: ConnectionOwner) -> Resu
 
 /// Response extension indicating that admission control already accounts for the body's memory.
 #[derive(Debug, Clone, Copy)]
-pub struct CountedResponse;
+pub(crate) struct CountedResponse;
 
 /// Response extension for a body that can be idle indefinitely. The client's minimum read rate
 /// applies only while the socket's buffer is full.

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use atoll_core::model::limits;
-use atoll_core::model::security::network::IpNetwork;
+use atoll_core::model::security::IpNetwork;
 use axum::http::HeaderMap;
 use proxy_header::{ParseConfig, ProxyHeader};
 use tokio::io::AsyncReadExt as _;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::model::limits;
-use atoll_core::model::security::network::IpNetwork;
+use atoll_core::model::security::IpNetwork;
 use atoll_net::https::http_client;
 use atoll_net::https::test_certificate::TestCertificate;
 use atoll_runtime::env::link_conformance::within;

@@ -1,6 +1,6 @@
 //! Version 1 of the HTTP API: data access (`/v1/data`) and cluster administration (`/v1/cluster`).
 
-pub mod auth;
+pub(crate) mod auth;
 pub mod cluster;
-pub mod data;
-pub mod topology;
+pub(crate) mod data;
+pub(crate) mod topology;

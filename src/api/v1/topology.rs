@@ -1,7 +1,7 @@
 //! The endpoint that lists the cluster's regions for the console and client libraries.
 
 use atoll_client::admin::topology::{Topology, TopologyPlacement, TopologyRegion};
-use atoll_coordinator::routing::relay::RelayTarget;
+use atoll_coordinator::routing::RelayTarget;
 use atoll_core::model::ids::RegionId;
 
 use crate::endpoints::{Endpoint, EngineChoice, Handler, Verb, json};
@@ -10,7 +10,7 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::DataApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Verb::Get,
     "/v1/topology",
     "Identifies this node, and lists the cluster's regions with their endpoints.",

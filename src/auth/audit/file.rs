@@ -10,8 +10,8 @@ use std::sync::Arc;
 
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::format_wall_time;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::AuthKey;

@@ -10,7 +10,7 @@ mod internal;
 mod line;
 mod tail;
 mod throttle;
-pub mod verify;
+mod verify;
 mod writer;
 
 #[cfg(test)]
@@ -22,10 +22,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
-use atoll_core::config::options::AuditOptions;
+use atoll_core::config::AuditOptions;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::supervision::{ThreadExit, spawn_thread};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};

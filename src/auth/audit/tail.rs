@@ -95,7 +95,7 @@ pub(super) fn read(
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::time::hlc::WallTime;
+    use atoll_core::model::time::WallTime;
 
     use super::*;
     use crate::audit::file::LogFile;

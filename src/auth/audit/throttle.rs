@@ -9,9 +9,8 @@ use std::net::IpAddr;
 
 use atoll_core::model::ids::Tenant;
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{AccessKeyId, UserId};
-use atoll_core::model::security::network::network_of;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::security::{AccessKeyId, UserId, network_of};
+use atoll_core::model::time::WallTime;
 
 use crate::audit::line::AuditCall;
 

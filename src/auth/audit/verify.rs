@@ -8,9 +8,8 @@ use std::{fs, io};
 use atoll_core::model::ids::NodeId;
 
 use crate::AuthKey;
-use crate::audit::internal;
 use crate::audit::line::{AuditLine, hash, split_proof};
-use crate::audit::{AUDIT_DIR, AuditError, file};
+use crate::audit::{AUDIT_DIR, AuditError, file, internal};
 
 /// The result of verifying an audit log.
 #[derive(Debug, Default)]

@@ -11,15 +11,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use atoll_core::model::limits;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::format_wall_time;
 use atoll_runtime::supervision::panic_text;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::audit::file::{LogFile, expired_files};
-use crate::audit::internal;
 use crate::audit::line::AuditCall;
-use crate::audit::{AuditError, DiskSpaceCheck, Shared};
+use crate::audit::{AuditError, DiskSpaceCheck, Shared, internal};
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MS: u64 = 24 * 60 * MINUTE_MS;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use atoll_core::config::oidc::OidcConfig;
+use atoll_core::config::OidcConfig;
 use atoll_core::model::ids::ProviderName;
 use atoll_net::certificates::{Overwrite, write_atomic};
 use parking_lot::RwLock;

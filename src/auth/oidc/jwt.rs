@@ -4,8 +4,8 @@
 //! `jku`, are ignored. Only scalar fields are read before the signature is verified, because a JSON
 //! tree can be 100 times larger than its text (decision 0114).
 
-use atoll_core::config::oidc::JwtAlgorithm;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::config::JwtAlgorithm;
+use atoll_core::model::time::WallTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::errors::ErrorKind;

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use atoll_core::config::oidc::{ClaimRule, OidcConfig};
+use atoll_core::config::{ClaimRule, OidcConfig};
 use atoll_core::model::ids::ProviderName;
-use atoll_core::model::security::access::{Grant, Role, UserPrincipal};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::security::{Grant, Role, UserPrincipal};
+use atoll_core::model::time::WallTime;
 use atoll_runtime::supervision::{Activity, Backoff, Failure, Schedule, Spec, Supervisor, external};
 use futures_util::future::join_all;
 

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::config::oidc::{OidcConfig, secure_url};
+use atoll_core::config::{OidcConfig, secure_url};
 use atoll_core::format::codec;
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{UserId, UserPrincipal};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::security::{UserId, UserPrincipal};
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::error_chain;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};

@@ -4,14 +4,13 @@
 use std::error::Error;
 use std::path::PathBuf;
 
+use atoll_core::format::keys::RowKey;
 use atoll_core::format::keys::digest::{DigestKey, decode_sum, encode_sum};
-use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::values::decode_row;
 use atoll_core::model::ids::{Key, Namespace, PartitionId};
-use atoll_core::model::partitions::digest::{DigestSum, RowHasher};
-use atoll_core::model::partitions::partitioning::partition_of;
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::partitions::{DigestSum, RowHasher, partition_of};
 use atoll_core::model::records::rows::Row;
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 use atoll_storage::{RocksConfig, RocksStore, permissions, read};
 use clap::Args;

@@ -5,12 +5,12 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use atoll_core::format::keys::RowKey;
 use atoll_core::format::keys::log::LogKey;
-use atoll_core::format::keys::row::RowKey;
 use atoll_core::model::ids::{Key, LogIndex, Namespace, PartitionId};
-use atoll_core::model::records::record::{RecordId, RecordType};
-use atoll_runtime::env::entropy::{Entropy as _, SeededEntropy};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
+use atoll_runtime::env::{Entropy as _, SeededEntropy};
 use atoll_storage::{RocksConfig, RocksStore};
 use axum::Router;
 use axum::body::Bytes;

@@ -26,7 +26,7 @@ use crate::text;
 const CA_HASH_DIGITS: usize = 32;
 
 /// Environment variable that holds an access key.
-pub const KEY_VARIABLE: &str = "ATOLL_KEY";
+pub(crate) const KEY_VARIABLE: &str = "ATOLL_KEY";
 /// Environment variable that holds the path of `auth.key`. The file is used to log in only if no
 /// other credentials are available. Intended for commands run inside a node's container, where the
 /// user already has admin access.
@@ -37,8 +37,8 @@ const REFRESH_RETRY_SECONDS: u64 = 15;
 
 /// The credentials that `atoll login` saves.
 #[derive(Clone)]
-pub struct Login {
-    pub key: BearerKey,
+pub(crate) struct Login {
+    pub(crate) key: BearerKey,
     refresh: Option<LoginRefresh>,
 }
 
@@ -58,7 +58,7 @@ impl From<BearerKey> for Login {
 
 impl Login {
     /// Validates the tokens from a node, which must not be able to add lines to the login file.
-    pub fn from_tokens(tokens: Tokens) -> Result<Self, ClientError> {
+    pub(crate) fn from_tokens(tokens: Tokens) -> Result<Self, ClientError> {
         let malformed = || ClientError::Setup("the node returned a malformed token".to_owned());
         let due = epoch_seconds().saturating_add(tokens.refresh_in);
         let token = tokens
@@ -91,7 +91,10 @@ struct SavedLogin {
 
 /// Returns the credential to send to the endpoints in `urls`. Prints a warning for each remote
 /// endpoint that would receive the credential unencrypted.
-pub fn key_to_send(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<BearerKey>, ClientError> {
+pub(crate) fn key_to_send(
+    urls: &[BaseUrl],
+    options: &RequestOptions,
+) -> Result<Option<BearerKey>, ClientError> {
     let key = key_for(urls, options)?;
     if key.is_some() {
         urls.iter().for_each(warn_if_plaintext);
@@ -100,7 +103,7 @@ pub fn key_to_send(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<
 }
 
 /// Warns, once per endpoint, that credentials will travel unencrypted to another host.
-pub fn warn_if_plaintext(url: &BaseUrl) {
+pub(crate) fn warn_if_plaintext(url: &BaseUrl) {
     static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let address = url.address();
     let is_local = address.is_loopback() || address.ip().is_some_and(|ip| ip.is_unspecified());
@@ -114,7 +117,7 @@ pub fn warn_if_plaintext(url: &BaseUrl) {
 }
 
 /// Returns the CA file for `url`: `--ca` or `ATOLL_CA`, or else the CA saved with the login.
-pub fn ca_for(url: &BaseUrl, options: &RequestOptions) -> Option<PathBuf> {
+pub(crate) fn ca_for(url: &BaseUrl, options: &RequestOptions) -> Option<PathBuf> {
     let saved = || {
         let login = saved_login(&url.advertised()).ok()??;
         Some(login_file()?.with_file_name(login.ca?))
@@ -123,7 +126,7 @@ pub fn ca_for(url: &BaseUrl, options: &RequestOptions) -> Option<PathBuf> {
 }
 
 /// Returns the TLS settings for `url`, or `None` for plain HTTP.
-pub fn tls_for(url: &BaseUrl, options: &RequestOptions) -> Result<Option<ClientTls>, ClientError> {
+pub(crate) fn tls_for(url: &BaseUrl, options: &RequestOptions) -> Result<Option<ClientTls>, ClientError> {
     let tls = url.tls(ca_for(url, options).as_deref());
     tls.map_err(|error| ClientError::Setup(error_chain(&error)))
 }
@@ -142,7 +145,7 @@ fn saved_login(url: &BaseUrl) -> Result<Option<SavedLogin>, ClientError> {
 }
 
 /// Selects one credential to use for all endpoints in `urls`. Returns `None` for anonymous access.
-pub fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<BearerKey>, ClientError> {
+pub(crate) fn key_for(urls: &[BaseUrl], options: &RequestOptions) -> Result<Option<BearerKey>, ClientError> {
     if let Some(key) = &options.key {
         return Ok(Some(key.clone()));
     }
@@ -225,13 +228,13 @@ fn lock(file: &Path) -> io::Result<fs::File> {
 
 /// Returns the path of `auth.key` given by `--auth-key`. Falls back to `ATOLL_AUTH_KEY` if that
 /// variable points to an existing file.
-pub fn auth_key_file(options: &RequestOptions) -> Option<PathBuf> {
+pub(crate) fn auth_key_file(options: &RequestOptions) -> Option<PathBuf> {
     let variable = || std::env::var_os(AUTH_KEY_VARIABLE).filter(|value| !value.is_empty());
     let from_env = || variable().map(PathBuf::from).filter(|path| path.exists());
     options.auth_key.clone().or_else(from_env)
 }
 
-pub fn load_auth_key(path: &Path) -> Result<AuthKey, ClientError> {
+pub(crate) fn load_auth_key(path: &Path) -> Result<AuthKey, ClientError> {
     let missing = || AuthKeyError::Missing {
         path: path.to_owned(),
     };
@@ -240,12 +243,16 @@ pub fn load_auth_key(path: &Path) -> Result<AuthKey, ClientError> {
 }
 
 /// Creates an admin login from the `auth.key` file at `path`.
-pub fn log_in(path: &Path) -> Result<BearerKey, ClientError> {
+pub(crate) fn log_in(path: &Path) -> Result<BearerKey, ClientError> {
     Ok(BearerKey(load_auth_key(path)?.log_in(SystemTime::now())))
 }
 
 /// Saves the key for each node in `file`, and copies the CA files next to it.
-pub fn save_login_to(file: &Path, nodes: &[(BaseUrl, Option<PathBuf>)], login: &Login) -> io::Result<()> {
+pub(crate) fn save_login_to(
+    file: &Path,
+    nodes: &[(BaseUrl, Option<PathBuf>)],
+    login: &Login,
+) -> io::Result<()> {
     if let Some(dir) = file.parent() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     }
@@ -266,12 +273,12 @@ pub fn save_login_to(file: &Path, nodes: &[(BaseUrl, Option<PathBuf>)], login: &
 }
 
 /// Returns the key that `atoll login` saved for `url`.
-pub fn saved_key(url: &BaseUrl) -> Result<Option<BearerKey>, ClientError> {
+pub(crate) fn saved_key(url: &BaseUrl) -> Result<Option<BearerKey>, ClientError> {
     Ok(saved_login(url)?.map(|saved| saved.login.key))
 }
 
 /// Removes a login from all endpoints that share it.
-pub fn remove_login(key: &BearerKey) -> io::Result<()> {
+pub(crate) fn remove_login(key: &BearerKey) -> io::Result<()> {
     let Some(file) = login_file() else {
         return Ok(());
     };
@@ -307,7 +314,7 @@ fn save_ca(file: &Path, ca: &Path) -> io::Result<String> {
 }
 
 /// Returns the path of `atoll/keys` in the user's configuration directory.
-pub fn login_file() -> Option<PathBuf> {
+pub(crate) fn login_file() -> Option<PathBuf> {
     let dir = |name| {
         std::env::var_os(name)
             .filter(|value| !value.is_empty())

@@ -4,7 +4,7 @@ use super::{ClientError, Problem};
 
 /// Returns a troubleshooting hint to print after the error message, or `None` if the message
 /// needs no further advice.
-pub fn hint(error: &ClientError) -> Option<String> {
+pub(crate) fn hint(error: &ClientError) -> Option<String> {
     match error {
         ClientError::Rejected { problem, .. } => problem_hint(problem),
         ClientError::TimedOut { .. } => {

@@ -4,11 +4,11 @@
 //! and only idempotent requests. Response bodies are limited in size, and every failure becomes a
 //! [`ClientError`] that names the operation.
 
-pub mod credentials;
+pub(crate) mod credentials;
 mod hint;
-pub mod options;
-pub mod s3;
-pub mod sso;
+pub(crate) mod options;
+pub(crate) mod s3;
+pub(crate) mod sso;
 
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
@@ -26,14 +26,14 @@ use crate::limits;
 pub use atoll_client::ClientError;
 pub use atoll_client::admin::WithRawJson;
 pub use atoll_client::node::{DotSegment, Request, RequestPath};
-pub use hint::hint;
+pub(crate) use hint::hint;
 use options::{Consistency, RequestOptions};
 
 const ATOLL_TARGET: &str = "atoll-target";
 
 /// A [`NodeClient`] with the command line's credentials.
 #[derive(Debug, Clone)]
-pub struct Client {
+pub(crate) struct Client {
     node: NodeClient,
     base: BaseUrl,
 }
@@ -54,13 +54,13 @@ impl DerefMut for Client {
 
 impl Client {
     /// Creates a client for one node. Connects on first use.
-    pub fn new(base: BaseUrl, options: &RequestOptions) -> Result<Self, ClientError> {
+    pub(crate) fn new(base: BaseUrl, options: &RequestOptions) -> Result<Self, ClientError> {
         let node_timeout = Duration::from_millis(options.timeout_ms);
         Self::with_timeout(base, options, node_timeout.saturating_add(limits::TIMEOUT_GRACE))
     }
 
     /// Like [`Client::new`], but times out after `timeout` regardless of the server-side deadline.
-    pub fn with_timeout(
+    pub(crate) fn with_timeout(
         base: BaseUrl,
         options: &RequestOptions,
         timeout: Duration,
@@ -78,7 +78,7 @@ impl Client {
     }
 
     /// Creates a client that sends no `Authorization` header.
-    pub fn without_key(
+    pub(crate) fn without_key(
         base: BaseUrl,
         options: &RequestOptions,
         timeout: Duration,
@@ -91,7 +91,7 @@ impl Client {
     }
 
     /// Returns a client whose cluster requests apply to a placement, or to the global data.
-    pub fn in_placement(&self, placement: Option<&str>) -> Self {
+    pub(crate) fn in_placement(&self, placement: Option<&str>) -> Self {
         let mut client = self.clone();
         client.headers.remove(ATOLL_PLACEMENT);
         if let Some(name) = placement.filter(|name| *name != GLOBAL) {
@@ -103,7 +103,7 @@ impl Client {
     }
 
     /// Returns a client whose requests the endpoint relays to `target`: `REGION` or `REGION/NODE`.
-    pub fn via(&self, target: &str) -> Self {
+    pub(crate) fn via(&self, target: &str) -> Self {
         let mut client = self.clone();
         if let Ok(value) = target.parse() {
             client.headers.insert(ATOLL_TARGET, value);
@@ -113,7 +113,7 @@ impl Client {
 
     /// Checks that the endpoint is reachable, so that a wrong address is detected before a command
     /// starts its work. Any HTTP response counts as success, except an `invalid_request` error.
-    pub async fn probe(&self) -> Result<(), ClientError> {
+    pub(crate) async fn probe(&self) -> Result<(), ClientError> {
         let request = Request::get(RequestPath::new("/health/live"));
         match self
             .send(request, &|| "check whether the node is live".to_owned())

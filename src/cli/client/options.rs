@@ -14,38 +14,38 @@ pub use atoll_client::Consistency;
 
 /// Consistency, timeout, authentication and TLS options for requests.
 #[derive(Debug, Clone, Args)]
-pub struct RequestOptions {
+pub(crate) struct RequestOptions {
     /// Consistency level for reads and writes [default: the namespace's default level]
     #[arg(long, value_name = "LEVEL", global = true, help_heading = "Connection")]
-    pub consistency: Option<Consistency>,
+    pub(crate) consistency: Option<Consistency>,
 
     /// Session token from an earlier response (shown by `--json`); guarantees that this request
     /// sees at least the same state
     #[arg(long, value_name = "TOKEN", global = true, help_heading = "Connection")]
-    pub session: Option<String>,
+    pub(crate) session: Option<String>,
 
     /// Fail without effect if the endpoint leads to another region. Use with a global DNS name,
     /// because idempotency keys replicate asynchronously
     #[arg(long, value_name = "REGION", global = true, help_heading = "Connection")]
-    pub expect_region: Option<String>,
+    pub(crate) expect_region: Option<String>,
 
     /// Region that received the first attempt of a write with the same idempotency key
     #[arg(long, value_name = "REGION", global = true, help_heading = "Connection")]
-    pub retry_of: Option<String>,
+    pub(crate) retry_of: Option<String>,
 
     /// Placement of a new namespace or bucket, or the placement that a listing or a cluster command
     /// applies to; `global` selects the data that all regions store
     #[arg(long, value_name = "NAME", global = true, help_heading = "Connection")]
-    pub placement: Option<PlacementName>,
+    pub(crate) placement: Option<PlacementName>,
 
     /// Log in as an admin with the cluster's auth.key [default: the key in ATOLL_KEY, or the key
     /// saved by `atoll login`]
     #[arg(long, value_name = "FILE", global = true, help_heading = "Connection")]
-    pub auth_key: Option<PathBuf>,
+    pub(crate) auth_key: Option<PathBuf>,
 
     /// A key that takes precedence over all other credential sources.
     #[arg(skip)]
-    pub key: Option<BearerKey>,
+    pub(crate) key: Option<BearerKey>,
 
     /// Server-side timeout for each request, in milliseconds
     #[arg(
@@ -56,7 +56,7 @@ pub struct RequestOptions {
         global = true,
         help_heading = "Connection"
     )]
-    pub timeout_ms: u64,
+    pub(crate) timeout_ms: u64,
 
     /// CA certificates for https:// endpoints, such as the cluster's ca.pem [default: the CA saved
     /// by `atoll login`, or else the system's CAs]
@@ -68,40 +68,40 @@ pub struct RequestOptions {
         global = true,
         help_heading = "Connection"
     )]
-    pub ca: Option<OsString>,
+    pub(crate) ca: Option<OsString>,
 }
 
 impl RequestOptions {
     /// Returns the CA file, if set. An empty value, as from a blank environment variable, counts as
     /// unset.
-    pub fn ca_file(&self) -> Option<&Path> {
+    pub(crate) fn ca_file(&self) -> Option<&Path> {
         self.ca.as_deref().filter(|path| !path.is_empty()).map(Path::new)
     }
 }
 
 /// A credential of the form `ID.SECRET`. Redacted in debug output.
 #[derive(Clone, PartialEq, Eq)]
-pub struct BearerKey(pub(super) String);
+pub(crate) struct BearerKey(pub(super) String);
 
 impl BearerKey {
     /// Returns the well-known credential for anonymous S3 requests.
-    pub fn anonymous() -> Self {
+    pub(crate) fn anonymous() -> Self {
         Self(format!("{ANONYMOUS_ID}.{ANONYMOUS_SECRET}"))
     }
 
     /// Returns the ID and the secret.
-    pub fn parts(&self) -> (&str, &str) {
+    pub(crate) fn parts(&self) -> (&str, &str) {
         self.0.split_once('.').expect("a key always contains a dot")
     }
 
     /// Returns the value of the `Authorization` header.
-    pub fn authorization(&self) -> String {
+    pub(crate) fn authorization(&self) -> String {
         format!("Bearer {}", self.0)
     }
 
     /// Extracts an `ID.SECRET` key from pasted text. Ignores surrounding quotes, byte order marks
     /// and words such as `Bearer`. Returns `None` unless the text contains exactly one key.
-    pub fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let is_key_char = |letter: char| letter.is_ascii_alphanumeric() || "-_.".contains(letter);
         let words = text.split(|letter: char| !is_key_char(letter));
         let mut keys = words.filter(|word| word.contains('.'));
@@ -119,7 +119,7 @@ impl fmt::Debug for BearerKey {
 #[cfg(test)]
 impl RequestOptions {
     /// Returns the default options.
-    pub fn for_test() -> Self {
+    pub(crate) fn for_test() -> Self {
         Self {
             consistency: None,
             session: None,

@@ -30,7 +30,7 @@ const PAGE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nConnection:
 type Parameters = BTreeMap<String, String>;
 
 /// Signs in with `provider`, or with the only configured provider. A `port` of 0 selects a free port.
-pub async fn sign_in(
+pub(crate) async fn sign_in(
     node: &BaseUrl,
     options: &RequestOptions,
     provider: Option<String>,

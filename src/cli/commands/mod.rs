@@ -1,8 +1,8 @@
 //! The commands that do not run a server, grouped by purpose.
 
-pub mod cluster;
-pub mod data;
-pub mod monitoring;
-pub mod protection;
-pub mod s3;
-pub mod security;
+pub(crate) mod cluster;
+pub(crate) mod data;
+pub(crate) mod monitoring;
+pub(crate) mod protection;
+pub(crate) mod s3;
+pub(crate) mod security;

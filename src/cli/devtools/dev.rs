@@ -16,7 +16,7 @@ use atoll_core::model::limits;
 use atoll_net::certificates::{CertificateDir, ensure_dev_certificates};
 use atoll_node::{DevCluster, Node, NodeOptions, StartError, version_of};
 use atoll_runtime::env::error_chain;
-use atoll_services::admin::configuration::FixedConfiguration;
+use atoll_services::admin::FixedConfiguration;
 use clap::Args;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -47,7 +47,7 @@ const STARTUP_GRACE: Duration = Duration::from_secs(5);
   atoll dev --wan            simulate the inter-region latencies in regions.toml
 
 Ctrl-C shuts down gracefully. A second Ctrl-C exits immediately.")]
-pub struct DevArgs {
+pub(crate) struct DevArgs {
     /// Cluster configuration file
     #[arg(long, value_name = "FILE", default_value = "regions.toml")]
     config: PathBuf,
@@ -115,7 +115,7 @@ enum DevError {
 
 impl DevArgs {
     /// Runs all regions until a signal arrives.
-    pub fn run(self) -> ExitCode {
+    pub(crate) fn run(self) -> ExitCode {
         let telemetry = self.telemetry.clone();
         node::run(|| telemetry.start_logs(), |signals| self.dev(signals))
     }

@@ -20,12 +20,12 @@ use atoll_client::node::TrustError;
 use hickory_server::proto::ProtoError;
 use maxminddb::MaxMindDbError;
 
-pub use server::DnsServer;
-pub use zone::Zone;
+pub(crate) use server::DnsServer;
+pub(crate) use zone::Zone;
 
 /// Reason why the name server cannot start or reload.
 #[derive(Debug, thiserror::Error)]
-pub enum DnsError {
+pub(crate) enum DnsError {
     #[error("the configuration has no [dns] table: add one as described in docs/operations/dns.md")]
     NotConfigured,
     #[error("a name in [dns] is not a valid DNS name")]

@@ -5,8 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use atoll_client::admin::health::{DnsDrainStatus, Health};
 use atoll_client::node::{ClientTls, NodeClient, Request, RequestPath};
-use atoll_core::config::HostPort;
-use atoll_core::config::dns::DnsConfig;
+use atoll_core::config::{DnsConfig, HostPort};
 use atoll_core::model::ids::RegionId;
 use futures_util::future::join_all;
 use parking_lot::Mutex;

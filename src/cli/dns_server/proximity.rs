@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use atoll_core::config::dns::{DnsRegionConfig, GeoLocation};
-use atoll_core::model::security::network::IpNetwork;
+use atoll_core::config::{DnsRegionConfig, GeoLocation};
+use atoll_core::model::security::IpNetwork;
 use maxminddb::{LookupResult, MaxMindDbError, PathElement, Reader, WithinOptions};
 
 use crate::dns_server::DnsError;

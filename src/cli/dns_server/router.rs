@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use atoll_client::admin::dns::ProbedRegion;
 use atoll_client::node::ClientTls;
-use atoll_core::config::dns::{DnsConfig, DnsRegionConfig};
-use atoll_core::model::security::network::IpNetwork;
+use atoll_core::config::{DnsConfig, DnsRegionConfig};
+use atoll_core::model::security::IpNetwork;
 use futures_util::future::join_all;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{sleep, timeout};

@@ -38,7 +38,7 @@ pub(super) struct Shared {
 }
 
 /// A running name server. Dropping the value stops the server.
-pub struct DnsServer {
+pub(crate) struct DnsServer {
     pub(super) shared: Arc<Shared>,
     pub(super) supervisor: Supervisor,
     /// The probes of the current zone.
@@ -47,7 +47,11 @@ pub struct DnsServer {
 
 impl DnsServer {
     /// Probes all regions once, and then serves DNS on `listen` and monitoring on `status`.
-    pub async fn start(zone: Zone, listen: &[SocketAddr], status: SocketAddr) -> Result<Self, DnsError> {
+    pub(crate) async fn start(
+        zone: Zone,
+        listen: &[SocketAddr],
+        status: SocketAddr,
+    ) -> Result<Self, DnsError> {
         let zone = Arc::new(zone);
         let supervisor = Supervisor::root("dns");
         let monitors = monitor(&supervisor, &zone).await;
@@ -84,7 +88,7 @@ impl DnsServer {
     }
 
     /// Replaces the zone without interrupting queries.
-    pub async fn reload(&mut self, zone: Zone) {
+    pub(crate) async fn reload(&mut self, zone: Zone) {
         let zone = Arc::new(zone);
         zone.router.inherit(&self.shared.zone().router);
         let monitors = monitor(&self.supervisor, &zone).await;

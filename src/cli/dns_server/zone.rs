@@ -2,9 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use atoll_core::config::ClusterConfig;
-use atoll_core::config::dns::S3_LABEL;
-use atoll_core::model::security::network::IpNetwork;
+use atoll_core::config::{ClusterConfig, S3_LABEL};
+use atoll_core::model::security::IpNetwork;
 use hickory_server::net::xfer::Protocol;
 use hickory_server::proto::op::{
     Edns, Header, HeaderCounts, MessageType, Metadata, OpCode, Query, ResponseCode,
@@ -31,7 +30,7 @@ const UDP_BYTES_MAX: u16 = 1232;
 const STATIC_TTL_SECONDS: u32 = 3600;
 
 /// The records of the delegated zone.
-pub struct Zone {
+pub(crate) struct Zone {
     pub(super) router: DnsRouter,
     origin: Name,
     soa: Record,
@@ -60,7 +59,7 @@ impl From<ResponseCode> for Lookup {
 
 impl Zone {
     /// Builds the zone, and reads the files that `[dns]` refers to.
-    pub fn load(cluster: &ClusterConfig) -> Result<Self, DnsError> {
+    pub(crate) fn load(cluster: &ClusterConfig) -> Result<Self, DnsError> {
         let config = cluster.dns.clone().ok_or(DnsError::NotConfigured)?;
         let absolute = |name: &str| Name::from_ascii(format!("{name}."));
         let origin = absolute(&config.zone)?;

@@ -1,8 +1,8 @@
 //! Commands that run nodes or inspect their data directories.
 
 mod serve;
-pub mod signals;
-pub mod telemetry;
+pub(crate) mod signals;
+pub(crate) mod telemetry;
 mod verify;
 
 use std::error::Error;
@@ -44,7 +44,7 @@ pub(super) fn fail(error: &dyn Error) -> ExitCode {
 
 /// Runs a server to completion. Signal handlers are installed before anything else is started, so
 /// that signals during startup are deferred instead of killing the process.
-pub fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
+pub(crate) fn run<F: Future<Output = Result<(), Box<dyn Error>>>>(
     start_logs: impl FnOnce() -> LogGuard,
     server: impl FnOnce(ProcessSignals) -> F,
 ) -> ExitCode {

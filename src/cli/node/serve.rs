@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use atoll_core::config::host_port::HostPortError;
-use atoll_core::config::{ClusterConfig, ConfigError, HostPort};
+use atoll_core::config::{ClusterConfig, ConfigError, HostPort, HostPortError};
 use atoll_core::model::ids::{NameError, NodeId, RegionId};
 use atoll_node::{ConfigFile, Node, NodeOptions, StartError};
 use atoll_runtime::env::error_chain;
-use atoll_services::admin::configuration::ReloadMode;
+use atoll_services::admin::ReloadMode;
 use clap::Args;
 use clap::builder::OsStringValueParser;
 
@@ -28,7 +27,7 @@ use crate::node::telemetry::TelemetryArgs;
 Ctrl-C or SIGTERM shuts down gracefully, and a second signal exits immediately. Acknowledged writes are safe in both cases.
 SIGHUP reloads regions.toml, the certificates and auth.key, like `atoll config reload`.
 After SIGTERM, probes return 503 for [http] drain_ms before requests are rejected, so that load balancers can route traffic elsewhere.")]
-pub struct ServeArgs {
+pub(crate) struct ServeArgs {
     /// Cluster configuration file
     #[arg(long, value_name = "FILE", default_value = "regions.toml")]
     config: PathBuf,
@@ -95,7 +94,7 @@ fn parse_peer(text: &str) -> Result<(RegionId, HostPort), String> {
 
 impl ServeArgs {
     /// Runs the node until a signal arrives.
-    pub fn run(self) -> ExitCode {
+    pub(crate) fn run(self) -> ExitCode {
         let telemetry = self.telemetry.clone();
         super::run(|| telemetry.start_logs(), |signals| self.serve(signals))
     }

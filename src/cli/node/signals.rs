@@ -14,7 +14,7 @@ const INTERRUPTED_EXIT_CODE: i32 = 130;
 
 /// A signal received by a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ServerSignal {
+pub(crate) enum ServerSignal {
     /// SIGINT: an interactive shutdown request.
     Interrupt,
     /// SIGTERM: a shutdown request from a process supervisor.
@@ -24,7 +24,7 @@ pub enum ServerSignal {
 }
 
 /// Listeners for the signals that a server handles.
-pub struct ProcessSignals {
+pub(crate) struct ProcessSignals {
     interrupt: Signal,
     terminate: Signal,
     hang_up: Signal,
@@ -34,7 +34,7 @@ pub struct ProcessSignals {
 }
 
 impl ProcessSignals {
-    pub fn new() -> Result<Self, std::io::Error> {
+    pub(crate) fn new() -> Result<Self, std::io::Error> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
@@ -44,7 +44,7 @@ impl ProcessSignals {
     }
 
     /// Waits for the next signal.
-    pub async fn next(&mut self) -> ServerSignal {
+    pub(crate) async fn next(&mut self) -> ServerSignal {
         tokio::select! {
             _ = self.interrupt.recv() => ServerSignal::Interrupt,
             _ = self.terminate.recv() => ServerSignal::Terminate,
@@ -53,7 +53,7 @@ impl ProcessSignals {
     }
 
     /// Waits for SIGINT or SIGTERM. A SIGHUP stays pending for the next call to [`Self::next`].
-    pub async fn wait_for_shutdown(&mut self) {
+    pub(crate) async fn wait_for_shutdown(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
@@ -65,12 +65,12 @@ impl ProcessSignals {
         not(feature = "devtools"),
         allow(dead_code, reason = "only `devtools` calls this")
     )]
-    pub async fn wait_for_foreground_shutdown(&mut self) {
+    pub(crate) async fn wait_for_foreground_shutdown(&mut self) {
         while self.next().await == ServerSignal::HangUp && !self.has_terminal {}
     }
 
     /// Runs `stopping` to completion. Exits the process immediately on another SIGINT or SIGTERM.
-    pub async fn finish_or_exit(&mut self, stopping: impl Future<Output = ()>) {
+    pub(crate) async fn finish_or_exit(&mut self, stopping: impl Future<Output = ()>) {
         tokio::select! {
             () = stopping => {}
             () = self.wait_for_shutdown() => {

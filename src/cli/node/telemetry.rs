@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use atoll_node::{LogEncoding, LogGuard, OtlpError, OtlpSink, init_telemetry};
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::spans::SpanSink;
-use atoll_runtime::telemetry::tracer::TraceOptions;
+use atoll_runtime::env::{SpanSink, error_chain};
+use atoll_runtime::telemetry::TraceOptions;
 use clap::{Args, ValueEnum};
 
 use crate::endpoints::BaseUrl;
@@ -15,7 +14,7 @@ const COLLECTOR_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 
 /// Logging and tracing options.
 #[derive(Debug, Clone, Args)]
-pub struct TelemetryArgs {
+pub(crate) struct TelemetryArgs {
     /// Format of the logs, which are written to standard error
     #[arg(long, value_enum, value_name = "FORMAT", default_value_t = LogFormat::Text)]
     log_format: LogFormat,
@@ -33,7 +32,7 @@ pub struct TelemetryArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     /// Human-readable lines
     Text,
     /// One JSON object per line; events of a traced request include its `trace_id` in `span`
@@ -66,14 +65,14 @@ fn parse_percent(text: &str) -> Result<u64, String> {
 
 /// Trace exporter and sampling rate of a server.
 #[derive(Default)]
-pub struct Traces {
+pub(crate) struct Traces {
     sink: Option<Arc<OtlpSink>>,
     sampled_per_million: u64,
 }
 
 impl TelemetryArgs {
     /// Starts logging. Logging stops when the returned guard is dropped.
-    pub fn start_logs(&self) -> LogGuard {
+    pub(crate) fn start_logs(&self) -> LogGuard {
         let format = if self.log_json {
             LogFormat::Json
         } else {
@@ -84,7 +83,7 @@ impl TelemetryArgs {
 
     /// Starts exporting traces if a collector is configured. Must be called within the Tokio
     /// runtime.
-    pub fn start_traces(&self) -> Result<Traces, OtlpError> {
+    pub(crate) fn start_traces(&self) -> Result<Traces, OtlpError> {
         let Some(endpoint) = self.collector() else {
             return Ok(Traces::default());
         };
@@ -127,7 +126,7 @@ fn warn_invalid_collector(error: &dyn std::error::Error) {
 
 impl Traces {
     /// Returns the tracing options for a node.
-    pub fn options(&self) -> TraceOptions {
+    pub(crate) fn options(&self) -> TraceOptions {
         let sink = self.sink.clone();
         TraceOptions {
             sink: sink.map(|sink| -> Arc<dyn SpanSink> { sink }),
@@ -136,7 +135,7 @@ impl Traces {
     }
 
     /// Flushes the remaining spans.
-    pub async fn finish(self) {
+    pub(crate) async fn finish(self) {
         if let Some(sink) = self.sink {
             // Flushing blocks on the collector. An error means that the runtime is shutting down.
             let _ = tokio::task::spawn_blocking(move || sink.finish()).await;

@@ -11,7 +11,7 @@ use atoll_client::admin::missing_objects::CheckDepth;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::ids::SubKey;
-use atoll_core::model::records::record::RowId;
+use atoll_core::model::records::RowId;
 use atoll_crypto::Cipher;
 use atoll_node::verify::{VerifyReport, placement_copies, verify};
 use atoll_node::{LogEncoding, init_telemetry, load_cipher};
@@ -39,7 +39,7 @@ Examples:
   atoll verify --endpoint http://127.0.0.1:8101
   atoll verify --data .atoll/us-east-1"
 )]
-pub struct VerifyArgs {
+pub(crate) struct VerifyArgs {
     /// Data directory of a stopped node
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
@@ -82,7 +82,7 @@ impl VerifyArgs {
     }
 
     /// Verifies the data directory or the cluster, prints the report and returns the exit code.
-    pub fn run(self, connection: ConnectionArgs) -> ExitCode {
+    pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
         let Some(data) = &self.data else {
             return client_command::run(connection, async |context| {
                 Box::pin(missing_objects::run(CheckDepth::Locate, context)).await

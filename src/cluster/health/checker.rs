@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::health::{Condition, HealthInputs, RegionState, Severity};
-use atoll_core::model::replication::resync::ResyncProgress;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::replication::ResyncProgress;
+use atoll_core::model::time::Tick;
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{ActivityStatus, Registry};
 use atoll_storage::{Database, NodeChunks};
 use parking_lot::Mutex;
@@ -19,14 +19,11 @@ use crate::health::monitor::{DISK_FULL_REASON, DISK_STALLED_REASON, HealthMonito
 use crate::health::overview::{Leaderless, RegionOverview, join_node_names, overview};
 use crate::health::scrub::ScrubState;
 use crate::health::status::StatusReporter;
-use crate::state::counterparts::Counterparts;
-use crate::state::group_table::{GroupTable, SuspectedFailures};
-use crate::state::identity::NodeIdentity;
 use crate::state::link::QUARANTINE;
-use crate::state::node_table::NodeTable;
-use crate::state::partition_table::PartitionTable;
 use crate::state::peer_region::PeerRegion;
-use crate::state::peer_regions::PeerRegions;
+use crate::state::{
+    Counterparts, GroupTable, NodeIdentity, NodeTable, PartitionTable, PeerRegions, SuspectedFailures,
+};
 
 /// Text that follows the name of a failing worker in a health reason.
 pub const WORKER_FAILING: &str = " is failing: see `atoll worker list`";
@@ -51,9 +48,9 @@ pub struct HealthChecker {
     pub workers: Registry,
     /// Empty in a placement engine.
     pub placements: Counterparts<StatusReporter>,
-    pub pending_placements: PendingPlacements,
+    pub(crate) pending_placements: PendingPlacements,
     /// Returns whether the node has exceeded `auth.max_iam_age_ms`.
-    pub rejects_access_keys: Box<dyn Fn() -> bool + Send + Sync>,
+    pub(crate) rejects_access_keys: Box<dyn Fn() -> bool + Send + Sync>,
     pub resync_progress: Arc<Mutex<ResyncProgress>>,
     /// Limit on the total size of the partition logs.
     pub log_retention_bytes: u64,
@@ -92,7 +89,7 @@ impl HealthChecker {
     }
 
     /// Returns the conditions of this engine, including the findings of the latest survey.
-    pub fn engine_conditions(&self) -> Vec<Condition> {
+    pub(crate) fn engine_conditions(&self) -> Vec<Condition> {
         let survey = self.durability.survey();
         let surveyed = survey
             .iter()
@@ -104,7 +101,7 @@ impl HealthChecker {
     }
 
     /// Returns the conditions of this engine and of the placement engines on this node.
-    pub fn all_conditions(&self) -> Vec<Condition> {
+    pub(crate) fn all_conditions(&self) -> Vec<Condition> {
         let mut conditions = self.engine_conditions();
         for (name, engine) in self.placements.running() {
             let placed = engine.checker.engine_conditions().into_iter();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use atoll_client::admin::health::HealthProblem;
-use atoll_core::format::durability::SurveyResult;
+use atoll_core::format::SurveyResult;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::durability::{DurabilityState, Tally};
 use atoll_core::model::health::{Condition, Subject};

@@ -8,11 +8,18 @@
 //! Components report to [`conditions`], [`monitor`] and [`scrub`]. [`checker`] samples the node,
 //! and [`status`] builds the reports.
 
-pub mod checker;
-pub mod conditions;
-pub mod durability;
-pub mod monitor;
+pub(crate) mod checker;
+mod conditions;
+mod durability;
+mod monitor;
 pub mod overview;
 pub mod problems;
-pub mod scrub;
-pub mod status;
+mod scrub;
+pub(crate) mod status;
+
+pub use checker::{HealthChecker, WORKER_FAILING};
+pub use conditions::Conditions;
+pub use durability::{DataDurability, DatedSurvey, DurabilityCache, DurabilityReport};
+pub use monitor::{HealthMonitor, HealthReport};
+pub use scrub::ScrubState;
+pub use status::{HealthView, PlacementStatus, RequestTotals, RequestTotalsFn, StatusReporter, StatusView};

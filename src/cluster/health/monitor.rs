@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
+use atoll_core::model::Shedding;
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::errors::Shedding;
 use atoll_core::model::health::{
     CommitDelay, CommitDelays, HealthInputs, HealthMachine, HealthThresholds, NodeHealth, RegionState,
     Transition, aggregate,
 };
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::Tick;
 use atoll_runtime::env::store::Committer;
-use atoll_runtime::telemetry::counts::Counter;
+use atoll_runtime::telemetry::Counter;
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::Mutex;
 
@@ -30,9 +30,9 @@ const TRANSITION_HISTORY_MAX: usize = 256;
 
 /// Start of the health reason of a node whose data disk is full. Reports have no other field for
 /// this state, so the text is part of the protocol.
-pub const DISK_FULL_REASON: &str = "writes are rejected, but reads continue: disk full";
+pub(crate) const DISK_FULL_REASON: &str = "writes are rejected, but reads continue: disk full";
 /// Start of the health reason of a node whose data disk is stalled.
-pub const DISK_STALLED_REASON: &str = "a commit has been waiting for the disk";
+pub(crate) const DISK_STALLED_REASON: &str = "a commit has been waiting for the disk";
 
 /// Tracks the region's health state and its inputs.
 #[derive(Debug)]
@@ -129,7 +129,7 @@ impl HealthMonitor {
         self.are_requests_stalled.store(are_stalled, Ordering::Relaxed);
     }
 
-    pub fn are_requests_stalled(&self) -> bool {
+    pub(crate) fn are_requests_stalled(&self) -> bool {
         self.are_requests_stalled.load(Ordering::Relaxed)
     }
 
@@ -139,7 +139,7 @@ impl HealthMonitor {
     }
 
     /// Returns the placements and members of the failovers that were blocked recently.
-    pub fn blocked_failovers(&self, now: Tick) -> Vec<(PlacementName, RegionId)> {
+    pub(crate) fn blocked_failovers(&self, now: Tick) -> Vec<(PlacementName, RegionId)> {
         let mut blocked = self.blocked_failovers.lock();
         blocked.retain(|_, at| now.millis_since(*at) <= BLOCKED_FAILOVER_TTL_MS);
         blocked.keys().copied().collect()
@@ -254,7 +254,7 @@ impl HealthMonitor {
     }
 
     /// Returns the other nodes that recently reported a reason that starts with `prefix`.
-    pub fn nodes_reporting(&self, prefix: &str, now: Tick) -> BTreeSet<NodeId> {
+    pub(crate) fn nodes_reporting(&self, prefix: &str, now: Tick) -> BTreeSet<NodeId> {
         let reports = self.node_reports.lock();
         let matching = reports.iter().filter(|(_, (received_at, health))| {
             is_recent(*received_at, now) && health.reasons.iter().any(|reason| reason.starts_with(prefix))
@@ -263,7 +263,7 @@ impl HealthMonitor {
     }
 
     /// Combines this node's report with recent reports from other nodes into the region's health.
-    pub fn region_health(&self, local: &HealthReport, now: Tick) -> NodeHealth {
+    pub(crate) fn region_health(&self, local: &HealthReport, now: Tick) -> NodeHealth {
         let reports = self.node_reports.lock();
         let recent: Vec<_> = reports
             .iter()

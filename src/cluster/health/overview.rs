@@ -4,12 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::Tick;
 use serde::{Deserialize, Serialize};
 
-use crate::state::group_table::{GroupTable, SuspectedFailures};
-use crate::state::identity::NodeIdentity;
-use crate::state::node_table::NodeTable;
+use crate::state::{GroupTable, NodeIdentity, NodeTable, SuspectedFailures};
 
 /// Reachability of a node from the observing node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
@@ -65,7 +63,7 @@ pub struct RegionOverview {
 }
 
 /// Builds an overview of the local region.
-pub fn overview(
+pub(crate) fn overview(
     identity: &NodeIdentity,
     groups: &GroupTable,
     table: &NodeTable,
@@ -112,7 +110,7 @@ fn leaderless_reason(
 }
 
 /// Joins node names for display.
-pub fn join_node_names(nodes: &BTreeSet<NodeId>) -> String {
+pub(crate) fn join_node_names(nodes: &BTreeSet<NodeId>) -> String {
     let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     names.join(" and ")
 }

@@ -4,7 +4,7 @@ use atoll_client::admin::health::HealthProblem;
 
 use crate::health::overview::NodeReachability;
 use crate::health::status::StatusView;
-use crate::state::peer_view::LinkState;
+use crate::state::LinkState;
 
 const CLOCKS: &str = "Synchronize the clocks of all nodes with NTP.";
 const DISK: &str = "Check the free space and latency of the node's disk, and the node's log.";

@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use atoll_core::model::cluster::exposure::ExposureReport;
+use atoll_core::model::cluster::ExposureReport;
 use atoll_core::model::health::RegionState;
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::replication::resync::ResyncProgress;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::replication::ResyncProgress;
 use atoll_runtime::admission::Admissions;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::link::TlsCredentialStatus;
 use atoll_runtime::env::store::DiskSpace;
+use atoll_runtime::env::{Clock as _, ClusterClock, TlsCredentialStatus};
 use atoll_runtime::supervision::{ActivityStatus, Registry};
 use atoll_storage::{Database, NodeChunks};
 use parking_lot::Mutex;
@@ -21,13 +20,11 @@ use serde::{Deserialize, Serialize};
 use crate::health::checker::HealthChecker;
 use crate::health::monitor::HealthMonitor;
 use crate::health::overview::{Leaderless, RegionNodeStatus};
-use crate::state::group_table::GroupTable;
-use crate::state::identity::NodeIdentity;
-use crate::state::local_replica::LocalReplica;
-use crate::state::partition_table::{PartitionTable, PurgeBacklog};
+use crate::state::partition_table::PurgeBacklog;
 use crate::state::peer_region::PeerRegion;
-use crate::state::peer_regions::PeerRegions;
-use crate::state::peer_view::{LinkState, PeerView};
+use crate::state::{
+    GroupTable, LinkState, LocalReplica, NodeIdentity, PartitionTable, PeerRegions, PeerView,
+};
 
 /// The state of a node and its links.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -12,16 +12,14 @@ use atoll_auth::{AuthKey, RecordError, SecretFingerprint};
 use atoll_core::format::access_key;
 use atoll_core::format::codec::DecodeError;
 use atoll_core::format::keys::meta;
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::{Namespace, Tenant};
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 use atoll_core::model::records::rows::RegisterRow;
-use atoll_core::model::security::access::{AccessKeyId, AccessKeyRecord, Grant, Principal, Role, RuleId};
-use atoll_core::model::security::rate_limit::RateLimit;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::security::{AccessKeyId, AccessKeyRecord, Grant, Principal, RateLimit, Role, RuleId};
+use atoll_core::model::time::{Hlc, Tick, WallTime};
 use atoll_runtime::env::store::{Committer, Durability, Family, Store, StoreError, WriteSet};
-use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_runtime::telemetry::{Violation, Violations};
 use atoll_runtime::wait::ChangeNotifier;
 use atoll_storage::partition::{ReadError, scan};
 use parking_lot::{Mutex, RwLock};
@@ -193,7 +191,7 @@ impl AccessCatalog {
 
     /// Makes the catalog read the generations of tenants from `namespaces`.
     #[must_use]
-    pub fn with_tenants_of(self, namespaces: Arc<NamespaceCatalog>) -> Self {
+    pub(crate) fn with_tenants_of(self, namespaces: Arc<NamespaceCatalog>) -> Self {
         Self { namespaces, ..self }
     }
 

@@ -6,19 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::request::Request;
-use atoll_core::model::security::access::{Grant, Principal, Resource};
 use atoll_core::model::security::policy::{AccessRequest, RequestContext, Requester};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::security::{Grant, Principal, Resource};
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 
 use crate::metadata::access::AccessCatalog;
 use crate::metadata::namespaces::NamespaceCatalog;
-use crate::state::group_table::GroupTable;
-use crate::state::partition_table::PartitionTable;
-use crate::state::peer_regions::PeerRegions;
+use crate::state::{GroupTable, PartitionTable, PeerRegions};
 
 /// Counts the policy evaluation steps used by one request. All checks for the request share a limit
 /// of [`limits::POLICY_STEPS_MAX`] steps. Once the limit is reached, policies deny every action.
@@ -189,7 +186,7 @@ impl Authorizer {
     }
 
     /// Returns whether this node uses access keys, but rejects them because of `max_iam_age_ms`.
-    pub fn rejects_stale_keys(&self) -> bool {
+    pub(crate) fn rejects_stale_keys(&self) -> bool {
         self.access.rules.auth_key.is_some() && self.keys_valid_for() == Some(Duration::ZERO)
     }
 

@@ -5,13 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, Tenant};
-use atoll_core::model::limits;
-use atoll_core::model::namespaces::binding::{
+use atoll_core::model::namespaces::{
     Assignment, Binding, BindingState, Location, format_locations, location_name,
 };
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{RequestError, limits};
 use parking_lot::RwLock;
 
 /// The bindings of namespaces and the restrictions of tenants. Empty in a placement engine.

@@ -4,17 +4,14 @@ use std::sync::Arc;
 
 use atoll_auth::audit::AuditLog;
 use atoll_runtime::admission::Admissions;
-use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::env::ClusterClock;
 use atoll_storage::Database;
 
 use crate::metadata::access::AccessCatalog;
 use crate::metadata::key_usage::RateLimiter;
 use crate::metadata::namespaces::NamespaceCatalog;
 use crate::metadata::quotas::Quotas;
-use crate::state::group_table::GroupTable;
-use crate::state::node_table::NodeTable;
-use crate::state::partition_table::PartitionTable;
-use crate::state::peer_regions::PeerRegions;
+use crate::state::{GroupTable, NodeTable, PartitionTable, PeerRegions};
 
 /// The catalogs that the global engine replicates, the tables that show whether the catalogs are
 /// current, and the limits that all engines share. A node has one instance.

@@ -9,16 +9,15 @@ use std::time::Duration;
 use atoll_core::format::consumer::{ConsumerId, ConsumerRecord, FeedUser};
 use atoll_core::format::keys::log::LogKey;
 use atoll_core::format::values::{decode_commit, is_redacted_commit};
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{LogIndex, Namespace, PartitionId, Tenant};
-use atoll_core::model::partitions::digest::DigestSum;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::partitions::{DigestSum, SYSTEM_PARTITION};
+use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{LogTail, NextEntry, ReadError, scan};
 use parking_lot::Mutex;
 
-use crate::state::partition_table::{PartitionTable, PartitionView};
+use crate::state::{PartitionTable, PartitionView};
 use crate::tables::iam::{CONSUMERS, FEED_LEASE, FEED_USERS, UNSEALED_DEADLINE};
 
 /// The progress of a consumer in the partitions on this node.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::request::WriteRequest;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use serde::{Deserialize, Serialize};
 
 use crate::tables::{OnDelete, SystemTable, TableCache};

@@ -2,12 +2,12 @@
 //! (decision 0086).
 
 use atoll_core::format::namespace::{self, Setting};
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::{Action, Operation, Query, Request, Transaction, WriteRequest};
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 
 use crate::metadata::bindings::{BindingCatalog, changing_error};
 use crate::metadata::namespaces::NamespaceCatalog;

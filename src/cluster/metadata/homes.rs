@@ -10,17 +10,13 @@ use atoll_core::format::namespace::{Setting, record_of};
 use atoll_core::inject_bug;
 use atoll_core::model::consensus::{HomeWrite, HomeWrites, LeaderEpoch};
 use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::{SYSTEM_PARTITION, partition_of};
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION, partition_of};
 use atoll_runtime::wait::{ChangeNotifier, Subscription, wait_until_before};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::metadata::namespaces::NamespaceCatalog;
-use crate::state::group_table::GroupTable;
-use crate::state::identity::NodeIdentity;
-use crate::state::local_replica::LocalReplica;
-use crate::state::partition_table::PartitionTable;
+use crate::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable};
 
 /// Reason why this region cannot act as a namespace's home region. Messages omit the namespace,
 /// because the client may refer to it by a different name.

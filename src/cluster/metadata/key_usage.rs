@@ -9,15 +9,14 @@ use std::time::Duration;
 
 use atoll_core::model::ids::{Namespace, Tenant};
 use atoll_core::model::limits;
-use atoll_core::model::security::rate_limit::{RateLimit, take_token};
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::admission::pools::{PoolShare, ShareKind};
-use atoll_runtime::admission::{Admissions, NotAdmitted};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::security::{RateLimit, take_token};
+use atoll_core::model::time::Tick;
+use atoll_runtime::admission::{Admissions, NotAdmitted, PoolShare, ShareKind};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use tokio::sync::Mutex;
 
 use crate::metadata::namespaces::NamespaceCatalog;
-use crate::state::node_table::NodeTable;
+use crate::state::NodeTable;
 
 /// Admission control state for one access key, one tenant, or all anonymous clients together.
 #[derive(Debug, Default)]
@@ -100,7 +99,7 @@ pub struct TooManyRequests {
 impl KeyUsage {
     /// Creates the admission control state for an access key or a claim mapping rule. `label`
     /// identifies it in log messages.
-    pub fn for_client(label: String, tenant: Option<Arc<TenantUsage>>) -> Self {
+    pub(crate) fn for_client(label: String, tenant: Option<Arc<TenantUsage>>) -> Self {
         let share = match &tenant {
             Some(tenant) => tenant.usage.share.clone(),
             None => Some(Arc::new(PoolShare::new(ShareKind::Key))),
@@ -115,7 +114,7 @@ impl KeyUsage {
 
     /// Creates the admission control state for anonymous clients. On a node without access keys,
     /// all clients are anonymous and may use the node's full capacity.
-    pub fn for_anonymous(node_has_keys: bool) -> Self {
+    pub(crate) fn for_anonymous(node_has_keys: bool) -> Self {
         Self {
             share: node_has_keys.then(|| Arc::new(PoolShare::new(ShareKind::Anonymous))),
             ..Self::default()

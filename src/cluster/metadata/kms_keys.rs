@@ -6,7 +6,7 @@ use atoll_core::format::kms::{self, KmsRecord};
 use atoll_core::format::namespace;
 use atoll_core::model::ids::{KmsKeyName, Namespace, Tenant};
 use atoll_core::model::objects::sse::KmsKeyId;
-use atoll_core::model::security::access::SealedSecret;
+use atoll_core::model::security::SealedSecret;
 use atoll_runtime::env::store::Store;
 use atoll_storage::partition::ReadError;
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::records::RecordId;
 use atoll_storage::Database;
 use atoll_storage::partition::ReadError;
 

@@ -2,12 +2,12 @@
 
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::names::{Listing, NameKey};
+use atoll_core::format::keys::{Listing, NameKey};
 use atoll_core::format::merge_handler::{CONTENT_TYPE_PREFIX, name_of};
 use atoll_core::format::values;
 use atoll_core::model::ids::{HandlerName, Namespace};
-use atoll_core::model::records::record::{RecordId, RecordType};
 use atoll_core::model::records::rows::Summary;
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{ReadError, scan};
 

@@ -3,24 +3,39 @@
 //!
 //! All checks use only local state. Locks on the caches are never held across an await.
 
-pub mod access;
-pub mod authorizer;
-pub mod bindings;
-pub mod cluster_catalogs;
-pub mod consumers;
-pub mod dns_drains;
+mod access;
+mod authorizer;
+mod bindings;
+mod cluster_catalogs;
+mod consumers;
+mod dns_drains;
 mod fence;
-pub mod homes;
-pub mod key_usage;
+mod homes;
+mod key_usage;
 pub mod kms_keys;
-pub mod link_caps;
-pub mod loader;
+mod link_caps;
+mod loader;
 pub mod merge_handlers;
-pub mod namespace_usage;
+mod namespace_usage;
 pub mod namespaces;
-pub mod quotas;
-pub mod restore;
-pub mod retention_caps;
-pub mod revocations;
-pub mod scope;
-pub mod tenant_names;
+mod quotas;
+mod restore;
+pub(crate) mod retention_caps;
+mod revocations;
+mod scope;
+mod tenant_names;
+
+pub use access::{AccessCatalog, AccessRules, KeyHolder};
+pub use authorizer::{Authorizer, PolicyBudget};
+pub use cluster_catalogs::ClusterCatalogs;
+pub use consumers::{ConsumerCatalog, ConsumerStatus};
+pub use dns_drains::{DNS_DRAINS, DnsDrain};
+pub use homes::{HomeRequestGuard, Homes, NotHome};
+pub use key_usage::{KeyUsage, RateLimiter, TenantUsage, TooManyRequests};
+pub use link_caps::LinkCaps;
+pub use loader::CatalogLoader;
+pub use quotas::Quotas;
+pub use restore::RestoreState;
+pub use retention_caps::{RETENTION_CAPS, RetentionCaps};
+pub use scope::EngineScope;
+pub use tenant_names::{TENANT_NAMES, TenantName};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use atoll_core::model::ids::{Namespace, PartitionCount, PartitionId};
 use atoll_core::model::limits;
 use atoll_core::model::namespaces::usage::{NamespaceUsage, Usage};
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
@@ -165,7 +165,7 @@ impl UsageTable {
 
     /// Returns the usage over all local partitions. Unlike [`Self::sum_over`], this reads
     /// precomputed totals.
-    pub fn local_totals(&self) -> NamespaceUsage {
+    pub(crate) fn local_totals(&self) -> NamespaceUsage {
         let region = self.region.read();
         let rows = &region.local.usage;
         rows.keys()
@@ -175,7 +175,7 @@ impl UsageTable {
 
     /// Sums the storage usage of the given local partitions. If `only` is set, the result includes
     /// only that namespace.
-    pub fn sum_over(
+    pub(crate) fn sum_over(
         &self,
         partitions: impl Iterator<Item = PartitionId>,
         only: Option<&Namespace>,
@@ -210,7 +210,7 @@ impl UsageTable {
 
     /// Stops charging a tenant for the overhead and the number of the namespaces that are older than
     /// its `generation`. Scans the tenant only once per generation.
-    pub fn advance_tenant(&self, tenant: &Namespace, generation: Hlc) {
+    pub(crate) fn advance_tenant(&self, tenant: &Namespace, generation: Hlc) {
         let is_known = |region: &RegionUsage| {
             generation
                 <= region
@@ -230,7 +230,7 @@ impl UsageTable {
     }
 
     /// Subtracts the overhead of a tenant's predecessors from its `total` over `partitions`.
-    pub fn without_predecessors(
+    pub(crate) fn without_predecessors(
         &self,
         partitions: impl Iterator<Item = PartitionId>,
         tenant: &Namespace,
@@ -269,7 +269,7 @@ impl UsageTable {
 
     /// Returns whether a write to `namespace` would exceed the tenant's limit on the number of
     /// namespaces. This can happen only if the namespace is currently empty.
-    pub fn exceeds_namespace_limit(&self, namespace: &Namespace, tenant: &Namespace) -> bool {
+    pub(crate) fn exceeds_namespace_limit(&self, namespace: &Namespace, tenant: &Namespace) -> bool {
         let region = self.region.read();
         let sums = region.gathered.as_ref().unwrap_or(&region.local);
         let usage = sums.get(namespace);

@@ -6,12 +6,12 @@ use std::sync::{Arc, Weak};
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::ids::{Namespace, PartitionCount, Tenant};
 use atoll_core::model::limits;
-use atoll_core::model::namespaces::generations::Generations;
+use atoll_core::model::namespaces::Generations;
 use atoll_core::model::namespaces::usage::{
     ChunkBudget, Growth, NamespaceUsage, Quota, QuotaExceeded, Usage,
 };
-use atoll_core::model::objects::chunk::ChunkOwner;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::objects::ChunkOwner;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_runtime::wait::Subscription;
 use parking_lot::RwLock;
 

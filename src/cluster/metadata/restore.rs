@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use atoll_core::format::codec::DecodeError;
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::PlacementId;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 use atoll_core::model::records::rows::RegisterRow;
 use atoll_core::model::request::WriteRequest;
 use parking_lot::RwLock;

@@ -2,7 +2,7 @@
 
 use atoll_core::model::ids::Tenant;
 use atoll_core::model::request::WriteRequest;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use serde::{Deserialize, Serialize};
 
 use crate::tables::{OnDelete, SystemTable, TableCache};

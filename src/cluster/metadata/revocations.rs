@@ -4,17 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-use atoll_auth::AuthKey;
-use atoll_auth::revocation::SignedRevocations;
-use atoll_auth::session::SessionOrigin;
+use atoll_auth::{AuthKey, SessionOrigin, SignedRevocations};
 use atoll_core::format::access_key;
 use atoll_core::model::ids::Tenant;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 use atoll_core::model::records::rows::RegisterRow;
-use atoll_core::model::security::access::{
+use atoll_core::model::security::{
     Revocation, RevocationScope, RevokedSessions, SessionOwner, SessionSelector,
 };
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use parking_lot::RwLock;
 use tokio::sync::Mutex;
 use tokio::time::Instant;

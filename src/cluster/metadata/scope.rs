@@ -6,7 +6,7 @@ use atoll_core::model::cluster::placement::{PlacementId, PlacementName};
 use atoll_core::model::ids::Namespace;
 
 use crate::metadata::namespaces::NamespaceCatalog;
-use crate::state::peer_regions::PeerRegions;
+use crate::state::PeerRegions;
 
 /// Identifies an engine and gives it access to the cluster-wide metadata.
 #[derive(Clone)]

@@ -3,7 +3,7 @@
 use atoll_core::format::codec::DecodeError;
 use atoll_core::model::ids::Tenant;
 use atoll_core::model::records::rows::RegisterRow;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use serde::{Deserialize, Serialize};
 
 use crate::tables::{OnDelete, SystemTable, TableCache};

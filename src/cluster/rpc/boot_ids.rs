@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::cluster::PeerNode;
 use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::Mutex;
 

@@ -9,10 +9,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use atoll_core::format::messages::{Introduction, Message};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_runtime::env::link::{CloseCode, Connection, DialTarget, LinkError, Network, Stream};
+use atoll_core::format::{Introduction, Message};
+use atoll_core::model::cluster::{FeatureLevel, PeerNode};
+use atoll_runtime::env::{CloseCode, Connection, DialTarget, LinkError, Network, Stream};
 use atoll_runtime::wait::RetryPolicy;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

@@ -7,31 +7,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use atoll_core::format::durability::{DurabilityRequest, HeldPartitions, NodeDurabilityReport};
-use atoll_core::format::log_requests::{LogEnd, LogPage, LogRequest};
 use atoll_core::format::packs::{PackRequest, ReferenceSurvey, ReleaseSurvey};
-use atoll_core::format::relay::RelayOutcome;
-use atoll_core::format::requests::{BarrierRequest, ChunkRequest, DepartureRequest, PeerRequest};
-use atoll_core::model::causality::frontier::Frontier;
-use atoll_core::model::causality::session::SessionToken;
-use atoll_core::model::cluster::bandwidth::LinkUsage;
-use atoll_core::model::cluster::exposure::ExposureReport;
-use atoll_core::model::cluster::paxos::{Proposal, Vote};
+use atoll_core::format::{
+    BarrierRequest, ChunkRequest, DepartureRequest, DurabilityRequest, HeldPartitions, LogEnd, LogPage,
+    LogRequest, NodeDurabilityReport, PeerRequest, RelayOutcome,
+};
+use atoll_core::model::causality::{Frontier, SessionToken};
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::cluster::region_list::{Epoch, RegionVectors};
+use atoll_core::model::cluster::{Epoch, ExposureReport, LinkUsage, Proposal, RegionVectors, Vote};
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::objects::chunk::{ChunkId, ChunkScope};
-use atoll_core::model::objects::pack::{PackChange, PackDescription, Shard, ShardId, ShardState};
-use atoll_core::model::objects::quarantine::{Evidence, QuarantineAction, QuarantineReport};
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::objects::storage_report::{Reclaimable, StorageReport};
-use atoll_core::model::records::record::{RowId, Version};
+use atoll_core::model::objects::{
+    ChunkId, ChunkScope, Evidence, PackChange, PackDescription, QuarantineAction, QuarantineReport,
+    Reclaimable, Shard, ShardId, ShardState, StorageReport, Tier,
+};
+use atoll_core::model::records::{RowId, Version};
 use atoll_core::model::request::Request;
 use atoll_core::model::results::{DigestView, QueryResult};
 use bytes::Bytes;
 
 use crate::define_rpcs;
-use crate::health::status::StatusView;
+use crate::health::StatusView;
 use crate::rpc::{Rpc, RpcResult};
 
 /// Chunk IDs in ascending order, and the cursor of the next page.

@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::messages::{CallId, CallRequest, CallResponse, ENVELOPE_BYTES_MAX, Message};
+use atoll_core::format::{CallId, CallRequest, CallResponse, ENVELOPE_BYTES_MAX, Message};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::limits;
-use atoll_runtime::env::link::{Connection, FrameReceiver, FrameSender, Stream};
+use atoll_runtime::env::{Connection, FrameReceiver, FrameSender, Stream};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -45,7 +45,7 @@ pub(super) async fn yield_for_batching() {
 type CallResult = Result<Bytes, CallError>;
 
 /// Connection to a node in the local region or a remote region.
-pub struct PeerConnection {
+pub(crate) struct PeerConnection {
     /// Queue for small requests, which take only one permit from the in-flight request limit.
     small: CallQueue,
     large: CallQueue,
@@ -70,7 +70,7 @@ impl PeerConnection {
     /// # Errors
     /// Returns [`CallError`] as soon as the request cannot be sent, the connection is lost or the
     /// timeout expires.
-    pub async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> CallResult {
+    pub(crate) async fn call(&self, partition: PartitionId, body: Bytes, timeout: Duration) -> CallResult {
         let queue = if permits_for(body.len()) == 1 {
             &self.small
         } else {

@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::cluster::PeerNode;
 use atoll_runtime::env::link_conformance::{memory_stream, within};
 use futures_util::FutureExt as _;
 

@@ -11,13 +11,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::messages::Introduction;
-use atoll_core::model::cluster::hubs::routes::{PeerNode, Route};
-use atoll_core::model::time::backoff::Backoff;
-use atoll_runtime::env::clock::Clock;
-use atoll_runtime::env::entropy::Entropy;
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{Connection, DialTarget, Stream};
+use atoll_core::format::Introduction;
+use atoll_core::model::cluster::{PeerNode, Route};
+use atoll_core::model::time::Backoff;
+use atoll_runtime::env::{Clock, Connection, DialTarget, Entropy, Stream, error_chain};
 use atoll_runtime::supervision::{Activity, Failure};
 use futures_util::future::join;
 use tokio::time::{sleep, timeout};

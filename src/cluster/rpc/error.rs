@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
 use atoll_core::model::limits;
-use atoll_runtime::env::link::{CloseCode, Connection, LinkError};
+use atoll_runtime::env::{CloseCode, Connection, LinkError};
 use tokio::time::timeout;
 
-use crate::state::feature_levels::LevelError;
+use crate::state::LevelError;
 
 /// Timeout for each message of the handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

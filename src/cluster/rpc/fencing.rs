@@ -10,11 +10,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::messages::{Introduction, Message};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::format::{Introduction, Message};
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{CloseCode, Connection, LinkError, Stream};
+use atoll_runtime::env::{CloseCode, Connection, LinkError, Stream, error_chain};
 use atoll_runtime::wait::RetryPolicy;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -23,7 +22,7 @@ use tokio::time::timeout;
 use crate::rpc::error::{ConnectionError, HANDSHAKE_TIMEOUT, HandlerError};
 use crate::rpc::service::PeerService;
 use crate::rpc::streams::{next, open};
-use crate::state::fenced_nodes::FencedNodes;
+use crate::state::FencedNodes;
 
 /// Delay before repeating an announcement that the peer has not confirmed.
 const ANNOUNCE_RETRY: RetryPolicy = RetryPolicy::every(Duration::from_secs(1));

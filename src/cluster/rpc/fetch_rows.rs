@@ -4,20 +4,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::messages::Message;
+use atoll_core::format::Message;
 use atoll_core::format::snapshot::SnapshotId;
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{PartitionCount, PartitionId};
 use atoll_core::model::limits;
-use atoll_core::model::partitions::digest::LeafId;
+use atoll_core::model::partitions::LeafId;
 use atoll_core::model::partitions::repair::{EncodedRows, RowSelection, RowsByHash, known_rows};
-use atoll_core::model::time::hlc::{DriftError, check_time};
+use atoll_core::model::time::{DriftError, check_time};
 use atoll_runtime::env::blocking::{BlockingTaskError, BlockingWork};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::entropy::Entropy;
-use atoll_runtime::env::link::{Connection, Stream};
-use atoll_runtime::env::response_window::acknowledge_frame;
-use atoll_runtime::env::stall::detect_stall;
+use atoll_runtime::env::{
+    Clock as _, ClusterClock, Connection, Entropy, Stream, acknowledge_frame, detect_stall,
+};
 use atoll_storage::partition::{IncomingRows, PartitionSlot, SnapshotError};
 use bytes::Bytes;
 use tokio::time::timeout;

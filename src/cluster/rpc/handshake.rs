@@ -3,17 +3,16 @@
 
 use std::sync::Arc;
 
-use atoll_core::format::messages::{Introduction, Message};
-use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::cluster::region_list::{Epoch, RegionList, RegionListComparison};
-use atoll_runtime::env::link::{Connection, DialTarget, PeerIdentity, Priority, Stream};
+use atoll_core::format::{Introduction, Message};
+use atoll_core::model::cluster::{
+    Epoch, FeatureLevel, LevelState, PeerNode, RegionList, RegionListComparison,
+};
+use atoll_runtime::env::{Connection, DialTarget, PeerIdentity, Priority, Stream};
 use tokio::time::timeout;
 
 use crate::rpc::error::{ConnectionError, HANDSHAKE_TIMEOUT, HandshakeError};
 use crate::rpc::streams::{next, open, unexpected};
-use crate::state::feature_levels::Release;
-use crate::state::region_table::RegionTable;
+use crate::state::{RegionTable, Release};
 
 /// This node's side of every handshake.
 pub struct Handshaker {
@@ -287,7 +286,7 @@ fn check_levels(local: &Introduction, remote: &Introduction) -> Result<(), Hands
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::format::messages::PROTOCOL_VERSION;
+    use atoll_core::format::PROTOCOL_VERSION;
     use atoll_core::model::ids::PartitionCount;
 
     use super::*;

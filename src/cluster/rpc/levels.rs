@@ -1,14 +1,12 @@
 //! Exchanges feature levels between nodes (decision 0094).
 
-use atoll_core::format::messages::{LevelReport, Message};
-use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{Connection, Stream};
+use atoll_core::format::{LevelReport, Message};
+use atoll_core::model::cluster::{FeatureLevel, LevelState, PeerNode};
+use atoll_runtime::env::{Connection, Stream, error_chain};
 
 use crate::rpc::error::ConnectionError;
 use crate::rpc::streams::{next, open, unexpected};
-use crate::state::region_table::RegionTable;
+use crate::state::RegionTable;
 
 /// Sends the local level to a peer, and returns the peer's report. The caller must apply a timeout.
 pub async fn exchange(

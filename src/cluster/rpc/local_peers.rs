@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_runtime::env::link::Connection;
+use atoll_runtime::env::Connection;
 use bytes::Bytes;
 
 use crate::rpc::connection::PeerConnection;

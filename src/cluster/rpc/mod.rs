@@ -26,21 +26,21 @@ mod callbacks;
 pub mod calls;
 mod connection;
 mod dial;
-pub mod error;
+mod error;
 mod fan_out;
-pub mod fencing;
-pub mod fetch_rows;
+mod fencing;
+mod fetch_rows;
 mod handshake;
 pub mod levels;
 mod local_peers;
-pub mod placements;
+mod placements;
 pub mod query;
 pub mod region_lists;
-pub mod request_handler;
+mod request_handler;
 mod responses;
 mod serve;
-pub mod serve_rows;
-pub mod service;
+mod serve_rows;
+mod service;
 pub mod streams;
 mod tunnel;
 mod typed;
@@ -52,24 +52,29 @@ pub mod test_kit;
 
 use std::sync::{Arc, Once, OnceLock};
 
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_runtime::env::clock::Clock;
-use atoll_runtime::env::entropy::Entropy;
-use atoll_runtime::env::link::{DialTarget, Network};
+use atoll_core::model::cluster::PeerNode;
+use atoll_runtime::env::{Clock, DialTarget, Entropy, Network};
 use atoll_runtime::supervision::{Spec, Supervisor};
 use parking_lot::Mutex;
 
 use crate::rpc::callbacks::Callbacks;
 use crate::rpc::connection::PeerConnection;
 use crate::rpc::dial::Dialer;
-use crate::rpc::placements::{PlacementListeners, PlacementNetworks};
 use crate::rpc::serve::Listener;
 use crate::rpc::tunnel::Tunnels;
 
 pub use error::{CallError, HANDSHAKE_TIMEOUT};
+pub use error::{ConnectionError, HandlerError};
 pub use fan_out::{Broadcast, broadcast};
+pub use fencing::Fencing;
+pub use fetch_rows::{FetchRowsError, RowFetcher, fetch_digest, report_corruption};
 pub use handshake::Handshaker;
 pub use local_peers::PeerConnections;
+pub use placements::{
+    EngineReadiness, PlacementListeners, PlacementNetwork, PlacementNetworks, query_readiness,
+};
+pub use request_handler::{PeerRequestHandler, RequestHandlerSlot, reject_proxied};
+pub use serve_rows::RowServer;
 pub use service::PeerService;
 pub use typed::{EncodedRpc, Rpc, RpcError, RpcResult};
 

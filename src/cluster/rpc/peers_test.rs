@@ -4,12 +4,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use atoll_core::format::messages::{CallId, CallRequest, Message};
+use atoll_core::format::{CallId, CallRequest, Message};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::limits;
 use atoll_net::QuicNetwork;
-use atoll_runtime::env::link::{CloseCode, Connection, LinkError, Stream};
 use atoll_runtime::env::link_conformance::within;
+use atoll_runtime::env::{CloseCode, Connection, LinkError, Stream};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 

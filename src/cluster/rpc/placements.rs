@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
 use async_trait::async_trait;
-use atoll_core::format::messages::Message;
-use atoll_core::model::cluster::hubs::routes::{PeerNode, Route};
+use atoll_core::format::Message;
 use atoll_core::model::cluster::placement::{PlacementId, Transit};
+use atoll_core::model::cluster::{PeerNode, Route};
 use atoll_core::model::limits;
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{CloseCode, Connection, DialTarget, LinkError, Network, Stream};
+use atoll_runtime::env::{CloseCode, Connection, DialTarget, LinkError, Network, Stream, error_chain};
 use atoll_runtime::wait::{ChangeNotifier, Subscription, wait_until};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;

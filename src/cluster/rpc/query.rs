@@ -4,12 +4,10 @@
 use std::time::Duration;
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::messages::{AppliedReport, Message};
+use atoll_core::format::{AppliedReport, Message};
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{Connection, FrameSender, LinkError, Stream};
-use atoll_runtime::env::stall::detect_stall;
+use atoll_runtime::env::{Connection, FrameSender, LinkError, Stream, detect_stall, error_chain};
 use bytes::{Bytes, BytesMut};
 use tokio::time::{Instant, timeout_at};
 
@@ -28,7 +26,7 @@ pub async fn call<T>(
         .await
 }
 
-/// Sends an encoded [`PeerRequest`](atoll_core::format::requests::PeerRequest) and returns the complete
+/// Sends an encoded [`PeerRequest`](atoll_core::format::PeerRequest) and returns the complete
 /// response, which is limited to
 /// [`FORWARDED_RESPONSE_BYTES_MAX`](limits::FORWARDED_RESPONSE_BYTES_MAX).
 pub async fn send_request(

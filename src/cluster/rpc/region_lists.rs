@@ -4,14 +4,13 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use atoll_core::format::messages::Message;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::cluster::region_list::{Epoch, RegionList};
-use atoll_runtime::env::link::{Connection, Stream};
+use atoll_core::format::Message;
+use atoll_core::model::cluster::{Epoch, PeerNode, RegionList};
+use atoll_runtime::env::{Connection, Stream};
 
 use crate::rpc::error::ConnectionError;
 use crate::rpc::streams::{next, open, unexpected};
-use crate::state::region_table::RegionTable;
+use crate::state::RegionTable;
 
 /// Exchanges lists with a peer, so that both nodes follow the newer list. Returns the epoch that
 /// the peer has persisted. The caller must apply a timeout.

@@ -3,11 +3,9 @@
 use std::sync::{OnceLock, Weak};
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::relay::RelayOutcome;
-use atoll_core::format::requests::encode_response;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::Stream;
+use atoll_core::format::{RelayOutcome, encode_response};
+use atoll_core::model::cluster::PeerNode;
+use atoll_runtime::env::{Stream, error_chain};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 

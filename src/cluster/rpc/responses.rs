@@ -7,10 +7,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::messages::{CallId, CallRequest, CallResponse, ENVELOPE_BYTES_MAX, Message};
+use atoll_core::format::{CallId, CallRequest, CallResponse, ENVELOPE_BYTES_MAX, Message};
 use atoll_core::model::ids::{NodeId, PartitionCount};
 use atoll_core::model::limits;
-use atoll_runtime::env::link::{FrameReceiver, FrameSender, Stream};
+use atoll_runtime::env::{FrameReceiver, FrameSender, Stream};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
-use atoll_core::format::messages::{Introduction, Message};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::format::{Introduction, Message};
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{CloseCode, Connection, LinkError, Network, Stream};
+use atoll_runtime::env::{CloseCode, Connection, LinkError, Network, Stream, error_chain};
 use atoll_runtime::supervision::{Activity, Failure};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -24,7 +23,7 @@ use crate::rpc::responses::Responder;
 use crate::rpc::streams::priority;
 use crate::rpc::tunnel::Tunnels;
 use crate::rpc::{PeerService, levels, region_lists};
-use crate::state::region_table::RegionTable;
+use crate::state::RegionTable;
 
 /// Accepts and serves the connections of configured peers.
 pub(super) struct Listener {

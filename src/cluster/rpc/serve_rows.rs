@@ -4,25 +4,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::messages::Message;
+use atoll_core::format::Message;
 use atoll_core::format::snapshot::SnapshotId;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::partitions::repair::RowSelection;
 use atoll_runtime::admission::Admissions;
 use atoll_runtime::env::blocking::BlockingTaskError;
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{LinkError, Stream};
-use atoll_runtime::env::response_window::{ResponseWindow, ResponseWindows};
 use atoll_runtime::env::store::Store;
+use atoll_runtime::env::{LinkError, ResponseWindow, ResponseWindows, Stream, error_chain};
 use atoll_runtime::supervision::Throttle;
 use atoll_storage::Database;
 use atoll_storage::partition::{PartitionScrubber, ReadError, SnapshotSource, SourceError};
 use tokio::time::Instant;
 
-use crate::health::scrub::ScrubState;
-use crate::state::group_table::GroupTable;
-use crate::state::identity::NodeIdentity;
-use crate::state::peer_regions::PeerRegions;
+use crate::health::ScrubState;
+use crate::state::{GroupTable, NodeIdentity, PeerRegions};
 
 /// Delay between two chunks of a row transfer.
 ///

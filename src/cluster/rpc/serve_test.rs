@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
-use atoll_core::format::messages::{CallId, CallRequest, CallResponse};
+use atoll_core::format::{CallId, CallRequest, CallResponse};
 use atoll_core::model::ids::{PartitionCount, PartitionId};
-use atoll_runtime::env::link::FrameReceiver;
+use atoll_runtime::env::FrameReceiver;
 use atoll_runtime::env::link_conformance::{memory_stream, within};
 use bytes::Bytes;
 
@@ -196,7 +196,7 @@ async fn invalid_request_is_a_protocol_violation() {
         let error = within(server.serving).await.unwrap().unwrap_err();
         assert_eq!(
             error.close_code(),
-            atoll_runtime::env::link::CloseCode::ProtocolViolation,
+            atoll_runtime::env::CloseCode::ProtocolViolation,
             "{error}"
         );
     }

@@ -3,10 +3,10 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use atoll_core::format::messages::{Introduction, Message};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::format::{Introduction, Message};
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_runtime::env::link::{Connection, Stream};
+use atoll_runtime::env::{Connection, Stream};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 

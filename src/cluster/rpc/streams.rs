@@ -1,10 +1,9 @@
 //! Helpers for sending and receiving messages on streams.
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::messages::Message;
-use atoll_core::format::requests::ChunkRequest;
+use atoll_core::format::{ChunkRequest, Message};
 use atoll_core::model::ids::{PartitionCount, PartitionId};
-use atoll_runtime::env::link::{Connection, FrameReceiver, Priority, Stream};
+use atoll_runtime::env::{Connection, FrameReceiver, Priority, Stream};
 
 use crate::rpc::error::ConnectionError;
 

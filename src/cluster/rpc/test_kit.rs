@@ -9,16 +9,16 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use atoll_core::format::messages::{Introduction, Message, PROTOCOL_VERSION};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::format::{Introduction, Message, PROTOCOL_VERSION};
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::ids::{Incarnation, NodeId, PartitionCount, PartitionId};
 use atoll_core::model::limits;
 use atoll_net::test_network::TestNetwork;
-use atoll_runtime::env::clock::SystemClock;
-use atoll_runtime::env::entropy::{Entropy as _, SystemEntropy};
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{CloseCode, Connection, DialTarget, LinkError, Network, PeerIdentity, Stream};
 use atoll_runtime::env::link_conformance::{memory_stream, within};
+use atoll_runtime::env::{
+    CloseCode, Connection, DialTarget, Entropy as _, LinkError, Network, PeerIdentity, Stream, SystemClock,
+    SystemEntropy, error_chain,
+};
 use atoll_runtime::supervision::Supervisor;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;

@@ -4,8 +4,8 @@
 //! from one [`Rpc`] declaration.
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::requests::{PeerRequest, decode_response, encode_response};
-use atoll_core::model::errors::RequestError;
+use atoll_core::format::{PeerRequest, decode_response, encode_response};
+use atoll_core::model::RequestError;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -135,7 +135,7 @@ impl From<RpcError> for RequestError {
 mod tests {
     use std::future::ready;
 
-    use atoll_core::format::requests::ChunkRequest;
+    use atoll_core::format::ChunkRequest;
 
     use super::*;
     use crate::rpc::calls::HasChunks;

@@ -65,7 +65,7 @@ impl Continuity {
         self.has_torn_log && !self.is_intact()
     }
 
-    pub fn is_verified(&self, partition: PartitionId, incarnation: Incarnation) -> bool {
+    pub(crate) fn is_verified(&self, partition: PartitionId, incarnation: Incarnation) -> bool {
         self.verified.read().get(&partition) == Some(&incarnation)
     }
 

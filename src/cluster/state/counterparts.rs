@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord};
 use atoll_core::model::ids::RegionId;
-use atoll_runtime::env::back_reference::BackReference;
+use atoll_runtime::env::BackReference;
 use parking_lot::Mutex;
 
 use crate::state::peer_regions::PeerRegions;

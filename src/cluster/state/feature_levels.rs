@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use atoll_core::inject_bug;
-use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::cluster::{FeatureLevel, LevelState, PeerNode};
 use atoll_runtime::env::store::{Durability, Store, StoreError};
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use atoll_storage::{Database, Identity, IdentityError};
@@ -117,7 +116,7 @@ impl FeatureLevels {
         Arc::clone(&self.identity_lock).lock_owned().await
     }
 
-    pub fn record_release(&self, peer: PeerNode, release: Release) {
+    pub(crate) fn record_release(&self, peer: PeerNode, release: Release) {
         self.releases.lock().insert(peer, release);
     }
 
@@ -131,7 +130,7 @@ impl FeatureLevels {
         self.is_new_cluster.load(Ordering::Acquire)
     }
 
-    pub fn mark_new_cluster(&self) {
+    pub(crate) fn mark_new_cluster(&self) {
         self.is_new_cluster.store(true, Ordering::Release);
         self.changed.notify();
     }

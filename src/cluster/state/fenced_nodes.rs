@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use atoll_core::format::fenced::{FencedMembers, decode_fenced, encode_fenced};
 use atoll_core::format::keys::meta;
+use atoll_core::format::{FencedMembers, decode_fenced, encode_fenced};
 use atoll_core::model::consensus::MemberId;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
@@ -100,7 +100,7 @@ impl FencedNodes {
     }
 
     /// Records that a node of the local region has fenced this node.
-    pub fn add_local(&self) {
+    pub(crate) fn add_local(&self) {
         if !self.contains_local() {
             drop(self.add(self.region, &[self.local].into()));
         }

@@ -1,7 +1,7 @@
 //! Lets a partition wait for changes in other partitions, which other nodes of the region may hold.
 
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::replication::inbox::Blocked;
+use atoll_core::model::replication::Blocked;
 use futures_util::future::BoxFuture;
 
 /// The result of waiting for the frontier of a remote commit.

@@ -7,12 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
-use atoll_core::model::consensus::raft::Term;
-use atoll_core::model::consensus::{GroupId, Layout, SplitLevel};
+use atoll_core::model::consensus::{GroupId, Layout, SplitLevel, Term};
 use atoll_core::model::ids::{NodeId, PartitionCount, PartitionId};
-use atoll_core::model::partitions::partition_set::PartitionSet;
-use atoll_core::model::time::hlc::Hlc;
-use atoll_runtime::telemetry::counts::GroupCounts;
+use atoll_core::model::partitions::PartitionSet;
+use atoll_core::model::time::Hlc;
+use atoll_runtime::telemetry::GroupCounts;
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -334,7 +333,7 @@ impl GroupTable {
     }
 
     /// Records the other nodes whose data disks are full.
-    pub fn set_full_nodes(&self, nodes: &BTreeSet<NodeId>) {
+    pub(crate) fn set_full_nodes(&self, nodes: &BTreeSet<NodeId>) {
         let oracle = self.oracle.get().filter(|_| !nodes.is_empty());
         let partitions = oracle.map(|oracle| oracle.partitions_needing(nodes));
         *self.needing_full_nodes.lock() = partitions.unwrap_or_default();

@@ -8,16 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use atoll_core::format::messages::Ping;
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::format::Ping;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::health::{ClockOffsets, FailureDetector};
 use atoll_core::model::ids::{Incarnation, PartitionCount, PartitionId};
 use atoll_core::model::replication::leadership::LeadershipClaim;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::link::{CloseCode, Connection, DialTarget, Traffic};
-use atoll_runtime::telemetry::counts::{Counter, Histogram, exponential_bounds};
+use atoll_core::model::time::{Tick, WallTime};
+use atoll_runtime::env::{CloseCode, Connection, DialTarget, Traffic};
+use atoll_runtime::telemetry::{Counter, Histogram, exponential_bounds};
 use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::Mutex;
 
@@ -267,7 +266,7 @@ impl Link {
     }
 
     /// Sets or clears the reason that the outbound connection needed a callback.
-    pub fn set_dial_error(&self, error: Option<String>) {
+    pub(crate) fn set_dial_error(&self, error: Option<String>) {
         self.inner.lock().dial_error = error;
     }
 
@@ -438,7 +437,7 @@ impl Link {
 
     /// Excludes time during which this process was paused from failure detection, so that the peer
     /// is not wrongly suspected.
-    pub fn discount_pause(&self, pause_ms: u64, now: Tick) {
+    pub(crate) fn discount_pause(&self, pause_ms: u64, now: Tick) {
         let was_alive = self.is_reachable(now, pause_ms.saturating_add(RECOVERY_MS));
         let mut inner = self.inner.lock();
         inner.suspicion.discount_pause(pause_ms, now);
@@ -449,7 +448,7 @@ impl Link {
     }
 
     /// Records that this node is running, so that messages are expected. Later calls have no effect.
-    pub fn start_detection(&self, now: Tick) {
+    pub(crate) fn start_detection(&self, now: Tick) {
         let mut inner = self.inner.lock();
         if inner.detecting_since.is_none() {
             inner.detecting_since = Some(now);

@@ -1,7 +1,7 @@
 //! Tests of the status that a link reports when several conditions apply.
 
 use async_trait::async_trait;
-use atoll_runtime::env::link::{LinkError, PeerIdentity, Stream};
+use atoll_runtime::env::{LinkError, PeerIdentity, Stream};
 
 use super::*;
 

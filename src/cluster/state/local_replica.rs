@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use atoll_core::format::keys::meta;
 use atoll_core::model::ids::{Incarnation, PartitionId, RegionId, ReplicaId, Seq};
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::partitions::PartitionScope;
+use atoll_core::model::time::Tick;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::wait::{ChangeNotifier, Subscription, wait_until};
 use atoll_storage::partition::{ReadError, read_value};
 
@@ -71,7 +71,7 @@ impl LocalReplica {
     }
 
     /// Attaches the state that survives configuration reloads.
-    pub fn with_continuity(self, continuity: Arc<Continuity>) -> Self {
+    pub(crate) fn with_continuity(self, continuity: Arc<Continuity>) -> Self {
         // Nothing can reveal a rollback of the only node of a cluster.
         if self.groups.is_single_node() && self.peers.is_empty() {
             continuity.mark_intact();

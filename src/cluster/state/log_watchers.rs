@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use atoll_core::model::ids::{Namespace, PartitionId};
-use atoll_core::model::partitions::entry::Entry;
-use atoll_core::model::partitions::partition_set::PartitionSet;
+use atoll_core::model::partitions::{Entry, PartitionSet};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 

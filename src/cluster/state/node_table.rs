@@ -10,17 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::heartbeat::{Acknowledgement, HeartbeatNumber, NodeHeartbeat};
-use atoll_core::format::messages::Introduction;
-use atoll_core::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
-use atoll_core::model::consensus::raft::Term;
-use atoll_core::model::consensus::votes::VOTER_LEASE_MS;
-use atoll_core::model::consensus::{GroupId, MemberId};
+use atoll_core::format::{Acknowledgement, HeartbeatNumber, Introduction, NodeHeartbeat};
+use atoll_core::model::consensus::{GroupId, HEARTBEAT_INTERVAL_MS, MemberId, Term, VOTER_LEASE_MS};
 use atoll_core::model::health::{ClockOffsets, FailureDetector};
 use atoll_core::model::ids::{Incarnation, NodeId};
 use atoll_core::model::limits;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::link::{CloseCode, Connection};
+use atoll_core::model::time::Tick;
+use atoll_runtime::env::{CloseCode, Connection};
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -49,17 +45,17 @@ pub struct NodeView {
     /// The reason why there is no outbound connection, or `None` while connected.
     pub down_reason: Option<Arc<str>>,
     /// Round-trip time of the outbound connection.
-    pub round_trip: Option<Duration>,
+    pub(crate) round_trip: Option<Duration>,
     /// Whether there is an inbound connection from the node.
-    pub has_inbound: bool,
+    pub(crate) has_inbound: bool,
     /// Last reported incarnation of the node's data directory. `None` before the first handshake.
     pub incarnation: Option<Incarnation>,
     /// Arrival time of the node's last heartbeat.
-    pub last_seen_at: Option<Tick>,
+    pub(crate) last_seen_at: Option<Tick>,
     /// Phi accrual suspicion level: a heartbeat gap at least this long has probability 10^-phi.
     /// `None` before the first heartbeat.
     pub phi: Option<f64>,
-    pub last_heartbeat: Option<Arc<NodeHeartbeat>>,
+    pub(crate) last_heartbeat: Option<Arc<NodeHeartbeat>>,
     /// How far the node's clock is ahead of the local monotonic clock, estimated from recent
     /// heartbeats.
     pub clock_offset_ms: Option<i64>,
@@ -165,12 +161,12 @@ impl NodeTable {
     ///
     /// The value is cached for use on every request and is at most one second old. All nodes count
     /// as live until the first check.
-    pub fn alive(&self) -> u64 {
+    pub(crate) fn alive(&self) -> u64 {
         self.alive.load(Ordering::Relaxed)
     }
 
     /// Updates the live node count from the number of other reachable nodes.
-    pub fn set_reachable_count(&self, others: usize) {
+    pub(crate) fn set_reachable_count(&self, others: usize) {
         self.alive.store(others as u64 + 1, Ordering::Relaxed);
     }
 
@@ -206,7 +202,7 @@ impl NodeTable {
     }
 
     /// Returns snapshots of all other nodes, sorted by ID.
-    pub fn views(&self, now: Tick) -> Vec<NodeView> {
+    pub(crate) fn views(&self, now: Tick) -> Vec<NodeView> {
         let views = self.nodes.keys().filter_map(|node| self.view(node, now));
         views.collect()
     }
@@ -232,7 +228,7 @@ impl NodeTable {
 
     /// Excludes time during which this process was paused from failure detection, so that other
     /// nodes are not wrongly suspected. The pause lasted `pause_ms` and ended at `now`.
-    pub fn discount_pause(&self, pause_ms: u64, now: Tick) {
+    pub(crate) fn discount_pause(&self, pause_ms: u64, now: Tick) {
         for node in self.nodes.keys() {
             self.update(node, |inner| inner.suspicion.discount_pause(pause_ms, now));
         }

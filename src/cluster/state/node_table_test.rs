@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
-use atoll_runtime::env::link::{LinkError, PeerIdentity, Stream};
+use atoll_core::model::time::{Hlc, WallTime};
+use atoll_runtime::env::{LinkError, PeerIdentity, Stream};
 use futures_util::FutureExt as _;
 
 use super::*;

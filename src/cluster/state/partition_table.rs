@@ -8,21 +8,15 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use atoll_core::model::causality::coverage::Coverage;
-use atoll_core::model::causality::frontier::Frontier;
-use atoll_core::model::causality::lineage::Lineage;
-use atoll_core::model::causality::releases::Releases;
-use atoll_core::model::causality::session::SessionToken;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
-use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::causality::{Coverage, Dot, Frontier, Lineage, Releases, SessionToken, VersionVector};
+use atoll_core::model::consensus::RaftIndex;
 use atoll_core::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, RegionId};
-use atoll_core::model::objects::search::SearchIndexes;
-use atoll_core::model::partitions::digest::DigestSum;
+use atoll_core::model::objects::SearchIndexes;
 use atoll_core::model::partitions::partition::PartitionState;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::{DigestSum, PartitionScope};
 use atoll_core::model::records::rows::TombstoneTally;
-use atoll_core::model::replication::inbox::MissingRange;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::replication::MissingRange;
+use atoll_core::model::time::Hlc;
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use serde::{Deserialize, Serialize};
@@ -219,7 +213,7 @@ impl PartitionTable {
     }
 
     /// Returns the log entries that may have been redacted since the previous call.
-    pub fn take_rewritten(&self, partition: PartitionId) -> Option<Range<LogIndex>> {
+    pub(crate) fn take_rewritten(&self, partition: PartitionId) -> Option<Range<LogIndex>> {
         self.rewritten.lock().remove(&partition)
     }
 
@@ -423,9 +417,9 @@ impl PartitionTable {
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::causality::coverage::CoverageReport;
+    use atoll_core::model::causality::CoverageReport;
     use atoll_core::model::ids::{Incarnation, ReplicaId};
-    use atoll_core::model::time::tick::Tick;
+    use atoll_core::model::time::Tick;
 
     use super::*;
 

@@ -4,14 +4,14 @@
 
 use std::sync::Arc;
 
+use atoll_core::format::encode_pause;
 use atoll_core::format::keys::meta;
-use atoll_core::format::pauses::encode_pause;
-use atoll_core::model::cluster::pauses::{LinkPause, LinkPauses};
+use atoll_core::model::cluster::{LinkPause, LinkPauses};
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::time::hlc::check_time;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::time::check_time;
 use atoll_runtime::env::store::{Durability, Family, StoreError, WriteSet};
-use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_runtime::env::{Clock as _, ClusterClock};
+use atoll_runtime::telemetry::{Violation, Violations};
 use atoll_storage::Database;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};

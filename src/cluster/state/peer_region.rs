@@ -16,14 +16,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::causality::{Dot, VersionVector};
 use atoll_core::model::health::{PeerInput, RegionState, median_ms};
 use atoll_core::model::ids::{Incarnation, NodeId, PartitionCount, PartitionId, RegionId, ReplicaId, Seq};
-use atoll_core::model::replication::catch_up::CatchUpRate;
-use atoll_core::model::replication::lag::{Lag, LagTracker};
 use atoll_core::model::replication::leadership::{self, LeadershipClaim};
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::link::{CloseCode, Connection, DialTarget, Traffic};
+use atoll_core::model::replication::{CatchUpRate, Lag, LagTracker};
+use atoll_core::model::time::Tick;
+use atoll_runtime::env::{CloseCode, Connection, DialTarget, Traffic};
 use atoll_runtime::wait::Subscription;
 use parking_lot::Mutex;
 
@@ -361,7 +360,7 @@ impl PeerRegion {
 
     /// Excludes time during which this process was paused from failure detection, so that the peer
     /// region is not wrongly suspected.
-    pub fn discount_pause(&self, pause_ms: u64, now: Tick) {
+    pub(crate) fn discount_pause(&self, pause_ms: u64, now: Tick) {
         for link in &self.links {
             link.discount_pause(pause_ms, now);
         }
@@ -390,7 +389,7 @@ impl PeerRegion {
 
     /// Collects this peer's link state and lag for the local health check. `quarantine_ms` is how
     /// long a link stays quarantined after a rejected timestamp.
-    pub fn health_input(
+    pub(crate) fn health_input(
         &self,
         partitions: &PartitionTable,
         now: Tick,

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_core::model::consensus::raft::Term;
+use atoll_core::model::consensus::Term;
 use atoll_core::model::ids::Incarnation;
 use atoll_core::model::samples::dot;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::{ClusterClock, SystemClock};
-use atoll_runtime::env::link::{CloseCode, LinkError, PeerIdentity, Stream};
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::{CloseCode, ClusterClock, LinkError, PeerIdentity, Stream, SystemClock};
 
 use super::*;
 use crate::state::link::Link;

@@ -5,14 +5,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use atoll_core::inject_bug;
-use atoll_core::model::causality::stability::MemberVector;
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::hubs::HubLayout;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::cluster::region_list::{Epoch, MemberState, RegionList, Secondary};
+use atoll_core::model::causality::{MemberVector, VersionVector};
+use atoll_core::model::cluster::{Epoch, HubLayout, MemberState, PeerNode, RegionList, Secondary};
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::link::Connection;
+use atoll_runtime::env::{Clock as _, ClusterClock, Connection};
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 
 use crate::state::feature_levels::FeatureLevels;
@@ -33,7 +29,7 @@ const RETRANSMISSION_ROUND_TRIPS: u32 = 4;
 pub struct PeerEpoch {
     pub list: Arc<RegionList>,
     /// State of the local region, or `None` if it is waiting to be added.
-    pub local_state: Option<MemberState>,
+    pub(crate) local_state: Option<MemberState>,
     local: RegionId,
     /// Settings of the local region in `list`, or `None` if it is a primary.
     secondary: Option<Secondary>,
@@ -176,7 +172,7 @@ impl PeerRegions {
         heartbeat_interval: Duration,
         clock: Arc<ClusterClock>,
     ) -> Self {
-        use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
+        use atoll_core::model::cluster::{FeatureLevel, LevelState};
 
         let ids = regions.iter().map(|peer| peer.region()).chain([local]);
         let list = RegionList::provisional(ids.map(|id| (id, Vec::new()))).recorded();
@@ -353,7 +349,7 @@ impl PeerRegions {
     }
 
     /// Returns the changes that each region has applied in a partition, as input for
-    /// [`Stability`](atoll_core::model::causality::stability::Stability).
+    /// [`Stability`](atoll_core::model::causality::Stability).
     pub fn applied_reports(&self, partition: PartitionId) -> Vec<MemberVector> {
         let now = self.clock.tick();
         let current = self.current();

@@ -6,19 +6,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use atoll_core::format::keys::meta;
-use atoll_core::format::messages::LevelReport;
-use atoll_core::format::pauses::decode_pause;
-use atoll_core::format::region_list::encode_region_list;
 use atoll_core::format::values::decode_partition_state;
+use atoll_core::format::{LevelReport, decode_pause, encode_region_list};
 use atoll_core::inject_bug;
-use atoll_core::model::cluster::feature_level::LevelState;
-use atoll_core::model::cluster::hubs::HubLayout;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::cluster::region_list::{NodeAddress, RegionEntry, RegionList, RegionListComparison};
+use atoll_core::model::cluster::{
+    HubLayout, LevelState, NodeAddress, PeerNode, RegionEntry, RegionList, RegionListComparison,
+};
 use atoll_core::model::ids::{PartitionCount, RegionId};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::link::DialTarget;
 use atoll_runtime::env::store::{Durability, Family, StoreError, WriteSet};
+use atoll_runtime::env::{Clock as _, ClusterClock, DialTarget};
 use atoll_storage::Database;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use atoll_core::format::messages::Heartbeat;
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::hubs::HubLayout;
-use atoll_core::model::cluster::hubs::routes::{Announcement, RouteTable};
+use atoll_core::format::Heartbeat;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::{Announcement, HubLayout, RouteTable};
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::Tick;
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::Mutex;
 

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::link::Connection;
+use atoll_core::model::time::Tick;
+use atoll_runtime::env::Connection;
 use parking_lot::Mutex;
 
 /// Time after which a salvage request expires. A diverged node repeats its request every second

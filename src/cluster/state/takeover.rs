@@ -3,9 +3,9 @@
 //! Each node decides alone and keeps the state in memory. Disagreement is harmless, because writes
 //! in different regions merge.
 
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::Tick;
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use parking_lot::Mutex;
 
@@ -46,7 +46,7 @@ impl AutoTakeoverState {
     }
 
     /// Returns whether this secondary has had no primary for longer than an election takes.
-    pub fn rejects_writes(&self, peers: &PeerRegions, now: Tick) -> bool {
+    pub(crate) fn rejects_writes(&self, peers: &PeerRegions, now: Tick) -> bool {
         matches!(*self.state.lock(), State::Waiting(since) if now.millis_since(since) > peers.timeout_ms())
     }
 

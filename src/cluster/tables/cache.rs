@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use atoll_core::format::codec::DecodeError;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 use atoll_core::model::records::rows::RegisterRow;
 use atoll_runtime::env::store::Store;
 use atoll_storage::partition::ReadError;
@@ -17,7 +17,7 @@ use crate::tables::record::read_row;
 use crate::tables::{SystemTable, record_ids};
 
 /// Watches the system records with one key prefix, and derives in-memory state from them.
-pub trait Catalog {
+pub(crate) trait Catalog {
     /// Returns the system namespace of the watched records.
     fn namespace(&self) -> Namespace;
 
@@ -34,7 +34,11 @@ pub trait Catalog {
 ///
 /// An undecodable record is logged and skipped, so that it cannot prevent startup. Any node in any
 /// region could write such a record, and so could an attacker with a stolen node key.
-pub fn load_record(catalog: &dyn Catalog, store: &dyn Store, record: &RecordId) -> Result<(), ReadError> {
+pub(crate) fn load_record(
+    catalog: &dyn Catalog,
+    store: &dyn Store,
+    record: &RecordId,
+) -> Result<(), ReadError> {
     if record.key.as_str().starts_with(catalog.prefix())
         && record.namespace == catalog.namespace()
         && let Some(row) = read_row(store, record)?
@@ -46,7 +50,7 @@ pub fn load_record(catalog: &dyn Catalog, store: &dyn Store, record: &RecordId) 
 }
 
 /// Loads all records that a catalog watches.
-pub fn load_catalog(catalog: &dyn Catalog, store: &dyn Store) -> Result<(), ReadError> {
+pub(crate) fn load_catalog(catalog: &dyn Catalog, store: &dyn Store) -> Result<(), ReadError> {
     for record in record_ids(store, &catalog.namespace(), catalog.prefix())? {
         load_record(catalog, store, &record)?;
     }
@@ -55,7 +59,7 @@ pub fn load_catalog(catalog: &dyn Catalog, store: &dyn Store) -> Result<(), Read
 
 /// The effect of a deleted record on its cache entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OnDelete {
+pub(crate) enum OnDelete {
     Remove,
     /// For restrictions whose records Atoll never deletes.
     Keep,
@@ -63,7 +67,7 @@ pub enum OnDelete {
 
 /// An in-memory copy of a [`SystemTable`], with entries of type `E`.
 #[derive(Debug)]
-pub struct TableCache<K, E> {
+pub(crate) struct TableCache<K, E> {
     prefix: &'static str,
     resolve: fn(&RegisterRow) -> Result<Option<E>, DecodeError>,
     on_delete: OnDelete,
@@ -73,7 +77,7 @@ pub struct TableCache<K, E> {
 impl<K: Ord + Clone, E: Clone> TableCache<K, E> {
     /// Creates an empty cache. `resolve` computes an entry from the concurrent values of a record,
     /// usually with [`SystemTable::newest`].
-    pub fn new<V>(
+    pub(crate) fn new<V>(
         table: &SystemTable<K, V>,
         resolve: fn(&RegisterRow) -> Result<Option<E>, DecodeError>,
         on_delete: OnDelete,
@@ -86,11 +90,11 @@ impl<K: Ord + Clone, E: Clone> TableCache<K, E> {
         }
     }
 
-    pub fn get(&self, key: &K) -> Option<E> {
+    pub(crate) fn get(&self, key: &K) -> Option<E> {
         self.entries.read().get(key).cloned()
     }
 
-    pub fn all(&self) -> BTreeMap<K, E> {
+    pub(crate) fn all(&self) -> BTreeMap<K, E> {
         self.entries.read().clone()
     }
 }

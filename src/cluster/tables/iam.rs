@@ -4,10 +4,10 @@ use atoll_core::format::access_key;
 use atoll_core::format::consumer::{self, ConsumerId, ConsumerRecord, FeedUser, SinkProgress};
 use atoll_core::format::redaction::{self, StoredPart};
 use atoll_core::model::ids::{Namespace, NodeId, RegionId, SinkName};
-use atoll_core::model::records::record::{RecordId, RecordType};
-use atoll_core::model::security::access::{AccessKeyId, RevocationScope};
-use atoll_core::model::services::redaction::{ErasureId, ErasurePart};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::records::{RecordId, RecordType};
+use atoll_core::model::security::{AccessKeyId, RevocationScope};
+use atoll_core::model::services::{ErasureId, ErasurePart};
+use atoll_core::model::time::WallTime;
 use bytes::Bytes;
 
 use crate::tables::{RecordCodec, SystemRecord, SystemTable};

@@ -21,12 +21,16 @@ mod cache;
 mod codec;
 pub mod iam;
 mod record;
-pub mod settings;
+mod settings;
 mod table;
 
-pub use cache::{Catalog, OnDelete, TableCache, load_catalog, load_record};
+pub(crate) use cache::{Catalog, OnDelete, TableCache, load_catalog, load_record};
 pub use codec::RecordCodec;
 pub use record::SystemRecord;
+pub use settings::{
+    binding_record, drop_record, generation_start_record, kms_record, merge_handler_record,
+    name_claim_record, setting_record, vote_record,
+};
 pub use table::{SystemTable, record_ids};
 
 #[cfg(test)]

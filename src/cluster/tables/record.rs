@@ -1,13 +1,12 @@
 //! Reads one system record, and builds its writes.
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::records::change::Content;
-use atoll_core::model::records::overlay::RowSource as _;
-use atoll_core::model::records::record::{RecordId, Version};
 use atoll_core::model::records::rows::{RegisterRow, RegisterVersion, Row};
+use atoll_core::model::records::{RecordId, RowSource as _, Version};
 use atoll_core::model::request::{Operation, Precondition, WriteRequest};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::Store;
 use atoll_storage::partition::{ReadError, StoredRows};
 use bytes::Bytes;

@@ -6,9 +6,9 @@
 use atoll_core::format::kms::{self, KmsRecord};
 use atoll_core::format::namespace::{self, Setting, StoredSetting};
 use atoll_core::format::{agreement, binding, merge_handler};
-use atoll_core::model::cluster::paxos::Acceptor;
+use atoll_core::model::cluster::Acceptor;
 use atoll_core::model::ids::{HandlerName, KmsKeyName, Namespace, RegionId};
-use atoll_core::model::namespaces::binding::BindingState;
+use atoll_core::model::namespaces::BindingState;
 use bytes::Bytes;
 
 use crate::tables::{RecordCodec, SystemRecord};

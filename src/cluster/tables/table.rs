@@ -3,13 +3,12 @@
 use std::ops::ControlFlow;
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::keys::names::{Listing, NameKey};
-use atoll_core::format::keys::row::KeyRange;
+use atoll_core::format::keys::{KeyRange, Listing, NameKey};
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::records::record::{RecordId, RecordType};
 use atoll_core::model::records::rows::RegisterRow;
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::WriteRequest;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{ReadError, scan};
 use serde::Serialize;

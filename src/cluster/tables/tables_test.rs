@@ -5,11 +5,10 @@ use atoll_core::format::consumer::FeedUser;
 use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::records::change::Content;
 use atoll_core::model::request::{Operation, Precondition};
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use atoll_storage::MemoryStore;
 
-use crate::metadata::dns_drains::DNS_DRAINS;
-use crate::metadata::link_caps::LinkCaps;
+use crate::metadata::{DNS_DRAINS, LinkCaps};
 use crate::tables::SystemTable;
 use crate::tables::iam::{AUDIT_HEADS, FEED_LEASE, FEED_USERS, SINK_PROGRESS};
 

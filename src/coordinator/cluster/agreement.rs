@@ -7,23 +7,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{Rpc, broadcast, calls, query};
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::tables::settings::vote_record;
+use atoll_cluster::state::{LocalReplica, NodeIdentity, PeerRegions};
+use atoll_cluster::tables::vote_record;
 use atoll_core::format::agreement;
-use atoll_core::model::cluster::paxos::{Acceptor, Ballot, Proposal, Vote};
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::{Acceptor, Ballot, Proposal, Vote};
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_runtime::env::entropy::Entropy;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_runtime::env::Entropy;
 use atoll_runtime::wait::RetryPolicy;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use crate::consistency::global_quorum::GlobalQuorum;
-use crate::namespaces::settings_store::{SettingsStore, StoredRecord, store_settings};
-use crate::request::admitter::Admitter;
+use crate::consistency::GlobalQuorum;
+use crate::namespaces::settings_store::StoredRecord;
+use crate::namespaces::{SettingsStore, store_settings};
+use crate::request::Admitter;
 use crate::request::execution::{Execute, Subrequests};
 
 /// Maximum random multiple of its last attempt for which an outranked proposer pauses.

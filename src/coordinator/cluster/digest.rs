@@ -1,13 +1,12 @@
 //! Collects the digests of a region's partitions.
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::PartitionCount;
-use atoll_core::model::partitions::digest::combined_root;
+use atoll_core::model::partitions::combined_root;
 use atoll_core::model::request::Query;
 use atoll_core::model::results::DigestView;
 
-use crate::request::execution::system_query;
-use crate::request::executor::Executor;
+use crate::request::{Executor, system_query};
 
 /// Returns the digests and version vectors of all partitions in the region. Bypasses admission
 /// limits so that operators can use it under overload.

@@ -5,32 +5,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{broadcast, region_lists};
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::node_table::NodeTable;
 use atoll_cluster::state::peer_region::PeerRegion;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::state::region_table::RegionTable;
+use atoll_cluster::state::{GroupTable, NodeIdentity, NodeTable, PeerRegions, RegionTable};
 use atoll_core::format::agreement::{REGIONS, REGIONS_FORCED};
-use atoll_core::format::region_list::{decode_region_list, encode_region_list};
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::cluster::region_list::{Epoch, RegionList, RegionListError};
-use atoll_core::model::errors::RequestError;
+use atoll_core::format::{decode_region_list, encode_region_list};
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::{Epoch, PeerNode, RegionList, RegionListError};
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_replication::multiraft::RaftHandles;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::link::Connection;
+use atoll_runtime::env::{Clock as _, ClusterClock, Connection};
 use atoll_runtime::wait::{RetryPolicy, wait_until_before};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::cluster::agreement::{Agreement, AgreementOutcome, Decision};
 use crate::cluster::digest::region_digest;
 use crate::consistency::global_quorum::query_region_vectors;
-use crate::request::executor::Executor;
-use crate::request::replicas::Replicas;
+use crate::request::{Executor, Replicas};
 
 /// Maximum wait for one node to persist the list. Allows for a round trip and a slow fsync.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,7 +30,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const FORCE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The version vector of every partition.
-pub type Vectors = BTreeMap<PartitionId, VersionVector>;
+pub(crate) type Vectors = BTreeMap<PartitionId, VersionVector>;
 
 /// A node's response to a new region list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -355,7 +347,7 @@ impl RegionListManager {
 
     /// Returns the changes that the local region or a linked region has durably applied. Retries
     /// until every partition has been reported, so the caller must apply a timeout.
-    pub async fn region_vectors(&self, region: RegionId) -> Vectors {
+    pub(crate) async fn region_vectors(&self, region: RegionId) -> Vectors {
         let partitions = self.identity.partitions;
         let mut retrier = RetryPolicy::ADMIN.start();
         loop {

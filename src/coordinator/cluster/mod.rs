@@ -1,7 +1,11 @@
 //! Paxos among regions, changes of the region list, and the detection of disk rollbacks.
 
-pub mod agreement;
-pub mod digest;
-pub mod membership;
-pub mod rollback_check;
+pub(crate) mod agreement;
+mod digest;
+mod membership;
+pub(crate) mod rollback_check;
 pub mod rollback_survey;
+
+pub use agreement::Agreement;
+pub use digest::region_digest;
+pub use membership::RegionListManager;

@@ -5,25 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::conditions::Conditions;
+use atoll_cluster::health::Conditions;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
+use atoll_core::model::causality::{Dot, VersionVector};
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{Incarnation, NodeId, PartitionId, RegionId};
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::rollback_survey::{RollbackReport, RollbackSurvey};
 use crate::consistency::global_quorum::query_region_vectors;
-use crate::request::replicas::Replicas;
+use crate::request::Replicas;
 
 /// Interval between checks for a new incarnation. A check that finds none sends no message.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -55,16 +51,16 @@ struct NodeReports {
 }
 
 /// Surveys the nodes and regions that may have writes that this region has lost.
-pub struct RollbackCheck {
-    pub identity: NodeIdentity,
-    pub peers: Arc<PeerRegions>,
-    pub groups: Arc<GroupTable>,
-    pub partitions: Arc<PartitionTable>,
-    pub local_replica: Arc<LocalReplica>,
-    pub namespaces: Arc<NamespaceCatalog>,
-    pub conditions: Arc<Conditions>,
-    pub replicas: Arc<Replicas>,
-    pub rollback_survey: Arc<RollbackSurvey>,
+pub(crate) struct RollbackCheck {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) conditions: Arc<Conditions>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) rollback_survey: Arc<RollbackSurvey>,
 }
 
 struct CheckWorker {
@@ -89,7 +85,7 @@ impl Worker for CheckWorker {
 }
 
 impl RollbackCheck {
-    pub fn start(self: Arc<Self>, supervisor: &Supervisor) {
+    pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
         let schedule = Schedule::every(POLL_INTERVAL).first_after(Duration::ZERO);
         supervisor.spawn_worker(Spec::new("rollback-check"), schedule, move || CheckWorker {
             check: Arc::clone(&self),

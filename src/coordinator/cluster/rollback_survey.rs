@@ -9,15 +9,11 @@ use std::time::Duration;
 
 use atoll_cluster::define_rpcs;
 use atoll_cluster::rpc::{Rpc, RpcError, broadcast, query};
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::requests::PeerRequest;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::state::{LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
+use atoll_core::format::PeerRequest;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::{Dot, VersionVector};
+use atoll_core::model::cluster::{FeatureLevel, PeerNode};
 use atoll_core::model::ids::{Incarnation, NodeId, PartitionId};
 use atoll_replication::multiraft::RaftHandles;
 use atoll_runtime::wait::RetryPolicy;
@@ -25,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::consistency::global_quorum::query_region_vectors;
-use crate::request::writer::Writer;
+use crate::request::Writer;
 
 /// Timeout for a distant node, in round trips.
 const NODE_ROUND_TRIPS: u32 = 3;

@@ -10,22 +10,17 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::frontier::Frontier;
-use atoll_core::model::causality::session::{Consistency, SessionToken};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::{Consistency, Frontier, SessionToken};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::request::{Action, Request};
 use atoll_core::model::results::QueryResult;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::admission::{Admission, Queue};
 use atoll_runtime::wait::{wait_until, wait_until_before};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -34,9 +29,9 @@ use crate::consistency::frontiers::Frontiers;
 use crate::consistency::global_quorum::query_region_vectors;
 use crate::consistency::release_gate::ReleaseGate;
 use crate::request::execution::{Execution, Subrequests, barrier};
-use crate::request::executor::Executor;
-use crate::request::replicas::{Replicas, SHIPMENT_RETRY};
+use crate::request::replicas::SHIPMENT_RETRY;
 use crate::request::response::Response;
+use crate::request::{Executor, Replicas};
 
 /// Maximum wait for a region's version vectors. Allows for retransmissions on a route through hubs.
 const VECTORS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,7 +45,7 @@ struct CapturedFrontier {
 
 /// State that the barriers of one node share.
 #[derive(Default)]
-pub struct BarrierState {
+pub(crate) struct BarrierState {
     started_captures: AtomicU64,
     /// The last successful capture. Locked during a capture.
     last_capture: Mutex<CapturedFrontier>,
@@ -66,8 +61,8 @@ pub struct Barriers {
     pub partitions: Arc<PartitionTable>,
     pub replicas: Arc<Replicas>,
     pub frontiers: Arc<Frontiers>,
-    pub gate: Arc<ReleaseGate>,
-    pub barrier_state: Arc<BarrierState>,
+    pub(crate) gate: Arc<ReleaseGate>,
+    pub(crate) barrier_state: Arc<BarrierState>,
 }
 
 impl Barriers {
@@ -195,7 +190,7 @@ impl Barriers {
 
     /// Waits for all changes that `holder` had applied before the call. Returns `false` if `holder`
     /// does not respond, or if its link fails first.
-    pub async fn sync_with(&self, holder: RegionId) -> bool {
+    pub(crate) async fn sync_with(&self, holder: RegionId) -> bool {
         let Some(peer) = self
             .peers
             .region(&holder)
@@ -248,7 +243,7 @@ impl Barriers {
     }
 
     /// Waits for the frontier of a release that another region has forwarded to this node.
-    pub async fn wait_for_dependencies(
+    pub(crate) async fn wait_for_dependencies(
         &self,
         execution: &Execution<'_>,
         frontier: &Frontier,
@@ -302,7 +297,7 @@ impl Barriers {
 }
 
 /// Returns a notice for operators if the cluster has buckets, but its feature level has no barriers.
-pub fn inactive_condition(peers: &PeerRegions, namespaces: &NamespaceCatalog) -> Option<Condition> {
+pub(crate) fn inactive_condition(peers: &PeerRegions, namespaces: &NamespaceCatalog) -> Option<Condition> {
     if peers.levels.active() >= FeatureLevel::V3 || peers.levels.expects_activation() || peers.is_empty() {
         return None;
     }

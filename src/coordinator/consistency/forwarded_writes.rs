@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::consensus::RaftIndex;
 use atoll_core::model::ids::{Key, Namespace, PartitionId};
 use atoll_core::model::request::{Request, WriteRequest};
 use parking_lot::Mutex;
@@ -25,12 +25,12 @@ struct Write {
 
 /// Acknowledged writes that the local replicas may not have applied yet.
 #[derive(Default)]
-pub struct ForwardedWrites(Mutex<BTreeMap<PartitionId, VecDeque<Write>>>);
+pub(crate) struct ForwardedWrites(Mutex<BTreeMap<PartitionId, VecDeque<Write>>>);
 
 impl ForwardedWrites {
     /// Records that the entry at `index` contains `writes`. `applied` is the applied index of the
     /// local replica.
-    pub fn record(
+    pub(crate) fn record(
         &self,
         partition: PartitionId,
         writes: &[WriteRequest],
@@ -54,7 +54,7 @@ impl ForwardedWrites {
 
     /// Returns the index of the last write that `read` could return, and the time at which the read
     /// stops waiting for that write.
-    pub fn latest(&self, partition: PartitionId, read: &Request) -> Option<(RaftIndex, Instant)> {
+    pub(crate) fn latest(&self, partition: PartitionId, read: &Request) -> Option<(RaftIndex, Instant)> {
         let record = read.partition_key();
         let is_relevant = |write: &&Write| match record {
             Some(record) => record == (&write.namespace, &write.key),
@@ -86,7 +86,7 @@ mod tests {
             operation: Operation::ResetCounter,
             expires_at: None,
             notifications: Vec::new(),
-            lock_time: atoll_core::model::time::hlc::WallTime::default(),
+            lock_time: atoll_core::model::time::WallTime::default(),
         }
     }
 

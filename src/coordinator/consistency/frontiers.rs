@@ -6,22 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{Rpc, broadcast, calls};
-use atoll_cluster::state::frontier_waiter::{FrontierStatus, FrontierWaiter};
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{
+    FrontierStatus, FrontierWaiter, GroupTable, NodeIdentity, PartitionTable, PeerRegions,
+};
 use atoll_core::format::keys::meta;
-use atoll_core::format::requests::BarrierRequest;
-use atoll_core::format::values;
-use atoll_core::model::causality::frontier::Frontier;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
+use atoll_core::format::{BarrierRequest, values};
+use atoll_core::model::causality::{Dot, Frontier, VersionVector};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId, ReplicaId};
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::{PartitionScope, PartitionSet};
-use atoll_core::model::replication::inbox::Blocked;
+use atoll_core::model::partitions::{PartitionScope, PartitionSet};
+use atoll_core::model::replication::Blocked;
+use atoll_core::model::{RequestError, limits};
 use atoll_replication::multiraft::{CallKind, Router};
 use atoll_replication::partition::{PartitionHandle, PartitionMessage};
 use atoll_runtime::env::store::Family;
@@ -32,7 +27,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::consistency::global_quorum::query_region_vectors;
-use crate::request::replicas::Replicas;
+use crate::request::Replicas;
 
 /// Time after which a leader returns the changes that are still missing, so that the caller can
 /// follow a leader change.
@@ -63,7 +58,7 @@ pub struct Frontiers {
     /// `None` in a single-node region.
     pub router: Option<Arc<Router>>,
     pub replicas: Arc<Replicas>,
-    pub recent_fetches: Arc<Mutex<FetchTimes>>,
+    pub(crate) recent_fetches: Arc<Mutex<FetchTimes>>,
 }
 
 impl Frontiers {
@@ -72,12 +67,12 @@ impl Frontiers {
     ///
     /// # Errors
     /// Fails if a partition has no reachable quorum.
-    pub async fn capture(&self) -> Result<Frontier, RequestError> {
+    pub(crate) async fn capture(&self) -> Result<Frontier, RequestError> {
         self.capture_in(PartitionScope::All).await
     }
 
     /// Like [`Self::capture`], but only for the partitions in `scope`.
-    pub async fn capture_in(&self, scope: PartitionScope) -> Result<Frontier, RequestError> {
+    pub(crate) async fn capture_in(&self, scope: PartitionScope) -> Result<Frontier, RequestError> {
         let resynced: PartitionSet = self
             .partitions
             .ids()
@@ -95,7 +90,7 @@ impl Frontiers {
     }
 
     /// Returns the frontiers of all releases in a partition. Blocks and fails like [`Self::capture`].
-    pub async fn of_releases(&self, partition: PartitionId) -> Result<Frontier, RequestError> {
+    pub(crate) async fn of_releases(&self, partition: PartitionId) -> Result<Frontier, RequestError> {
         self.collect(PartitionSet::from_iter([partition]), BarrierRequest::Releases)
             .await
     }

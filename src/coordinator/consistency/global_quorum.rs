@@ -8,22 +8,18 @@ use std::time::Duration;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::broadcast;
 use atoll_cluster::rpc::query::fetch_vectors;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::link::Link;
-use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_region::{self, PeerRegion};
-use atoll_cluster::state::peer_regions::{PeerEpoch, PeerRegions};
+use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PeerEpoch, PeerRegions};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::causality::{Consistency, Dot, VersionVector};
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::records::idempotency::WriteResult;
 use atoll_core::model::replication::leadership::RegionResponses;
 use atoll_core::model::request::{Action, Request};
-use atoll_replication::geo::shipper::Shippers;
+use atoll_replication::geo::Shippers;
 use atoll_replication::partition::{PartitionHandle, PartitionMessage};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -70,7 +66,7 @@ impl GlobalQuorum {
     }
 
     /// Ships the pending commits of `scope` at once, ahead of the backlogs of other partitions.
-    pub fn expedite(&self, scope: PartitionScope) {
+    pub(crate) fn expedite(&self, scope: PartitionScope) {
         for partition in scope.partitions(self.identity.partitions) {
             self.shippers.expedite(partition);
         }
@@ -79,7 +75,7 @@ impl GlobalQuorum {
     /// Waits until a majority of regions has durably applied every change that this region
     /// committed before the call. A write that changed nothing relies on the changes of other
     /// regions, such as an earlier delete, so it waits for those changes too.
-    pub async fn wait_for_majority(&self, scope: PartitionScope, written: &WriteResult) {
+    pub(crate) async fn wait_for_majority(&self, scope: PartitionScope, written: &WriteResult) {
         let mut acknowledged = std::pin::pin!(self.wait_for_acknowledgments(scope, written));
         loop {
             self.expedite(scope);
@@ -154,7 +150,7 @@ impl GlobalQuorum {
     /// Waits until this node has applied every change to `partition` that any region applied before
     /// the call. In the node's other partitions, waits only for this region's own changes, because
     /// any partition can have the only evidence of a rollback.
-    pub async fn catch_up_with_all(&self, partition: PartitionId) {
+    pub(crate) async fn catch_up_with_all(&self, partition: PartitionId) {
         let ids = &Vec::from_iter(self.partitions.ids());
         let queries = broadcast(self.peers.iter(), |peer| {
             query_region_vectors(peer, ids.clone(), ids.clone())
@@ -176,7 +172,7 @@ impl GlobalQuorum {
 
     /// Waits until this node has applied every change to `partition` that `peer` applied before the
     /// call. The caller must apply a timeout.
-    pub async fn catch_up_with_peer(&self, peer: &PeerRegion, partition: PartitionId) {
+    pub(crate) async fn catch_up_with_peer(&self, peer: &PeerRegion, partition: PartitionId) {
         let mut vectors = query_region_vectors(peer, vec![partition], vec![partition]).await;
         let vector = vectors.remove(&partition).unwrap_or_default();
         self.catch_up(partition, &BTreeMap::from([(peer.region(), vector)]))
@@ -245,7 +241,7 @@ impl GlobalQuorum {
 ///
 /// An unresponsive node causes no delay if other nodes cover the partitions. The caller must apply
 /// a timeout.
-pub async fn query_region_vectors(
+pub(crate) async fn query_region_vectors(
     region: &PeerRegion,
     requested: Vec<PartitionId>,
     required: Vec<PartitionId>,

@@ -1,10 +1,10 @@
 //! Tests querying a multi-node region for its applied version vectors.
 
-use atoll_core::format::messages::{AppliedReport, Message};
-use atoll_core::model::partitions::partition_set::PartitionSet;
+use atoll_core::format::{AppliedReport, Message};
+use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::replication::leadership::LeadershipClaim;
 use atoll_replication::test_kit::{MemoryConnection, P, Q, TestNode, dot, leads, next_message, vector};
-use atoll_runtime::env::link::Stream;
+use atoll_runtime::env::Stream;
 use atoll_runtime::env::link_conformance::within;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinHandle;

@@ -5,30 +5,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PeerRegions};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
+use atoll_core::model::{Committed, RequestError};
 use atoll_replication::multiraft::WriteRequirement;
-use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::admission::Queue;
 use atoll_runtime::wait::{ChangeWaiter, RetryPolicy, Subscription};
 use tokio::time::{Instant, timeout_at};
 
 use crate::consistency::global_quorum::GlobalQuorum;
 use crate::consistency::sessions::Sessions;
 use crate::consistency::staleness::Staleness;
+use crate::request::Replicas;
 use crate::request::execution::Execution;
-use crate::request::replicas::{Replicas, ResyncPending};
+use crate::request::replicas::ResyncPending;
 use crate::request::response::QueryOutput;
 use crate::routing::home_claims::{Home, HomeClaim, HomeClaims};
-use crate::routing::regions::{ClusterRegions, RegionRoute, is_client_request};
+use crate::routing::regions::is_client_request;
+use crate::routing::{ClusterRegions, RegionRoute};
 
 /// Maximum wait for the changes covered by a session token. After this time, the request is
 /// forwarded to another region if it allows remote execution.
@@ -77,8 +76,8 @@ pub struct Guarantees {
     pub replicas: Arc<Replicas>,
     pub sessions: Arc<Sessions>,
     pub global_quorum: Arc<GlobalQuorum>,
-    pub staleness: Arc<Staleness>,
-    pub home_claims: Arc<HomeClaims>,
+    pub(crate) staleness: Arc<Staleness>,
+    pub(crate) home_claims: Arc<HomeClaims>,
 }
 
 impl Guarantees {
@@ -173,7 +172,7 @@ impl Guarantees {
     }
 
     /// Waits for the next change that can give a request another route.
-    pub async fn routing_changed(&self) {
+    pub(crate) async fn routing_changed(&self) {
         self.subscribe_to_routing().changed().await;
     }
 

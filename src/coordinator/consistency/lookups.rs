@@ -7,30 +7,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{Rpc, broadcast};
+use atoll_cluster::state::PeerRegions;
 use atoll_cluster::state::link::Link;
 use atoll_cluster::state::peer_region::PeerRegion;
-use atoll_cluster::state::peer_regions::PeerRegions;
 use atoll_core::format::namespace::{Setting, record_of};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::session::{Consistency, SessionToken};
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::{Consistency, SessionToken};
 use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
 use atoll_core::model::objects::bucket::ObjectQuery;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_core::model::security::Principal;
+use atoll_runtime::admission::{Admission, Queue};
+use atoll_runtime::telemetry::NodeCounters;
 use atoll_runtime::wait::{RetryPolicy, wait_until};
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::request::Executor;
 use crate::request::execution::barrier;
-use crate::request::executor::Executor;
 use crate::request::response::{ExecuteRequest, QueryOutput};
-use crate::routing::regions::RegionRoute;
+use crate::routing::RegionRoute;
 
 /// Maximum wait for a region that is not known to be down. Allows for a reconnection or an election.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,7 +53,7 @@ pub fn is_miss(read: &Request, result: &QueryResult) -> bool {
 }
 
 /// Returns whether `request` only checks for the presence of an object, on behalf of a lookup.
-pub fn is_lookup(request: &Request) -> bool {
+pub(crate) fn is_lookup(request: &Request) -> bool {
     request.principal == Principal::Operator
         && request.context.is_none()
         && matches!(
@@ -206,7 +205,7 @@ impl RemoteLookups {
 
 /// Waits for the writes that the other regions have acknowledged in the partitions of `request`, which
 /// is a [`barrier`]. Returns the regions whose writes may still be missing after its timeout.
-pub async fn catch_up(executor: &Executor, request: &Request, admission: &Admission) -> Vec<RegionId> {
+pub(crate) async fn catch_up(executor: &Executor, request: &Request, admission: &Admission) -> Vec<RegionId> {
     let waits = broadcast(executor.peers.voters(), |peer| async move {
         let catching_up = Box::pin(catch_up_with(executor, peer, request, admission));
         let has_caught_up = timeout(request.timeout, catching_up).await.unwrap_or(false);

@@ -8,23 +8,17 @@ use std::sync::Arc;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::format::keys::meta;
 use atoll_core::format::values;
-use atoll_core::model::causality::frontier::Frontier;
-use atoll_core::model::causality::releases::Releases;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::causality::vector::Dot;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::{Consistency, Dot, Frontier, Releases};
 use atoll_core::model::ids::{Incarnation, Namespace, PartitionId};
 use atoll_core::model::objects::bucket::Versioning;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::request::{Query, Request};
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
@@ -35,31 +29,31 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::consistency::frontiers::Frontiers;
 use crate::consistency::global_quorum::query_region_vectors;
 use crate::consistency::lookups::is_lookup;
+use crate::request::Replicas;
 use crate::request::execution::Execution;
 use crate::request::reader::Reader;
-use crate::request::replicas::Replicas;
 
 /// For each partition, the last releases whose frontier this region had applied, and the region's
 /// incarnation at that time. A later incarnation can be the result of a rollback.
 type VerifiedReleases = BTreeMap<PartitionId, (Arc<Releases>, Option<Incarnation>)>;
 
 /// Delays the requests that could observe a release before the writes that precede it.
-pub struct ReleaseGate {
-    pub identity: NodeIdentity,
-    pub database: Database,
-    pub local_replica: Arc<LocalReplica>,
-    pub peers: Arc<PeerRegions>,
-    pub partitions: Arc<PartitionTable>,
-    pub namespaces: Arc<NamespaceCatalog>,
-    pub replicas: Arc<Replicas>,
-    pub frontiers: Arc<Frontiers>,
-    pub verified_releases: Arc<Mutex<VerifiedReleases>>,
+pub(crate) struct ReleaseGate {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) database: Database,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) frontiers: Arc<Frontiers>,
+    pub(crate) verified_releases: Arc<Mutex<VerifiedReleases>>,
 }
 
 impl ReleaseGate {
     /// Runs a query on the local replicas. The caller must discard the result if a replica has been
     /// replaced or resynced in the meantime.
-    pub async fn read(
+    pub(crate) async fn read(
         &self,
         reader: &Arc<Reader>,
         execution: &Execution<'_>,
@@ -81,7 +75,7 @@ impl ReleaseGate {
     }
 
     /// Waits for the frontiers of all releases in the partition of `request`, from any node.
-    pub async fn check_key(&self, request: &Request, deadline: Instant) -> Result<(), RequestError> {
+    pub(crate) async fn check_key(&self, request: &Request, deadline: Instant) -> Result<(), RequestError> {
         if self.peers.is_empty() {
             return Ok(());
         }

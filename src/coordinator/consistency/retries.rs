@@ -6,23 +6,21 @@
 
 use std::time::Duration;
 
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::cluster::region_list::MemberState;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::causality::Consistency;
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::{Key, Namespace, RegionId};
-use atoll_core::model::limits;
 use atoll_core::model::records::idempotency::{Idempotency, Outcome};
 use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::security::Principal;
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::admission::{Admission, Queue};
+use atoll_runtime::env::Clock as _;
 
 use crate::consistency::lookups;
+use crate::request::Executor;
 use crate::request::execution::barrier;
-use crate::request::executor::Executor;
-use crate::routing::regions::{ClusterRegions, RegionRoute};
+use crate::routing::{ClusterRegions, RegionRoute};
 
 /// Maximum wait for another region's writes. Allows for three intercontinental round trips.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);

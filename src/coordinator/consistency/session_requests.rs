@@ -6,24 +6,23 @@
 
 use atoll_cluster::rpc::broadcast;
 use atoll_core::model::causality::footprint::Footprint;
-use atoll_core::model::causality::session::{Consistency, SessionToken};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::causality::{Consistency, SessionToken};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::request::Request;
-use atoll_core::model::time::hlc::Hlc;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::time::Hlc;
+use atoll_core::model::{Committed, RequestError};
+use atoll_runtime::admission::{Admission, Queue};
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::wait::wait_until;
 use tokio::time::{Instant, timeout_at};
 
 use crate::consistency::sessions::Sessions;
+use crate::request::Executor;
 use crate::request::execution::barrier;
-use crate::request::executor::Executor;
 use crate::request::response::Response;
-use crate::routing::regions::RegionRoute;
+use crate::routing::RegionRoute;
 
 /// The session of one client request, from before its execution until its response.
 pub struct SessionRequest<'a> {

@@ -11,36 +11,32 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use atoll_cluster::metadata::scope::EngineScope;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::metadata::EngineScope;
+use atoll_cluster::state::{LocalReplica, NodeIdentity, PartitionTable, PartitionView, PeerRegions};
 use atoll_core::format::keys::meta;
-use atoll_core::format::session::{ENGINES_MAX, EngineTokens, TokenCodec, TokenError};
-use atoll_core::format::values;
+use atoll_core::format::{ENGINES_MAX, EngineTokens, TokenCodec, TokenError, values};
 use atoll_core::inject_bug;
+use atoll_core::model::causality::SessionToken;
 use atoll_core::model::causality::footprint::{self, Footprint};
-use atoll_core::model::causality::session::SessionToken;
-use atoll_core::model::cluster::region_list::{Epoch, RegionList};
+use atoll_core::model::cluster::{Epoch, RegionList};
 use atoll_core::model::consensus::REGION_GROUP;
-use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_core::model::request::Request;
-use atoll_core::model::time::hlc::{Hlc, HybridClock, check_timestamp};
+use atoll_core::model::time::{Hlc, HybridClock, check_timestamp};
+use atoll_core::model::{Committed, RequestError};
 use atoll_replication::multiraft::Router;
 use atoll_runtime::admission::Admission;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::store::Family;
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::wait::{retry, wait_until};
 use atoll_storage::Database;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::time::{Instant, timeout_at};
 
-use crate::request::replicas::{Replicas, SHIPMENT_RETRY};
+use crate::request::Replicas;
+use crate::request::replicas::SHIPMENT_RETRY;
 
 /// The earlier accesses that a new session token must cover.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -295,7 +291,11 @@ impl Sessions {
     }
 
     /// Returns the regions whose changes in `token` have not all been applied on this node.
-    pub fn missing_session_regions(&self, scope: PartitionScope, token: &SessionToken) -> Vec<RegionId> {
+    pub(crate) fn missing_session_regions(
+        &self,
+        scope: PartitionScope,
+        token: &SessionToken,
+    ) -> Vec<RegionId> {
         let mut token = token.clone();
         self.peers.list().prune(&mut token);
         let partitions: Vec<_> = scope.partitions(self.identity.partitions).collect();
@@ -322,7 +322,7 @@ impl Sessions {
     }
 
     /// Returns a session token that covers any local read made before the call.
-    pub fn session_after_read(&self, scope: PartitionScope) -> Result<SessionToken, RequestError> {
+    pub(crate) fn session_after_read(&self, scope: PartitionScope) -> Result<SessionToken, RequestError> {
         self.current_session(scope, CoveredAccess::Reads)
     }
 
@@ -364,7 +364,7 @@ impl Sessions {
 
     /// Returns this region's changes that a completed read can have observed in each partition.
     /// Returns `None` if the request needs no footprint or a partition's state is unreadable.
-    pub fn read_footprint(&self, request: &Request, scope: PartitionScope) -> Option<Footprint> {
+    pub(crate) fn read_footprint(&self, request: &Request, scope: PartitionScope) -> Option<Footprint> {
         if !request.needs_footprint() || self.peers.is_empty() {
             return None;
         }

@@ -3,36 +3,34 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::monitor::HealthMonitor;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::health::HealthMonitor;
+use atoll_cluster::state::{NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::request::{Action, Query};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::wait::ChangeWaiter;
 
 use crate::consistency::lookups::is_lookup;
 use crate::request::execution::Execution;
 
 /// Measures how far local data lags behind other regions, and delays reads that need fresher data.
-pub struct Staleness {
-    pub identity: NodeIdentity,
-    pub clock: Arc<ClusterClock>,
-    pub peers: Arc<PeerRegions>,
-    pub partitions: Arc<PartitionTable>,
-    pub health: Arc<HealthMonitor>,
+pub(crate) struct Staleness {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) health: Arc<HealthMonitor>,
     /// Default staleness bound for reads. Zero means unbounded.
-    pub max_staleness: Duration,
+    pub(crate) max_staleness: Duration,
 }
 
 impl Staleness {
     /// Waits until the staleness bound, if any, is met. Returns the current staleness, or `None` if
     /// it is unknown.
-    pub async fn wait_for_staleness(
+    pub(crate) async fn wait_for_staleness(
         &self,
         execution: &Execution<'_>,
     ) -> Result<Option<Duration>, RequestError> {

@@ -13,22 +13,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::tables::SystemRecord;
-use atoll_cluster::tables::settings::binding_record;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::cluster::region_list::MemberState;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::state::{NodeIdentity, PartitionTable, PartitionView, PeerRegions};
+use atoll_cluster::tables::{SystemRecord, binding_record};
+use atoll_core::model::causality::Consistency;
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::limits;
-use atoll_core::model::namespaces::binding::{Assignment, BindingChange, BindingState, Location};
-use atoll_core::model::namespaces::decider::Decider;
-use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::namespaces::{
+    Assignment, BindingChange, BindingState, Decider, Location, NamespaceChange, NamespaceConfiguration,
+};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::request::{Action, Query, Request, WriteRequest};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use tokio::time::{Instant, timeout};
 
 use crate::namespaces::confirmations::Confirmations;
@@ -36,8 +32,8 @@ use crate::namespaces::elections::ArbiterElections;
 use crate::namespaces::settings::{Configured, fraction_of};
 use crate::namespaces::settings_store::{SettingsStore, store_settings};
 use crate::request::execution::{Execution, Subrequests};
-use crate::routing::placements::{PlacementRouter, unknown_placement};
-use crate::routing::regions::ClusterRegions;
+use crate::routing::placements::unknown_placement;
+use crate::routing::{ClusterRegions, PlacementRouter};
 
 /// Share of the remaining time for an emptiness check on another engine's behalf.
 const EMPTY_CHECK_SHARE: f32 = 0.9;

@@ -10,19 +10,18 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_core::format::namespace::StoredSetting;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::limits;
-use atoll_core::model::namespaces::namespace::NamespaceConfiguration;
+use atoll_core::model::namespaces::NamespaceConfiguration;
 use atoll_core::model::objects::bucket::{Bucket, ObjectListing, ObjectListingKind, ObjectQuery};
 use atoll_core::model::request::{Action, Query, Request};
+use atoll_core::model::{RequestError, limits};
 use tokio::time::Instant;
 
 use crate::namespaces::confirmations::Confirmations;
 use crate::namespaces::settings_store::{SettingsStore, setting_write, store_settings};
 use crate::request::execution::Subrequests;
-use crate::routing::regions::ClusterRegions;
+use crate::routing::ClusterRegions;
 
 /// Timeout for checking that a bucket is empty in all regions. One client request runs the check
 /// twice.
@@ -38,7 +37,7 @@ pub struct Buckets {
 
 impl Buckets {
     /// Rejects an invalid bucket configuration or the deletion of a non-empty bucket.
-    pub async fn check_bucket(
+    pub(crate) async fn check_bucket(
         &self,
         namespace: &Namespace,
         current: &NamespaceConfiguration,

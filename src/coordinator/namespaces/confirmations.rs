@@ -4,30 +4,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{Rpc, broadcast, calls, query};
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_region::PeerRegion;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::causality::session::SessionToken;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PeerRegions};
+use atoll_core::model::causality::SessionToken;
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_replication::multiraft::RaftHandles;
 use atoll_replication::partition::PartitionHandle;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::link::Connection;
+use atoll_runtime::admission::{Admission, Queue};
+use atoll_runtime::env::{Clock as _, ClusterClock, Connection};
 use atoll_runtime::wait::{RetryPolicy, retry};
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, timeout_at};
 
-use crate::consistency::sessions::Sessions;
-use crate::request::replicas::Replicas;
-use crate::routing::regions::ClusterRegions;
+use crate::consistency::Sessions;
+use crate::request::Replicas;
+use crate::routing::ClusterRegions;
 
 const SYSTEM: PartitionScope = PartitionScope::Partition(SYSTEM_PARTITION);
 /// Timeout for one node of this region to confirm a settings change. It is short so that a retry

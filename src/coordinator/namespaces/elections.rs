@@ -5,26 +5,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::tables::settings::name_claim_record;
+use atoll_cluster::state::{NodeIdentity, PartitionTable, PartitionView, PeerRegions};
+use atoll_cluster::tables::name_claim_record;
 use atoll_core::format::{agreement, codec};
-use atoll_core::model::cluster::region_list::{Epoch, MemberState};
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::{Epoch, MemberState};
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::time::{Hlc, WallTime};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::cluster::agreement::{Agreement, AgreementOutcome, Decision};
+use crate::cluster::Agreement;
+use crate::cluster::agreement::{AgreementOutcome, Decision};
 use crate::namespaces::settings_store::{SettingsStore, name_taken};
 use crate::request::execution::Execute;
-use crate::routing::regions::ClusterRegions;
+use crate::routing::ClusterRegions;
 
 /// Time after which a reserved bucket name becomes available again if no bucket was created. Much
 /// longer than the usual request timeout plus replication lag.
@@ -114,7 +113,7 @@ impl ArbiterElections {
     ///
     /// # Errors
     /// Fails with `Conflict` if another tenant is creating a bucket with that name.
-    pub async fn reserve_name(
+    pub(crate) async fn reserve_name(
         &self,
         bucket: &Namespace,
         executor: &dyn Execute,

@@ -14,30 +14,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::homes::{Homes, NotHome};
 use atoll_cluster::metadata::namespaces::{self, NamespaceCatalog};
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::metadata::{Homes, NotHome};
+use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable};
 use atoll_core::format::namespace::StoredSetting;
 use atoll_core::inject_bug;
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::region_list::{RegionList, RegionVectors};
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::{RegionList, RegionVectors};
 use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
-use atoll_core::model::namespaces::decider::UNAVAILABLE_HINT;
-use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration, Takeover};
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::records::record::Version;
+use atoll_core::model::namespaces::{NamespaceChange, NamespaceConfiguration, Takeover, UNAVAILABLE_HINT};
+use atoll_core::model::partitions::PartitionScope;
+use atoll_core::model::records::Version;
 use atoll_core::model::request::{Action, Request};
 use atoll_replication::multiraft::LeaderWrites;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
 use tokio::time::timeout;
 
 use crate::namespaces::settings_store::{SettingsStore, setting_write, store_settings};
-use crate::request::admitter::Admitter;
 use crate::request::execution::{Execute, Subrequests};
-use crate::request::writer::Writer;
+use crate::request::{Admitter, Writer};
 
 /// Interval between checks for unfinished handovers, such as those interrupted by a crash.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,7 +45,7 @@ const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether a new home region waits for the writes of the old home region.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum HandoverMode {
+pub(crate) enum HandoverMode {
     Orderly,
     Forced,
 }
@@ -62,7 +58,7 @@ pub struct Handovers {
     pub namespaces: Arc<NamespaceCatalog>,
     pub homes: Arc<Homes>,
     /// Drains writes at the partition leaders. `None` in a single-node region, which uses `homes`.
-    pub leader_writes: Option<Arc<LeaderWrites>>,
+    pub(crate) leader_writes: Option<Arc<LeaderWrites>>,
     pub admitter: Arc<Admitter>,
     pub writer: Arc<Writer>,
     pub settings_store: Arc<SettingsStore>,
@@ -71,7 +67,7 @@ pub struct Handovers {
 impl Handovers {
     /// Returns the home region handover state to store when the configuration changes from
     /// `current` to `proposed`.
-    pub fn takeover_after(
+    pub(crate) fn takeover_after(
         &self,
         namespace: &Namespace,
         current: &NamespaceConfiguration,
@@ -108,7 +104,7 @@ impl Handovers {
 
     /// Checks that this region, as the home, may change the configuration. A region that is still
     /// taking over may be missing the previous home's last changes.
-    pub async fn check_active_home(
+    pub(crate) async fn check_active_home(
         &self,
         namespace: &Namespace,
         current: &NamespaceConfiguration,
@@ -167,7 +163,7 @@ impl Handovers {
 
     /// Runs the second handover step in the old home: drains in-flight operations, then records the
     /// version vectors that the new home must apply.
-    pub async fn finish_handover(
+    pub(crate) async fn finish_handover(
         &self,
         namespace: &Namespace,
         executor: &dyn Execute,

@@ -8,21 +8,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::metadata::Quotas;
 use atoll_cluster::state::peer_region::PeerRegion;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_cluster::state::{PartitionTable, PeerRegions};
+use atoll_core::model::RequestError;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_core::model::request::Request;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::time::Tick;
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::wait::{wait_until, wait_until_before};
 use tokio::time::{Instant, timeout_at};
 
+use crate::request::Replicas;
 use crate::request::execution::Execution;
-use crate::request::replicas::Replicas;
 use crate::routing::regions::is_client_request;
 
 /// Time after startup for which first writes wait for the other regions to connect. After this
@@ -30,19 +28,19 @@ use crate::routing::regions::is_client_request;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Brings the global engine's bindings up to date.
-pub struct MissedBindings {
-    pub clock: Arc<ClusterClock>,
-    pub peers: Arc<PeerRegions>,
-    pub partitions: Arc<PartitionTable>,
-    pub quotas: Arc<Quotas>,
-    pub replicas: Arc<Replicas>,
-    pub started_at: Tick,
+pub(crate) struct MissedBindings {
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) started_at: Tick,
 }
 
 impl MissedBindings {
     /// Returns whether a missed binding could apply to the request. Only a name without data can be
     /// bound, so writes to existing namespaces never wait. A pin stores no client data.
-    pub fn may_affect(&self, request: &Request) -> bool {
+    pub(crate) fn may_affect(&self, request: &Request) -> bool {
         self.peers.has_placements()
             && request.is_write()
             && !request.is_pin()
@@ -52,7 +50,7 @@ impl MissedBindings {
 
     /// Waits until the system partition, which stores the bindings, has all changes that this region
     /// has committed or a reachable region has reported. Sends no request to another region.
-    pub async fn catch_up(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
+    pub(crate) async fn catch_up(&self, execution: &Execution<'_>) -> Result<(), RequestError> {
         let catching_up = async {
             let system = PartitionScope::Partition(SYSTEM_PARTITION);
             self.replicas.catch_up_with_region(system).await?;

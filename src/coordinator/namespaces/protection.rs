@@ -3,18 +3,17 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::metadata::restore::RestoreState;
+use atoll_cluster::metadata::RestoreState;
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::PlacementId;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_core::model::request::{Action, WriteRequest};
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use tokio::time::timeout_at;
 
 use crate::iam::IamRecords;
+use crate::request::Executor;
 use crate::request::execution::Execution;
-use crate::request::executor::Executor;
 
 const SYSTEM: PartitionScope = PartitionScope::Partition(SYSTEM_PARTITION);
 
@@ -44,7 +43,7 @@ impl UnprotectedPlacement {
     }
 
     /// Protects the placement before a client's request stores anything in it.
-    pub async fn protect_before(self, execution: &Execution<'_>) -> Result<(), RequestError> {
+    pub(crate) async fn protect_before(self, execution: &Execution<'_>) -> Result<(), RequestError> {
         let request = execution.request;
         let namespace = &request.namespace;
         if request.principal == Principal::Store || namespace.is_system() || namespace.is_whole_tenant() {

@@ -4,22 +4,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::merge_handlers;
 use atoll_cluster::metadata::namespaces::{self, NamespaceCatalog};
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::metadata::{Quotas, merge_handlers};
+use atoll_cluster::state::{NodeIdentity, PeerRegions};
 use atoll_core::format::merge_handler;
 use atoll_core::format::namespace::{self, StoredSetting};
-use atoll_core::model::cluster::region_list::MemberState;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::namespaces::decider::Decider;
-use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration, Propagation};
+use atoll_core::model::namespaces::{Decider, NamespaceChange, NamespaceConfiguration, Propagation};
 use atoll_core::model::objects::bucket::{BucketChange, BucketRejection};
+use atoll_core::model::records::MergeHandler;
 use atoll_core::model::records::change::ConflictPolicy;
 use atoll_core::model::records::idempotency::{Fingerprint, Idempotency};
-use atoll_core::model::records::merge::MergeHandler;
 use atoll_core::model::request::WriteRequest;
 use atoll_runtime::env::store::Store;
 use tokio::time::{Instant, timeout_at};
@@ -30,9 +27,9 @@ use crate::namespaces::confirmations::Confirmations;
 use crate::namespaces::elections::ArbiterElections;
 use crate::namespaces::handovers::{HandoverMode, Handovers};
 use crate::namespaces::settings_store::{SettingsStore, setting_write, store_settings};
+use crate::request::Replicas;
 use crate::request::execution::{Execution, Subrequests};
-use crate::request::replicas::Replicas;
-use crate::routing::regions::ClusterRegions;
+use crate::routing::ClusterRegions;
 
 /// Share of the remaining time for checking that all regions respond before a change.
 const PREFLIGHT_SHARE: f32 = 0.4;
@@ -68,7 +65,7 @@ pub struct Settings {
     pub handovers: Arc<Handovers>,
     pub elections: Arc<ArbiterElections>,
     /// The global engine's store, which has the merge handlers.
-    pub handler_store: Arc<dyn Store>,
+    pub(crate) handler_store: Arc<dyn Store>,
     pub bindings: Arc<Bindings>,
 }
 
@@ -343,7 +340,10 @@ impl Settings {
 
     /// Makes this region, or its primary, the home region of the request's namespace unless the
     /// namespace has one. Returns the elected region if only that region may assign the home.
-    pub async fn assign_home(&self, execution: &Execution<'_>) -> Result<Option<Decider>, RequestError> {
+    pub(crate) async fn assign_home(
+        &self,
+        execution: &Execution<'_>,
+    ) -> Result<Option<Decider>, RequestError> {
         let namespace = &execution.request.namespace;
         let subrequests = execution.subrequests();
         let tags = self.settings_store.configuration_tags(namespace).await?;
@@ -490,7 +490,7 @@ impl Settings {
 
     /// Validates the settings that accompany a change of placement. They are stored after the
     /// binding, so an invalid setting would otherwise fail a request that has already moved the name.
-    pub fn validate_before_binding(
+    pub(crate) fn validate_before_binding(
         &self,
         namespace: &Namespace,
         change: &NamespaceChange,
@@ -558,7 +558,7 @@ impl Settings {
 }
 
 /// Returns an earlier deadline that allows only `fraction` of the time remaining until `deadline`.
-pub fn fraction_of(deadline: Instant, fraction: f32) -> Instant {
+pub(crate) fn fraction_of(deadline: Instant, fraction: f32) -> Instant {
     let now = Instant::now();
     now + deadline.saturating_duration_since(now).mul_f32(fraction)
 }

@@ -4,36 +4,32 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::tables::SystemRecord;
-use atoll_cluster::tables::settings::{
-    drop_record, generation_start_record, name_claim_record, setting_record,
+use atoll_cluster::tables::{
+    SystemRecord, drop_record, generation_start_record, name_claim_record, setting_record,
 };
 use atoll_core::format::idempotency::decode_record;
 use atoll_core::format::keys::idempotency::OutcomeKey;
 use atoll_core::format::namespace::{self, Setting, StoredSetting};
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_core::model::records::idempotency::{Fingerprint, Idempotency};
-use atoll_core::model::records::overlay::RowSource as _;
-use atoll_core::model::records::record::{RecordId, Version};
+use atoll_core::model::records::{RecordId, RowSource as _, Version};
 use atoll_core::model::request::WriteRequest;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
+use atoll_core::model::{RequestError, limits};
 use atoll_replication::partition::PartitionHandle;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::store::Family;
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_storage::Database;
 use atoll_storage::partition::{StoredRows, read_value};
 use bytes::Bytes;
 
+use crate::request::Replicas;
 use crate::request::execution::Subrequests;
-use crate::request::replicas::Replicas;
 use crate::system_transaction::SystemTransaction;
 
 /// The ETags of the settings of one generation of a namespace.
-pub struct SettingTags {
+pub(crate) struct SettingTags {
     generation: Hlc,
     /// The current ETag of each setting, or `None` for a setting that was never written.
     tags: [Option<String>; Setting::ALL.len()],
@@ -61,7 +57,10 @@ impl SettingsStore {
     /// Returns the ETags of a namespace's settings from the store. The in-memory catalog lags
     /// slightly behind the store, so this also waits until the catalog has caught up with these
     /// versions.
-    pub async fn configuration_tags(&self, namespace: &Namespace) -> Result<SettingTags, RequestError> {
+    pub(crate) async fn configuration_tags(
+        &self,
+        namespace: &Namespace,
+    ) -> Result<SettingTags, RequestError> {
         loop {
             let stored = self.namespaces.settings_name(namespace);
             let records = Setting::ALL.map(|setting| namespace::record_of(&stored, setting));
@@ -75,7 +74,7 @@ impl SettingsStore {
     }
 
     /// Drops a namespace or tenant by starting a new generation (decision 0069).
-    pub async fn start_generation(
+    pub(crate) async fn start_generation(
         &self,
         namespace: &Namespace,
         idempotency: Option<Idempotency>,
@@ -112,7 +111,10 @@ impl SettingsStore {
     }
 
     /// Returns the fingerprint of the change that this region has stored under the key of `keyed`.
-    pub async fn stored_fingerprint(&self, keyed: &Idempotency) -> Result<Option<Fingerprint>, RequestError> {
+    pub(crate) async fn stored_fingerprint(
+        &self,
+        keyed: &Idempotency,
+    ) -> Result<Option<Fingerprint>, RequestError> {
         self.catch_up().await?;
         let key = OutcomeKey {
             partition: SYSTEM_PARTITION,
@@ -125,7 +127,7 @@ impl SettingsStore {
 
     /// Returns a write that reserves a bucket's name among all tenants. Concurrent claims for one
     /// name write the same record, so only one of them commits.
-    pub async fn claim_global_name(&self, bucket: &Namespace) -> Result<WriteRequest, RequestError> {
+    pub(crate) async fn claim_global_name(&self, bucket: &Namespace) -> Result<WriteRequest, RequestError> {
         let record = name_claim_record(bucket);
         let [tag] = self.system_tags(std::array::from_ref(record.id())).await?;
         if self.namespaces.bucket_named(bucket.unqualified_name()).is_some() {
@@ -156,7 +158,7 @@ impl SettingsStore {
 
     /// Returns the ETags of system records from the store. Waits until the in-memory catalog has
     /// caught up with these versions.
-    pub async fn system_tags<const N: usize>(
+    pub(crate) async fn system_tags<const N: usize>(
         &self,
         records: &[RecordId; N],
     ) -> Result<[Option<String>; N], RequestError> {
@@ -184,7 +186,7 @@ impl SettingsStore {
     }
 }
 
-pub fn name_taken() -> RequestError {
+pub(crate) fn name_taken() -> RequestError {
     RequestError::Conflict("the bucket name is taken: choose another name".to_owned())
 }
 
@@ -193,7 +195,7 @@ pub fn name_taken() -> RequestError {
 ///
 /// If `context` is an empty list, the write is treated as concurrent with the existing value.
 /// Every region then records the overridden value in its conflict log.
-pub fn setting_write(
+pub(crate) fn setting_write(
     namespace: &Namespace,
     setting: &StoredSetting,
     tags: &SettingTags,

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::health::monitor::HealthMonitor;
-use atoll_cluster::metadata::key_usage::KeyUsage;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_core::model::errors::{RequestError, Shedding};
-use atoll_runtime::admission::pools::Budget;
-use atoll_runtime::admission::{Admission, Admissions, NotAdmitted};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_cluster::health::HealthMonitor;
+use atoll_cluster::metadata::KeyUsage;
+use atoll_cluster::state::GroupTable;
+use atoll_core::model::{RequestError, Shedding};
+use atoll_runtime::admission::{Admission, Admissions, Budget, NotAdmitted};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 
 /// Admits requests according to the node's load, health and membership.
 pub struct Admitter {

@@ -9,40 +9,37 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{LocalReplica, PeerRegions};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::session::SessionToken;
-use atoll_core::model::cluster::region_list::MemberState;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::SessionToken;
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::{Incarnation, Key, Namespace, RegionId, ReplicaId};
-use atoll_core::model::records::record::{RecordId, RecordType};
-use atoll_core::model::records::rows::bounded::BoundedOperation::{Add, Create, Grant, Rebalance, Reclaim};
-use atoll_core::model::records::rows::bounded::{BoundedOperation, BoundedRejection, Ledger};
+use atoll_core::model::records::BoundedOperation::{Add, Create, Grant, Rebalance, Reclaim};
+use atoll_core::model::records::{BoundedOperation, BoundedRejection, Ledger, RecordId, RecordType};
 use atoll_core::model::request::{
     Action, BatchRejection, Operation, Precondition, Request, Transaction, WriteRejection, WriteRequest,
 };
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
-use atoll_replication::geo::shipper::Shippers;
+use atoll_core::model::security::Principal;
+use atoll_replication::geo::Shippers;
 use atoll_replication::multiraft::WriteRequirement;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::admission::Queue;
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::telemetry::NodeCounters;
 use futures_util::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::cluster::rollback_survey::RollbackSurvey;
-use crate::consistency::global_quorum::GlobalQuorum;
-use crate::consistency::sessions::Sessions;
+use crate::consistency::{GlobalQuorum, Sessions};
 use crate::request::execution::Execution;
 use crate::request::executor::Executor;
 use crate::request::reader::Reader;
 use crate::request::writer::Writer;
-use crate::routing::regions::{ClusterRegions, RegionRoute};
+use crate::routing::{ClusterRegions, RegionRoute};
 
 /// Maximum number of counters that wait for rebalancing, which bounds the queue at about 4 MiB.
 /// Further counters fetch their rights on demand.
@@ -104,7 +101,7 @@ impl EscrowTransfers {
         }
     }
 
-    pub fn lock_for(&self, record: &RecordId) -> Arc<tokio::sync::Mutex<()>> {
+    pub(crate) fn lock_for(&self, record: &RecordId) -> Arc<tokio::sync::Mutex<()>> {
         let mut locks = self.locks.lock();
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(record).and_then(Weak::upgrade).unwrap_or_default();
@@ -560,7 +557,7 @@ impl Counter<'_> {
 }
 
 /// Rebalances the counters that recent writes have queued.
-pub struct Rebalancer {
+pub(crate) struct Rebalancer {
     executor: Arc<Executor>,
     transfers: Arc<EscrowTransfers>,
     /// The counters whose new rights have not reached every region, with the number of attempts.
@@ -569,7 +566,7 @@ pub struct Rebalancer {
 }
 
 impl Rebalancer {
-    pub fn start(executor: Arc<Executor>, supervisor: &Supervisor) {
+    pub(crate) fn start(executor: Arc<Executor>, supervisor: &Supervisor) {
         // Every run is triggered by a notification or a retry.
         let schedule = Schedule::every(Duration::MAX);
         supervisor.spawn_worker(Spec::new("escrow"), schedule, move || Self {

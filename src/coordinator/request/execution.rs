@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_core::model::causality::session::{Consistency, SessionToken};
-use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::causality::{Consistency, SessionToken};
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::namespaces::usage::Usage;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::records::change::ConflictPolicy;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::{Permit, Queue};
+use atoll_core::model::security::Principal;
+use atoll_core::model::{Committed, RequestError};
+use atoll_runtime::admission::{Admission, Permit, Queue};
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
@@ -78,7 +77,7 @@ impl Execution<'_> {
 
     /// Builds the error for a request that timed out without writing anything. The message starts
     /// with `cause`, followed by "within N ms".
-    pub fn timeout_error(&self, cause: &str) -> RequestError {
+    pub(crate) fn timeout_error(&self, cause: &str) -> RequestError {
         RequestError::TimedOut {
             reason: format!(
                 "{cause} within {} ms: nothing was changed; allow more time with \
@@ -90,7 +89,7 @@ impl Execution<'_> {
     }
 
     /// Builds the error for a write that timed out and may still commit.
-    pub fn unknown_outcome_error(&self) -> RequestError {
+    pub(crate) fn unknown_outcome_error(&self) -> RequestError {
         RequestError::TimedOut {
             reason: format!(
                 "the outcome of the write was not known after {} ms: it may still be applied; \
@@ -104,7 +103,7 @@ impl Execution<'_> {
 
     /// Returns the request to forward, with its timeout shortened so that the response arrives
     /// before the client's deadline.
-    pub fn forwarded_request(&self) -> Request {
+    pub(crate) fn forwarded_request(&self) -> Request {
         let mut request = self.request.after(self.started_at.elapsed());
         request.timeout = request
             .timeout
@@ -113,7 +112,7 @@ impl Execution<'_> {
         request
     }
 
-    pub fn is_object_write(&self) -> bool {
+    pub(crate) fn is_object_write(&self) -> bool {
         matches!(&self.request.action, Action::Write(transaction) if transaction.is_for_objects())
     }
 
@@ -141,7 +140,10 @@ impl Subrequests<'_> {
     /// Executes a [`barrier`] and returns a session token for the barrier's partitions. The token
     /// covers every write that any node of the region had already acknowledged or returned to a
     /// reader.
-    pub fn pass_barrier(self, barrier: Request) -> impl Future<Output = Result<SessionToken, RequestError>> {
+    pub(crate) fn pass_barrier(
+        self,
+        barrier: Request,
+    ) -> impl Future<Output = Result<SessionToken, RequestError>> {
         let executing = self.executor.execute_internal(barrier, self.admission);
         async move { Ok(executing.await?.session) }
     }
@@ -164,7 +166,7 @@ pub fn system_query(query: Query) -> Request {
 /// A barrier is a read that returns a session token but no data. It either captures the writes that
 /// a region has acknowledged, or waits until a region has applied the writes covered by a given
 /// token (decision 0053).
-pub fn barrier(namespace: &Namespace, key: Option<&Key>, timeout: Duration) -> Request {
+pub(crate) fn barrier(namespace: &Namespace, key: Option<&Key>, timeout: Duration) -> Request {
     let query = Query::Barrier {
         namespace: namespace.clone(),
         key: key.cloned(),

@@ -3,43 +3,33 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::metadata::EngineScope;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::scope::EngineScope;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::format::namespace::{Setting, record_of};
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
+use atoll_core::model::records::RecordType;
 use atoll_core::model::records::change::ConflictPolicy;
-use atoll_core::model::records::record::RecordType;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admission;
-use atoll_runtime::env::clock::ClusterClock;
+use atoll_runtime::env::ClusterClock;
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::consistency::barriers::Barriers;
-use crate::consistency::frontiers::Frontiers;
-use crate::consistency::global_quorum::GlobalQuorum;
 use crate::consistency::guarantees::{ForwardTarget, Guarantees, RoutingDecision};
 use crate::consistency::release_gate::ReleaseGate;
-use crate::consistency::sessions::Sessions;
-use crate::namespaces::confirmations::Confirmations;
+use crate::consistency::{Frontiers, GlobalQuorum, Sessions};
 use crate::namespaces::missed_bindings::MissedBindings;
-use crate::namespaces::protection::UnprotectedPlacement;
 use crate::namespaces::settings::{Configured, Settings};
-use crate::namespaces::settings_store::SettingsStore;
+use crate::namespaces::{Confirmations, SettingsStore, UnprotectedPlacement};
 use crate::request::admitter::Admitter;
 use crate::request::escrow::Escrow;
 use crate::request::execution::{Execute, Execution, Subrequests};
@@ -49,8 +39,7 @@ use crate::request::response::{QueryOutput, Response};
 use crate::request::writer::Writer;
 use crate::routing::failover::Failover;
 use crate::routing::forward::Forwarder;
-use crate::routing::placements::PlacementRouter;
-use crate::routing::regions::ClusterRegions;
+use crate::routing::{ClusterRegions, PlacementRouter};
 
 /// Routes and executes requests, and retries them when a leader, replica or home region moves.
 pub struct Executor {
@@ -71,17 +60,17 @@ pub struct Executor {
     pub global_quorum: Arc<GlobalQuorum>,
     pub frontiers: Arc<Frontiers>,
     pub barriers: Arc<Barriers>,
-    pub gate: Arc<ReleaseGate>,
+    pub(crate) gate: Arc<ReleaseGate>,
     pub guarantees: Arc<Guarantees>,
     pub reader: Arc<Reader>,
     pub writer: Arc<Writer>,
     pub escrow: Arc<Escrow>,
     pub forwarder: Arc<Forwarder>,
-    pub failover: Arc<Failover>,
+    pub(crate) failover: Arc<Failover>,
     pub settings: Arc<Settings>,
     pub settings_store: Arc<SettingsStore>,
     pub confirmations: Arc<Confirmations>,
-    pub missed_bindings: Arc<MissedBindings>,
+    pub(crate) missed_bindings: Arc<MissedBindings>,
 }
 
 impl Executor {

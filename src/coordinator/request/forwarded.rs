@@ -3,25 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::access::AccessCatalog;
-use atoll_cluster::metadata::authorizer::{Authorizer, PolicyBudget};
+use atoll_cluster::metadata::{AccessCatalog, Authorizer, PolicyBudget};
 use atoll_cluster::rpc::RpcResult;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_cluster::state::NodeIdentity;
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
+use atoll_core::model::consensus::RaftIndex;
 use atoll_core::model::request::{Action, Origin, Request};
 use atoll_core::model::results::QueryResult;
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admission;
-use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_runtime::telemetry::{Violation, Violations};
 use bytes::Bytes;
 
 use crate::request::admitter::Admitter;
 use crate::request::executor::Executor;
 use crate::request::response::Response;
-use crate::routing::placements::PlacementRouter;
+use crate::routing::PlacementRouter;
 use crate::routing::regions::is_client_request;
 
 /// Authorizes, admits and executes forwarded requests.

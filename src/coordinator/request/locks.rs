@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::PeerRegions;
 use atoll_core::inject_bug;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::objects::lock::Lock;
 use atoll_core::model::request::{Operation, Transaction};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::{Clock as _, ClusterClock};
 
 /// Completes the writes to buckets with Object Lock before they reach their partition.
-pub struct LockClock<'a> {
-    pub clock: &'a ClusterClock,
-    pub peers: &'a PeerRegions,
+pub(crate) struct LockClock<'a> {
+    pub(crate) clock: &'a ClusterClock,
+    pub(crate) peers: &'a PeerRegions,
 }
 
 impl LockClock<'_> {
@@ -24,7 +24,7 @@ impl LockClock<'_> {
     /// # Errors
     /// Fails if a default retention is needed, and exceeds the tenant's limit or too few clocks are
     /// known.
-    pub fn prepare(
+    pub(crate) fn prepare(
         &self,
         namespaces: &NamespaceCatalog,
         transaction: &mut Transaction,

@@ -1,12 +1,19 @@
 //! Admits a request and executes it on the replicas of this node.
 
-pub mod admitter;
-pub mod escrow;
-pub mod execution;
-pub mod executor;
-pub mod forwarded;
-pub mod locks;
-pub mod reader;
-pub mod replicas;
+mod admitter;
+pub(crate) mod escrow;
+pub(crate) mod execution;
+mod executor;
+mod forwarded;
+mod locks;
+pub(crate) mod reader;
+pub(crate) mod replicas;
 pub mod response;
-pub mod writer;
+mod writer;
+
+pub use admitter::Admitter;
+pub use execution::system_query;
+pub use executor::Executor;
+pub use forwarded::ForwardedExecutor;
+pub use replicas::Replicas;
+pub use writer::Writer;

@@ -2,23 +2,20 @@
 
 use std::sync::Arc;
 
+use atoll_cluster::metadata::Quotas;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_core::format::keys::names::Listing;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::state::{NodeIdentity, PartitionTable};
+use atoll_core::format::keys::Listing;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Namespace, PartitionId};
 use atoll_core::model::objects::bucket::ObjectQuery;
-use atoll_core::model::partitions::partition_set::{PartitionScope, PartitionSet};
-use atoll_core::model::records::record::{RecordType, RowId};
+use atoll_core::model::partitions::{PartitionScope, PartitionSet};
+use atoll_core::model::records::{RecordType, RowId};
 use atoll_core::model::request::Query;
 use atoll_core::model::results::{PartitionDigest, QueryResult};
-use atoll_replication::partition::search::Searcher;
-use atoll_replication::partition::{conflict_log, objects, reading};
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_replication::partition::{Searcher, conflict_log, objects, reading};
+use atoll_runtime::admission::{Admission, Queue};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_storage::Database;
 use tokio::time::timeout_at;
 

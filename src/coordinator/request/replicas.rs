@@ -3,20 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::homes::Homes;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_core::model::consensus::REGION_GROUP;
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::metadata::Homes;
+use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable};
+use atoll_core::model::RequestError;
+use atoll_core::model::consensus::{REGION_GROUP, RaftIndex};
 use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
-use atoll_core::model::partitions::partition_set::{PartitionScope, PartitionSet};
-use atoll_core::model::replication::resync::ResyncProgress;
+use atoll_core::model::partitions::{PartitionScope, PartitionSet};
+use atoll_core::model::replication::ResyncProgress;
 use atoll_replication::multiraft::ReadIndex;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::{Permit, Queue};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::admission::{Admission, Permit, Queue};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -29,20 +25,20 @@ use crate::request::execution::Execution;
 use crate::request::response::{QueryOutput, Response};
 
 /// How long to wait for log shipping to deliver acknowledged changes before fetching them.
-pub const SHIPMENT_TIMEOUT: Duration = Duration::from_millis(30);
+pub(crate) const SHIPMENT_TIMEOUT: Duration = Duration::from_millis(30);
 /// Repeats a query whose result changes with the next shipment.
-pub const SHIPMENT_RETRY: RetryPolicy = RetryPolicy::every(SHIPMENT_TIMEOUT);
+pub(crate) const SHIPMENT_RETRY: RetryPolicy = RetryPolicy::every(SHIPMENT_TIMEOUT);
 /// Limit on catching up with the region for callers without a deadline. Allows for several elections.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// This region cannot serve a request until a resync completes.
 #[derive(Debug)]
-pub struct ResyncPending {
+pub(crate) struct ResyncPending {
     /// A region that can serve the request instead. `None` if there is no known fallback or this
     /// region is almost ready.
-    pub fallback: Option<RegionId>,
+    pub(crate) fallback: Option<RegionId>,
     /// Human-readable description of the resync progress.
-    pub reason: String,
+    pub(crate) reason: String,
 }
 
 /// Reports which local replicas can serve a request, and waits for them to catch up.
@@ -54,8 +50,8 @@ pub struct Replicas {
     pub homes: Arc<Homes>,
     pub resync_progress: Arc<Mutex<ResyncProgress>>,
     /// `None` in a single-node region.
-    pub read_index: Option<Arc<ReadIndex>>,
-    pub forwarded_writes: Arc<ForwardedWrites>,
+    pub(crate) read_index: Option<Arc<ReadIndex>>,
+    pub(crate) forwarded_writes: Arc<ForwardedWrites>,
 }
 
 impl Replicas {
@@ -81,7 +77,7 @@ impl Replicas {
 
     /// Returns `Some` if this region still needs a resync of the partitions in `scope` or of the
     /// namespace configurations.
-    pub fn pending_resync(&self, scope: PartitionScope) -> Option<ResyncPending> {
+    pub(crate) fn pending_resync(&self, scope: PartitionScope) -> Option<ResyncPending> {
         let groups = &self.groups;
         if self.replica_generation(scope).is_some() && groups.holds(REGION_GROUP.first) {
             return None;
@@ -108,7 +104,7 @@ impl Replicas {
     }
 
     /// Returns the partitions in `scope` whose local replica has stopped.
-    pub fn stopped_replicas(&self, scope: PartitionScope) -> PartitionSet {
+    pub(crate) fn stopped_replicas(&self, scope: PartitionScope) -> PartitionSet {
         scope
             .partitions(self.identity.partitions)
             .filter(|id| self.partitions.read(*id, |view| view.stopped.is_some()))
@@ -116,7 +112,7 @@ impl Replicas {
     }
 
     /// Waits until a local replica in `scope` has stopped.
-    pub async fn wait_for_stopped_replicas(&self, scope: PartitionScope) -> Box<PartitionSet> {
+    pub(crate) async fn wait_for_stopped_replicas(&self, scope: PartitionScope) -> Box<PartitionSet> {
         let find = || {
             let stopped = self.stopped_replicas(scope);
             (!stopped.is_empty()).then(|| Box::new(stopped))
@@ -157,7 +153,7 @@ impl Replicas {
     /// Runs [`Self::catch_up_with_region`] on behalf of a client. If `scope` spans several
     /// partitions, first acquires a permit to limit how many such requests the client runs
     /// concurrently. The caller must apply the client's timeout.
-    pub async fn catch_up_for_client(
+    pub(crate) async fn catch_up_for_client(
         &self,
         scope: PartitionScope,
         admission: Option<&Admission>,
@@ -177,7 +173,7 @@ impl Replicas {
     /// Waits briefly until the local replicas contain the writes that this node has forwarded and
     /// that the read could return. Gives up if no leader is reachable, and leaves the read at least
     /// half of its remaining time.
-    pub async fn wait_for_forwarded_writes(&self, execution: &Execution<'_>) {
+    pub(crate) async fn wait_for_forwarded_writes(&self, execution: &Execution<'_>) {
         let Some(reads) = &self.read_index else {
             return;
         };

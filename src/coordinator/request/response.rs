@@ -3,16 +3,16 @@
 use atoll_cluster::define_rpcs;
 use atoll_cluster::rpc::{EncodedRpc, Rpc};
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::requests::{PeerRequest, decode_response, encode_response};
+use atoll_core::format::{PeerRequest, decode_response, encode_response};
 use atoll_core::model::causality::footprint::Footprint;
-use atoll_core::model::causality::session::{Consistency, SessionToken};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::causality::{Consistency, SessionToken};
+use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::consensus::RaftIndex;
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_core::model::records::change::ConflictPolicy;
 use atoll_core::model::request::Request;
 use atoll_core::model::results::QueryResult;
+use atoll_core::model::{Committed, RequestError};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -64,7 +64,7 @@ impl Rpc for ReadWithFootprint {
 }
 
 /// Returns the message that forwards `request` to another node.
-pub fn peer_request(request: Request, level: FeatureLevel) -> EncodedRpc<Response> {
+pub(crate) fn peer_request(request: Request, level: FeatureLevel) -> EncodedRpc<Response> {
     if level >= FeatureLevel::V3 && request.needs_footprint() {
         ReadWithFootprint(Box::new(request)).encode()
     } else {

@@ -3,19 +3,17 @@
 use std::sync::Arc;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::state::{PartitionTable, PeerRegions};
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::request::{Transaction, WriteRejection};
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::services::redaction::ErasureVectors;
+use atoll_core::model::services::ErasureVectors;
 use atoll_replication::multiraft::{LeaderWrites, WriteRequirement};
 use atoll_replication::partition::PartitionHandle;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::telemetry::counts::NodeCounters;
-use atoll_runtime::telemetry::tracer::WriteTrace;
+use atoll_runtime::env::{Clock as _, ClusterClock};
+use atoll_runtime::telemetry::{NodeCounters, WriteTrace};
 use tokio::time::timeout_at;
 
 use crate::request::execution::Execution;
@@ -32,7 +30,7 @@ pub struct Writer {
     /// Indexed by partition ID.
     pub handles: Arc<[PartitionHandle]>,
     /// `None` in a single-node region.
-    pub leader_writes: Option<Arc<LeaderWrites>>,
+    pub(crate) leader_writes: Option<Arc<LeaderWrites>>,
     pub replicas: Arc<Replicas>,
 }
 

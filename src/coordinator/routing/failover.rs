@@ -5,46 +5,44 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_cluster::state::{GroupTable, NodeIdentity, PeerRegions};
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::request::Request;
 use atoll_replication::multiraft::{CallKind, FailedAttempts};
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::admission::Queue;
+use atoll_runtime::telemetry::NodeCounters;
 use futures_util::future::BoxFuture;
 use tokio::time::timeout_at;
 
+use crate::consistency::Sessions;
 use crate::consistency::guarantees::{Guarantees, RoutingDecision};
-use crate::consistency::sessions::Sessions;
+use crate::request::Replicas;
 use crate::request::execution::Execution;
-use crate::request::replicas::Replicas;
 use crate::request::response::Response;
 use crate::routing::gather::Gatherer;
 use crate::routing::node_forwarder::NodeForwarder;
 use crate::routing::regions::{ClusterRegions, RegionRoute, is_client_request};
 
 /// Retries reads on other nodes and in other regions.
-pub struct Failover {
-    pub identity: NodeIdentity,
-    pub peers: Arc<PeerRegions>,
-    pub groups: Arc<GroupTable>,
-    pub counters: Arc<NodeCounters>,
-    pub regions: Arc<ClusterRegions>,
-    pub replicas: Arc<Replicas>,
-    pub sessions: Arc<Sessions>,
-    pub guarantees: Arc<Guarantees>,
-    pub node_forwarder: Arc<NodeForwarder>,
-    pub gatherer: Arc<Gatherer>,
+pub(crate) struct Failover {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) regions: Arc<ClusterRegions>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) guarantees: Arc<Guarantees>,
+    pub(crate) node_forwarder: Arc<NodeForwarder>,
+    pub(crate) gatherer: Arc<Gatherer>,
 }
 
 impl Failover {
     /// Returns whether a read should try other nodes first because a local replica has stopped. A
     /// stopped replica keeps falling behind, so even `eventual` reads use it only as a last resort.
-    pub fn prefers_other_nodes(&self, execution: &Execution<'_>) -> bool {
+    pub(crate) fn prefers_other_nodes(&self, execution: &Execution<'_>) -> bool {
         !self.groups.is_single_node()
             && execution.request.is_read()
             && execution.request.accesses_records()
@@ -54,7 +52,7 @@ impl Failover {
 
     /// Returns whether `response` is a failed read that this node should retry on other replicas.
     /// If another node of the region forwarded the read, that node is responsible for retrying.
-    pub fn needs_failover(&self, execution: &Execution<'_>, response: &Response) -> bool {
+    pub(crate) fn needs_failover(&self, execution: &Execution<'_>, response: &Response) -> bool {
         is_replica_failure(response)
             && execution.request.is_read()
             && execution.request.origin.node.is_none()
@@ -65,7 +63,7 @@ impl Failover {
 
     /// Retries a read on other replicas. Returns the original response, `failed`, if no replica can
     /// serve the read.
-    pub fn fail_over<'a>(
+    pub(crate) fn fail_over<'a>(
         &'a self,
         execution: &'a Execution<'a>,
         failed: Response,
@@ -90,7 +88,7 @@ impl Failover {
 
     /// Forwards a read to other nodes of the region. Returns `None` if none of them can serve the
     /// read.
-    pub fn read_from_other_nodes<'a>(
+    pub(crate) fn read_from_other_nodes<'a>(
         &'a self,
         execution: &'a Execution<'a>,
     ) -> BoxFuture<'a, Option<Response>> {

@@ -3,25 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{NodeIdentity, PeerRegions};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::session::SessionToken;
-use atoll_core::model::errors::{Committed, RequestError};
+use atoll_core::model::causality::SessionToken;
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::request::{Action, Request};
 use atoll_core::model::results::QueryResult;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_core::model::{Committed, RequestError};
+use atoll_runtime::admission::Queue;
+use atoll_runtime::telemetry::NodeCounters;
 use futures_util::future::BoxFuture;
 
 use crate::consistency::barriers::Barriers;
 use crate::consistency::guarantees::ForwardTarget;
-use crate::consistency::retries::unknown_outcome;
-use crate::consistency::sessions::Sessions;
+use crate::consistency::{Sessions, unknown_outcome};
+use crate::request::Replicas;
 use crate::request::execution::{Execution, barrier};
-use crate::request::replicas::Replicas;
 use crate::request::response::{QueryOutput, Response};
 use crate::routing::gather::Gatherer;
 use crate::routing::node_forwarder::NodeForwarder;
@@ -39,8 +37,8 @@ pub struct Forwarder {
     pub regions: Arc<ClusterRegions>,
     pub replicas: Arc<Replicas>,
     pub sessions: Arc<Sessions>,
-    pub node_forwarder: Arc<NodeForwarder>,
-    pub gatherer: Arc<Gatherer>,
+    pub(crate) node_forwarder: Arc<NodeForwarder>,
+    pub(crate) gatherer: Arc<Gatherer>,
     pub barriers: Arc<Barriers>,
 }
 
@@ -129,7 +127,7 @@ impl Forwarder {
     }
 
     /// Forwards a write to the region to which its idempotency key is pinned.
-    pub async fn forward_retry(
+    pub(crate) async fn forward_retry(
         &self,
         execution: &Execution<'_>,
         region: RegionId,
@@ -318,20 +316,19 @@ fn matches_request(request: &Request, response: &Response) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::format::requests::encode_response;
-    use atoll_core::model::causality::session::Consistency;
-    use atoll_core::model::causality::vector::Dot;
-    use atoll_core::model::consensus::raft::RaftIndex;
+    use atoll_core::format::encode_response;
+    use atoll_core::model::causality::{Consistency, Dot};
+    use atoll_core::model::consensus::RaftIndex;
     use atoll_core::model::ids::{Incarnation, Key, ReplicaId};
     use atoll_core::model::limits;
+    use atoll_core::model::records::Version;
     use atoll_core::model::records::change::ConflictPolicy;
     use atoll_core::model::records::idempotency::{Outcome, WriteResult};
-    use atoll_core::model::records::record::Version;
     use atoll_core::model::request::{
         Applied, BatchRejection, Operation, Precondition, Transaction, WriteEffect, WriteRejection,
         WriteRequest,
     };
-    use atoll_core::model::time::hlc::Hlc;
+    use atoll_core::model::time::Hlc;
 
     use super::*;
 

@@ -8,34 +8,34 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use atoll_cluster::rpc::{CallError, broadcast};
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::state::NodeIdentity;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::objects::bucket::ObjectQuery;
-use atoll_core::model::partitions::partition_set::{PartitionScope, PartitionSet};
+use atoll_core::model::partitions::{PartitionScope, PartitionSet};
 use atoll_core::model::request::{Action, Query};
 use atoll_core::model::results::{ListingPage, QueryResult};
 use atoll_replication::multiraft::{CallKind, FailedAttempts, RaftHandles};
 use atoll_replication::partition::objects;
-use atoll_runtime::admission::pools::Queue;
+use atoll_runtime::admission::Queue;
 use atoll_runtime::wait::RetryPolicy;
 
+use crate::request::Replicas;
 use crate::request::execution::Execution;
-use crate::request::replicas::Replicas;
 use crate::request::response::{QueryOutput, Response};
 use crate::routing::node_forwarder::NodeForwarder;
 
 /// Runs a query on several nodes of this region.
-pub struct Gatherer {
-    pub identity: NodeIdentity,
-    pub replicas: Arc<Replicas>,
-    pub node_forwarder: Arc<NodeForwarder>,
+pub(crate) struct Gatherer {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) node_forwarder: Arc<NodeForwarder>,
 }
 
 impl Gatherer {
     /// Queries all partitions and merges the results. Each node enforces the consistency
     /// requirements for the partitions that it serves.
-    pub async fn gather(&self, execution: &Execution<'_>) -> Result<Response, RequestError> {
+    pub(crate) async fn gather(&self, execution: &Execution<'_>) -> Result<Response, RequestError> {
         let raft = self.node_forwarder.raft(execution.scope)?;
         let _permit = execution.acquire(Queue::Gathers, 1).await?;
         let mut missing = PartitionSet::all(self.identity.partitions);

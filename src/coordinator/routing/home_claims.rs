@@ -3,27 +3,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::homes::{HomeRequestGuard, Homes, NotHome};
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::metadata::{HomeRequestGuard, Homes, NotHome};
+use atoll_cluster::state::{GroupTable, NodeIdentity, PeerRegions};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::namespaces::decider::Decider;
+use atoll_core::model::namespaces::Decider;
 use atoll_core::model::objects::bucket::BucketChange;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::records::record::Version;
+use atoll_core::model::partitions::PartitionScope;
+use atoll_core::model::records::Version;
 use atoll_core::model::request::{Action, Request};
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_runtime::wait::ChangeWaiter;
 use tokio::time::{Instant, timeout_at};
 
+use crate::request::Replicas;
 use crate::request::execution::Execution;
-use crate::request::replicas::Replicas;
 use crate::routing::regions::RegionRoute;
 
 /// Maximum wait for the region's latest namespace configuration before a request is forwarded to
@@ -31,7 +29,7 @@ use crate::routing::regions::RegionRoute;
 const CONFIG_REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The location of a namespace's home region.
-pub enum Home {
+pub(crate) enum Home {
     Local(HomeClaim),
     Remote(RegionId),
     /// The namespace has no home region, and the request may assign one.
@@ -40,7 +38,7 @@ pub enum Home {
 
 /// Permission to act as a namespace's home region.
 #[derive(Debug)]
-pub enum HomeClaim {
+pub(crate) enum HomeClaim {
     /// A claim backed by a guard, used in single-node regions. The claim stays valid while the
     /// guard is held, because a handover waits until all guards are dropped.
     Held { _guard: HomeRequestGuard },
@@ -54,19 +52,19 @@ pub enum HomeClaim {
 }
 
 /// Grants requests permission to act as the home region, or returns the region to forward them to.
-pub struct HomeClaims {
-    pub identity: NodeIdentity,
-    pub peers: Arc<PeerRegions>,
-    pub groups: Arc<GroupTable>,
-    pub namespaces: Arc<NamespaceCatalog>,
-    pub homes: Arc<Homes>,
-    pub replicas: Arc<Replicas>,
+pub(crate) struct HomeClaims {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) homes: Arc<Homes>,
+    pub(crate) replicas: Arc<Replicas>,
 }
 
 impl HomeClaims {
     /// Returns whether the home region must execute a request. Data that belongs to one region is
     /// read where it is written.
-    pub fn is_for_home(&self, execution: &Execution<'_>) -> bool {
+    pub(crate) fn is_for_home(&self, execution: &Execution<'_>) -> bool {
         let request = execution.request;
         let follows_writes = (request.is_write() && !request.is_pin()) || request.region.is_some();
         execution.level == Some(Consistency::Strong)
@@ -89,7 +87,7 @@ impl HomeClaims {
 
     /// Acquires permission to act as the namespace's home region, or returns the region that is the
     /// home.
-    pub async fn enter_home(&self, execution: &Execution<'_>) -> Result<Home, RequestError> {
+    pub(crate) async fn enter_home(&self, execution: &Execution<'_>) -> Result<Home, RequestError> {
         let request = execution.request;
         let moved = |error: &NotHome| RequestError::NotHome(error.to_string());
         let mut may_refresh = true;
@@ -203,7 +201,7 @@ impl HomeClaims {
     /// Returns whether this region has been the namespace's home without interruption since `claim`
     /// was acquired. If so, reads made in that period are valid. Returns `false` if the home moved
     /// away, even if it has since moved back.
-    pub async fn is_still_home(
+    pub(crate) async fn is_still_home(
         &self,
         execution: &Execution<'_>,
         claim: &HomeClaim,
@@ -227,7 +225,7 @@ impl HomeClaims {
     ///
     /// Returns `None` for other requests, for forced changes, for bindings, and for changes that
     /// another region has already forwarded.
-    pub fn configuration_route(&self, request: &Request) -> Option<RegionRoute> {
+    pub(crate) fn configuration_route(&self, request: &Request) -> Option<RegionRoute> {
         let Action::Configure(change, _) = &request.action else {
             return None;
         };

@@ -1,10 +1,14 @@
 //! Sends a request to the node, region or placement that can execute it.
 
-pub mod failover;
-pub mod forward;
-pub mod gather;
-pub mod home_claims;
-pub mod node_forwarder;
-pub mod placements;
-pub mod regions;
-pub mod relay;
+pub(crate) mod failover;
+pub(crate) mod forward;
+pub(crate) mod gather;
+pub(crate) mod home_claims;
+pub(crate) mod node_forwarder;
+pub(crate) mod placements;
+pub(crate) mod regions;
+mod relay;
+
+pub use placements::PlacementRouter;
+pub use regions::{ClusterRegions, RegionRoute};
+pub use relay::{RelayRouter, RelayTarget};

@@ -8,49 +8,47 @@ use std::sync::Arc;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::CallError;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::causality::session::{Consistency, SessionToken};
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::state::{NodeIdentity, PeerRegions};
+use atoll_core::model::causality::{Consistency, SessionToken};
+use atoll_core::model::consensus::RaftIndex;
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::{PartitionScope, PartitionSet};
+use atoll_core::model::partitions::{PartitionScope, PartitionSet};
 use atoll_core::model::request::Action;
+use atoll_core::model::{RequestError, limits};
 use atoll_replication::multiraft::{CallKind, FailedAttempts, RaftHandles};
-use atoll_runtime::admission::pools::{Permit, Queue};
-use atoll_runtime::telemetry::tracer::{Tracer, WriteTrace};
+use atoll_runtime::admission::{Permit, Queue};
+use atoll_runtime::telemetry::{Tracer, WriteTrace};
 use atoll_runtime::wait::RetryPolicy;
 use tokio::time::timeout_at;
 
-use crate::consistency::global_quorum::GlobalQuorum;
+use crate::consistency::GlobalQuorum;
+use crate::request::Replicas;
 use crate::request::execution::Execution;
-use crate::request::replicas::Replicas;
 use crate::request::response::{Response, no_response_error, peer_request};
 
 /// Sends a request to a partition's leader or to another replica.
-pub struct NodeForwarder {
-    pub identity: NodeIdentity,
-    pub peers: Arc<PeerRegions>,
-    pub namespaces: Arc<NamespaceCatalog>,
-    pub tracer: Arc<Tracer>,
+pub(crate) struct NodeForwarder {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) tracer: Arc<Tracer>,
     /// `None` in a single-node region.
-    pub raft: Option<RaftHandles>,
-    pub replicas: Arc<Replicas>,
-    pub global_quorum: Arc<GlobalQuorum>,
+    pub(crate) raft: Option<RaftHandles>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) global_quorum: Arc<GlobalQuorum>,
 }
 
 impl NodeForwarder {
     /// Returns the region's Raft groups. Fails with `NotHeld` in a single-node region, where there
     /// is no node to forward to.
-    pub fn raft(&self, scope: PartitionScope) -> Result<&RaftHandles, RequestError> {
+    pub(crate) fn raft(&self, scope: PartitionScope) -> Result<&RaftHandles, RequestError> {
         let not_held = || RequestError::NotHeld(Box::new(self.replicas.not_held(scope)));
         self.raft.as_ref().ok_or_else(not_held)
     }
 
     /// Forwards the request to another node in the region. For a listing, `part` selects the
     /// partitions.
-    pub async fn forward_to_node(
+    pub(crate) async fn forward_to_node(
         &self,
         execution: &Execution<'_>,
         raft: &RaftHandles,
@@ -96,7 +94,7 @@ impl NodeForwarder {
     ///
     /// `is_ready` means that this node has already waited for the changes covered by the session
     /// token.
-    pub async fn forward_to_replica(
+    pub(crate) async fn forward_to_replica(
         &self,
         execution: &Execution<'_>,
         partition: PartitionId,

@@ -4,32 +4,28 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use atoll_cluster::metadata::access::AccessCatalog;
+use atoll_cluster::metadata::AccessCatalog;
 use atoll_cluster::metadata::namespaces::{NamespaceCatalog, object_lock_error};
 use atoll_cluster::rpc::{Rpc, broadcast, calls};
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::causality::session::SessionToken;
+use atoll_cluster::state::PeerRegions;
+use atoll_core::model::causality::SessionToken;
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord};
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, RegionId, Tenant};
-use atoll_core::model::limits;
-use atoll_core::model::namespaces::binding::{
-    Assignment, BindingChange, BindingState, Location, location_name,
+use atoll_core::model::namespaces::{
+    Assignment, BindingChange, BindingState, Location, NamespaceChange, location_name,
 };
-use atoll_core::model::namespaces::namespace::NamespaceChange;
 use atoll_core::model::objects::bucket::BucketChange;
 use atoll_core::model::request::{Action, Origin, Query, Request};
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
-use atoll_runtime::env::back_reference::BackReference;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::security::Principal;
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::{BackReference, Clock as _, ClusterClock};
 use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::membership::RegionListManager;
-use crate::request::execution::system_query;
-use crate::request::executor::Executor;
+use crate::cluster::RegionListManager;
+use crate::request::{Executor, system_query};
 use crate::routing::regions::RegionRoute;
 
 /// Maximum wait for a placement's part of a listing. Allows for intercontinental round trips.
@@ -65,7 +61,7 @@ impl PlacementRouter {
     }
 
     /// Returns `false` if a placement was deleted or has lost all of its regions.
-    pub fn may_have_data(&self, placement: PlacementName) -> bool {
+    pub(crate) fn may_have_data(&self, placement: PlacementName) -> bool {
         let found = self.peers.list().placement(&placement);
         found.is_some_and(|placement| placement.linked().next().is_some())
     }
@@ -449,7 +445,7 @@ fn forwardable(principal: Principal) -> Principal {
     }
 }
 
-pub fn unknown_placement(placement: PlacementName) -> RequestError {
+pub(crate) fn unknown_placement(placement: PlacementName) -> RequestError {
     RequestError::Invalid(format!(
         "placement {placement} does not exist or is being deleted: use \"global\" or \
          a name from `atoll placement list`"

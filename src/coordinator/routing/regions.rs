@@ -4,20 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{CallError, EncodedRpc, broadcast, query};
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{NodeIdentity, PeerRegions};
 use atoll_core::format::agreement;
-use atoll_core::model::cluster::region_list::RegionListError;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::RegionListError;
 use atoll_core::model::ids::{Key, Namespace, RegionId};
-use atoll_core::model::namespaces::decider::Decider;
+use atoll_core::model::namespaces::Decider;
 use atoll_core::model::objects::object;
-use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::partitions::partition_of;
 use atoll_core::model::request::Request;
-use atoll_core::model::security::access::{Principal, Resource};
 use atoll_core::model::security::policy::AccessRequest;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::link::Connection;
+use atoll_core::model::security::{Principal, Resource};
+use atoll_runtime::admission::Queue;
+use atoll_runtime::env::Connection;
 use tokio::time::Instant;
 
 use crate::request::execution::{Subrequests, barrier};
@@ -116,7 +115,7 @@ impl ClusterRegions {
     }
 
     /// Rejects client requests until this region has been added and promoted.
-    pub fn check_has_joined(&self, request: &Request) -> Result<(), RequestError> {
+    pub(crate) fn check_has_joined(&self, request: &Request) -> Result<(), RequestError> {
         match self.peers.current().join_status(self.identity.region) {
             Some(status) if is_client_request(request) => Err(RequestError::unavailable(format!(
                 "{status}; nothing was changed, so use another region"
@@ -128,7 +127,7 @@ impl ClusterRegions {
     /// Rejects writes while this region is being decommissioned, and all client requests once it is
     /// fenced. Writes that other regions forward are served until the region is sealed, so that a
     /// decommission affects only this region's own clients.
-    pub fn check_has_not_left(&self, request: &Request) -> Result<(), RequestError> {
+    pub(crate) fn check_has_not_left(&self, request: &Request) -> Result<(), RequestError> {
         let list = self.peers.list();
         let local = self.identity.region;
         let Some(status) = list.departure_status(&local) else {
@@ -149,7 +148,7 @@ impl ClusterRegions {
     }
 
     /// Returns the route for a client's request to reclaim rights, unless this region executes it.
-    pub fn reclaim_route(&self, request: &Request) -> Result<Option<RegionRoute>, RequestError> {
+    pub(crate) fn reclaim_route(&self, request: &Request) -> Result<Option<RegionRoute>, RequestError> {
         let Some(region) = request.reclaimed_region().filter(|_| request.origin.is_client()) else {
             return Ok(None);
         };
@@ -246,7 +245,7 @@ impl ClusterRegions {
     }
 
     /// Like [`Self::catch_up_with_all_regions`], but waits until `target` has applied the writes.
-    pub async fn catch_up_in(
+    pub(crate) async fn catch_up_in(
         &self,
         target: RegionId,
         namespace: &Namespace,
@@ -292,7 +291,7 @@ impl ClusterRegions {
 /// Returns whether this is a client request for records or namespaces. Only such requests may be
 /// forwarded between regions. Operators connect to a region directly, and each region reads and
 /// writes system records itself.
-pub fn is_client_request(request: &Request) -> bool {
+pub(crate) fn is_client_request(request: &Request) -> bool {
     let is_client_resource = |access: AccessRequest<'_>| match access.resource {
         Resource::Namespace(namespace) => !namespace.is_system(),
         Resource::Tenant => true,

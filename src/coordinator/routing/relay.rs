@@ -5,15 +5,11 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use atoll_cluster::rpc::PeerConnections;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::node_table::NodeTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::state::{GroupTable, NodeIdentity, NodeTable, PeerRegions};
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::ids::{NameError, NodeId, RegionId};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::link::Connection;
+use atoll_runtime::env::{Clock as _, ClusterClock, Connection};
 
 /// The destination of a relayed request, written as `REGION` or `REGION/NODE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,7 +59,7 @@ pub struct RelayRouter {
     pub peers: Arc<PeerRegions>,
     pub nodes: Arc<NodeTable>,
     pub groups: Arc<GroupTable>,
-    pub local_peers: PeerConnections,
+    pub(crate) local_peers: PeerConnections,
 }
 
 impl RelayRouter {

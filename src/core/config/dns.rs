@@ -13,7 +13,7 @@ use crate::config::host_port::HostPort;
 use crate::config::source::Source;
 use crate::config::types::RegionConfig;
 use crate::model::ids::RegionId;
-use crate::model::security::network::IpNetwork;
+use crate::model::security::IpNetwork;
 
 /// The label under which virtual-hosted buckets are served, globally and in each region.
 pub const S3_LABEL: &str = "s3";

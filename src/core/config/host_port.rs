@@ -55,7 +55,7 @@ impl HostPort {
     ///
     /// # Panics
     /// Panics if `port` is 0.
-    pub fn with_port(&self, port: u16) -> Self {
+    pub(crate) fn with_port(&self, port: u16) -> Self {
         assert!(port != 0, "port 0 cannot be dialed");
         Self {
             host: self.host.clone(),
@@ -86,7 +86,7 @@ impl HostPort {
 
     /// Returns whether two listeners for the same protocol would conflict on one machine: the ports
     /// are equal, and the hosts are equal or one is a wildcard. Host names are compared as text.
-    pub fn overlaps(&self, other: &Self) -> bool {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
         self.port == other.port
             && (self.host == other.host || self.is_unspecified() || other.is_unspecified())
     }

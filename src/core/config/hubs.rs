@@ -8,7 +8,7 @@ use super::error::{ConfigError, FieldError};
 use super::raw::RawRegion;
 use super::source::Source;
 use super::types::RegionConfig;
-use crate::model::cluster::hubs::HubLayout;
+use crate::model::cluster::HubLayout;
 use crate::model::ids::RegionId;
 
 const FIELD: &str = "region.hubs";

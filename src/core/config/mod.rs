@@ -16,17 +16,17 @@
 //! - [`error`]: error types.
 //! - `raw`, `source`, `parse` and `parse_links`: the parser.
 
-pub mod changes;
+mod changes;
 mod destinations;
-pub mod dns;
+mod dns;
 mod encryption;
-pub mod error;
-pub mod host_port;
+mod error;
+mod host_port;
 mod hubs;
-pub mod link;
+mod link;
 mod nodes;
-pub mod oidc;
-pub mod options;
+mod oidc;
+mod options;
 mod parse;
 mod parse_links;
 mod parse_roles;
@@ -34,7 +34,7 @@ mod placement;
 mod raw;
 mod source;
 mod storage;
-pub mod types;
+mod types;
 
 #[cfg(test)]
 mod link_test;
@@ -46,10 +46,15 @@ mod validation_test;
 pub use destinations::{
     BackupConfig, BackupLocation, BackupTarget, Delivery, SaslMechanism, SinkConfig, SinkProtocol,
 };
+pub use dns::{DnsConfig, DnsRegionConfig, GeoLocation, NameServerConfig, S3_LABEL};
 pub use encryption::{EncryptionConfig, RootKeyConfig, VaultConfig};
 pub use error::{ConfigError, FieldError};
 pub use host_port::HostPort;
+pub use host_port::HostPortError;
+pub use link::{Bandwidth, LinkChange, Quantity};
 pub use link::{Direction, LinkShape};
+pub use oidc::{ClaimRule, JwtAlgorithm, OidcConfig, secure_url};
+pub use options::AuditOptions;
 pub use options::{
     ClockOptions, HttpOptions, HttpsOptions, ObjectsOptions, ProxyOptions, ReplicationOptions, StorageOptions,
 };

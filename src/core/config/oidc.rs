@@ -13,8 +13,8 @@ use crate::config::error::ConfigError;
 use crate::config::source::Source;
 use crate::model::ids::ProviderName;
 use crate::model::limits;
-use crate::model::security::access::{Grant, Role, RuleId};
 use crate::model::security::policy::Policy;
+use crate::model::security::{Grant, Role, RuleId};
 
 /// A JWT signature algorithm. `none` and the HMAC family are deliberately absent (RFC 8725).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]

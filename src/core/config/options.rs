@@ -13,9 +13,7 @@ use super::source::{RawTable, Source, Table};
 use crate::model::health::HealthThresholds;
 use crate::model::limits;
 use crate::model::objects::quarantine::QUARANTINE_DAYS;
-use crate::model::security::access::Role;
-use crate::model::security::network::IpNetwork;
-use crate::model::security::rate_limit::RateLimit;
+use crate::model::security::{IpNetwork, RateLimit, Role};
 
 pub(super) const MIB: u64 = 1024 * 1024;
 pub(super) const GIB: u64 = 1024 * MIB;

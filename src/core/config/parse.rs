@@ -25,10 +25,9 @@ use super::types::{ClusterConfig, NodeConfig, RegionConfig};
 use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::ids::PartitionCount;
 use crate::model::limits;
+use crate::model::objects::Coding;
 use crate::model::objects::quarantine::QUARANTINE_DAYS;
-use crate::model::objects::striping::Coding;
-use crate::model::security::access::Role;
-use crate::model::security::rate_limit::RateLimit;
+use crate::model::security::{RateLimit, Role};
 
 /// Default partition count. 64 partitions can keep a region of three many-core nodes busy.
 const PARTITIONS_DEFAULT: u32 = 64;

@@ -8,7 +8,8 @@ use super::error::{ConfigError, FieldError};
 use super::raw::RawRegion;
 use super::source::Source;
 use super::types::RegionConfig;
-use crate::model::cluster::region_list::{RegionList, RoleError, Secondary, TAKEOVER_AFTER_MS};
+use crate::model::cluster::region_list::RoleError;
+use crate::model::cluster::{RegionList, Secondary, TAKEOVER_AFTER_MS};
 use crate::model::ids::RegionId;
 
 impl Source<'_> {

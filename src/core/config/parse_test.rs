@@ -6,8 +6,7 @@ use std::time::Duration;
 use super::*;
 use crate::model::ids::Zone;
 use crate::model::limits;
-use crate::model::security::access::Role;
-use crate::model::security::rate_limit::RateLimit;
+use crate::model::security::{RateLimit, Role};
 
 /// The smallest valid configuration. Tests introduce one error at a time.
 pub(super) const MINIMAL: &str = r#"cluster = "test"

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{ClusterConfig, StorageOptions};
-use crate::model::cluster::hubs::HubLayout;
+use crate::model::cluster::HubLayout;
 use crate::model::cluster::placement::PlacementRecord;
 
 /// An engine receives a quarter of each memory budget. With the defaults, the maximum number of

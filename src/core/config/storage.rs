@@ -10,8 +10,7 @@ use crate::config::error::{ConfigError, FieldError};
 use crate::config::source::Source;
 use crate::config::types::RegionConfig;
 use crate::model::ids::{NodeId, Zone};
-use crate::model::objects::storage_class::Tier;
-use crate::model::objects::striping::Coding;
+use crate::model::objects::{Coding, Tier};
 
 /// A directory for object data.
 #[derive(Debug, Clone, PartialEq, Eq)]

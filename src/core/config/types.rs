@@ -19,12 +19,11 @@ use crate::config::dns::DnsConfig;
 use crate::config::encryption::EncryptionConfig;
 use crate::config::oidc::OidcConfig;
 use crate::config::storage::{ColdConfig, DiskConfig};
-use crate::model::cluster::hubs::HubLayout;
-use crate::model::cluster::region_list::Secondary;
+use crate::model::cluster::{HubLayout, Secondary};
 use crate::model::consensus::factor::ReplicationFactor;
 use crate::model::health::HealthThresholds;
 use crate::model::ids::{ClusterName, NodeId, PartitionCount, RegionId, Zone};
-use crate::model::objects::striping::Coding;
+use crate::model::objects::Coding;
 
 /// The contents of `regions.toml`. Created only by [`ClusterConfig::parse`] and
 /// [`ClusterConfig::load`].

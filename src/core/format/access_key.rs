@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::codec::{self, DecodeError};
 use crate::model::ids::{Key, Namespace};
-use crate::model::records::record::{RecordId, RecordType};
-use crate::model::security::access::{AccessKeyId, AccessKeyRecord, RevocationScope};
+use crate::model::records::{RecordId, RecordType};
+use crate::model::security::{AccessKeyId, AccessKeyRecord, RevocationScope};
 
 const FORMAT: u8 = 1;
 const REVOCATIONS_PREFIX: &str = "revoked-sessions:";
@@ -101,10 +101,9 @@ mod tests {
     use data_encoding::HEXLOWER;
 
     use super::*;
-    use crate::model::security::access::{Grant, KeySecret, Role, SealedSecret};
     use crate::model::security::policy::Policy;
-    use crate::model::security::rate_limit::RateLimit;
-    use crate::model::time::hlc::WallTime;
+    use crate::model::security::{Grant, KeySecret, RateLimit, Role, SealedSecret};
+    use crate::model::time::WallTime;
 
     #[test]
     fn matches_golden_bytes_and_round_trips() {

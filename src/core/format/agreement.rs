@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use crate::format::codec::{self, DecodeError};
-use crate::model::cluster::paxos::Acceptor;
+use crate::model::cluster::Acceptor;
 use crate::model::ids::{Key, Namespace, RegionId};
-use crate::model::records::record::{RecordId, RecordType};
+use crate::model::records::{RecordId, RecordType};
 
 const FORMAT: u8 = 1;
 /// The leading colon keeps a key from being read as a setting of a namespace.

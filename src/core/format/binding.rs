@@ -5,8 +5,8 @@
 
 use crate::format::codec::DecodeError;
 use crate::model::ids::{Key, Namespace};
-use crate::model::namespaces::binding::BindingState;
-use crate::model::records::record::{RecordId, RecordType};
+use crate::model::namespaces::BindingState;
+use crate::model::records::{RecordId, RecordType};
 
 /// Ends with a slash, so that no name can form the suffix of a setting or of a drop record.
 const INFIX: &str = ":binding/";
@@ -45,7 +45,7 @@ pub fn decode(bytes: &[u8]) -> Result<BindingState, DecodeError> {
 mod tests {
     use super::*;
     use crate::format::namespace;
-    use crate::model::time::hlc::Hlc;
+    use crate::model::time::Hlc;
 
     #[test]
     fn golden_bytes_and_round_trip() {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::codec::{self, DecodeError};
 use crate::model::objects::object::ChunkId;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 const SEGMENT_FORMAT: u8 = 2;
 const LOCATION_FORMAT: u8 = 2;

@@ -6,7 +6,7 @@ use bincode::serde::BorrowCompat;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::model::errors::RequestError;
+use crate::model::RequestError;
 
 /// Limit on the decoded size of inputs in the largest size class. In theory, a maximum-size frame
 /// of one-byte integers could exceed this limit (see [`CLAIMED_BYTES_PER_BYTE_MAX`]), but real

@@ -7,14 +7,14 @@ use derive_more::derive::Display;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::format::codec;
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::{
     BackupName, ConsumerName, Namespace, PartitionId, RegionId, ReplicaId, Seq, SinkName, Tenant,
 };
 use crate::model::limits;
-use crate::model::records::record::RecordId;
-use crate::model::services::feed::Cursor;
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::records::RecordId;
+use crate::model::services::Cursor;
+use crate::model::time::{Hlc, WallTime};
 
 /// Key prefix of [`ConsumerRecord`] records.
 pub const PREFIX: &str = "consumer:";

@@ -9,10 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::model::durability::DurabilityFindings;
 use crate::model::health::Condition;
 use crate::model::ids::NodeId;
-use crate::model::objects::chunk::ChunkId;
-use crate::model::objects::pack::ShardId;
-use crate::model::partitions::partition_set::PartitionSet;
-use crate::model::records::record::RowId;
+use crate::model::objects::{ChunkId, ShardId};
+use crate::model::partitions::PartitionSet;
+use crate::model::records::RowId;
 
 /// A request to another node of the same region.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 use crate::format::codec::{self, DecodeError};
 use crate::format::raft::{StoredApplied, StoredEntry, StoredLogId, StoredMembers, StoredVote};
 use crate::format::snapshot::SnapshotId;
-use crate::model::causality::vector::VersionVector;
-use crate::model::cluster::pauses::LinkPause;
-use crate::model::consensus::lost_quorum::Rebuild;
-use crate::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
-use crate::model::consensus::recovery::ReplicaReport;
-use crate::model::consensus::{ChangeNodeError, GroupId, LeaderEpoch, MemberId, Members, NodeChange};
+use crate::model::causality::VersionVector;
+use crate::model::cluster::LinkPause;
+use crate::model::consensus::{
+    ChangeNodeError, GroupId, LeaderEpoch, MemberId, Members, NodeChange, RaftIndex, RaftNodeId, Rebuild,
+    ReplicaReport, Term,
+};
 use crate::model::health::NodeHealth;
 use crate::model::ids::{NodeId, PartitionId, RegionId};
-use crate::model::partitions::entry::Entry;
-use crate::model::time::hlc::Hlc;
+use crate::model::partitions::Entry;
+use crate::model::time::Hlc;
 
 const REQUEST_FORMAT: u8 = 1;
 const RESPONSE_FORMAT: u8 = 1;

@@ -2,13 +2,12 @@
 
 use super::*;
 use crate::format::raft::StoredPayload;
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::cluster::pauses::PauseTimestamp;
-use crate::model::consensus::NodeRole;
-use crate::model::consensus::raft::{RaftNodeId, Term};
+use crate::model::consensus::{NodeRole, RaftNodeId, Term};
 use crate::model::health::RegionState;
 use crate::model::ids::{Incarnation, ReplicaId};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 const GROUP: GroupId = GroupId {
     first: PartitionId(3),

@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::consensus::raft::Term;
-use crate::model::consensus::{GroupId, MemberId, SplitLevel};
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::consensus::{GroupId, MemberId, SplitLevel, Term};
+use crate::model::time::{Hlc, WallTime};
 
 /// Sequence number of a heartbeat within its connection, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]

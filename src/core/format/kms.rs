@@ -13,8 +13,8 @@
 use crate::format::codec::{self, DecodeError};
 use crate::model::ids::{Key, KmsKeyName, Namespace};
 use crate::model::objects::sse::KmsKeyId;
-use crate::model::records::record::{RecordId, RecordType};
-use crate::model::security::access::SealedSecret;
+use crate::model::records::{RecordId, RecordType};
+use crate::model::security::SealedSecret;
 
 const INFIX: &str = ":kms/";
 const FORMAT: u8 = 1;

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::vector::VersionVector;
+use crate::model::causality::VersionVector;
 use crate::model::ids::{Namespace, RegionId, SinkName};
-use crate::model::objects::notification::Notification;
-use crate::model::records::record::{RecordId, RecordType};
-use crate::model::services::feed::{Event, Selector};
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::objects::Notification;
+use crate::model::records::{RecordId, RecordType};
+use crate::model::services::{Event, Selector};
+use crate::model::time::{Hlc, WallTime};
 
 /// A read of one partition. Every kind returns a [`LogPage`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

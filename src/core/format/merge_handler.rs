@@ -5,7 +5,7 @@
 //! index without reading the module.
 
 use crate::model::ids::{HandlerName, Key, Namespace};
-use crate::model::records::record::{RecordId, RecordType};
+use crate::model::records::{RecordId, RecordType};
 
 /// Ends with a slash, so that no handler name can form the suffix of a setting or of a drop record.
 const INFIX: &str = ":handler/";

@@ -12,21 +12,18 @@ use serde::{Deserialize, Serialize};
 use crate::format::codec::{self, DecodeError};
 use crate::format::heartbeat::{Acknowledgement, NodeHeartbeat};
 use crate::format::snapshot::SnapshotId;
-use crate::model::causality::vector::{Dot, VersionVector};
-use crate::model::cluster::feature_level::{FeatureLevel, LevelState};
-use crate::model::cluster::hubs::routes::{Announcement, PeerNode};
+use crate::model::TraceContext;
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::cluster::placement::PlacementId;
-use crate::model::cluster::region_list::{Epoch, RegionList};
+use crate::model::cluster::{Announcement, Epoch, FeatureLevel, LevelState, PeerNode, RegionList};
 use crate::model::consensus::{BootstrapResponse, MemberId};
 use crate::model::ids::{
     ClusterName, Incarnation, NodeId, PartitionCount, PartitionId, RegionId, ReplicaId, Seq,
 };
-use crate::model::partitions::digest::LeafId;
-use crate::model::partitions::partition_set::PartitionSet;
 use crate::model::partitions::repair::RowSelection;
+use crate::model::partitions::{LeafId, PartitionSet};
 use crate::model::replication::leadership::LeadershipClaim;
-use crate::model::time::hlc::{Hlc, WallTime};
-use crate::model::trace::TraceContext;
+use crate::model::time::{Hlc, WallTime};
 
 /// The newest supported protocol version.
 pub const PROTOCOL_VERSION: u16 = FeatureLevel::LATEST.protocol_version();

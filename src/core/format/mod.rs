@@ -16,32 +16,57 @@ pub mod agreement;
 pub mod batch;
 pub mod binding;
 pub mod bootstrap;
-pub mod chunks;
+mod chunks;
 pub mod codec;
-pub mod durability;
-pub mod fenced;
+mod durability;
+mod fenced;
 pub mod group;
-pub mod heartbeat;
+mod heartbeat;
 pub mod idempotency;
 pub mod keys;
 pub mod kms;
 pub mod manifest;
 pub mod merge_handler;
-pub mod messages;
+mod messages;
 pub mod namespace;
 pub mod packs;
-pub mod pauses;
+mod pauses;
 pub mod raft;
 pub mod redaction;
-pub mod region_list;
-pub mod relay;
-pub mod request_scope;
-pub mod requests;
-pub mod session;
+mod region_list;
+mod relay;
+mod request_scope;
+mod requests;
+mod session;
 pub mod snapshot;
 pub mod values;
 
 pub mod consumer;
-pub mod log_requests;
+mod log_requests;
 #[cfg(test)]
 mod samples_test;
+
+pub use chunks::{
+    ChunkLocation, ChunkSize, RecordHeader, SEALED_OVERHEAD_BYTES, SegmentHeader, SegmentNumber,
+    SegmentUsage, decode_owner_bytes, encode_owner_bytes,
+};
+pub use durability::{DurabilityRequest, HeldPartitions, NodeDurabilityReport, SurveyResult};
+pub use fenced::{FencedMembers, decode_fenced, encode_fenced};
+pub use heartbeat::{Acknowledgement, HeartbeatNumber, NodeHeartbeat};
+pub use log_requests::{LogEnd, LogFilter, LogPage, LogRequest};
+pub use messages::{
+    AppliedReport, CallId, CallRequest, CallResponse, Commits, ENVELOPE_BYTES_MAX, Heartbeat, Introduction,
+    LevelReport, Message, PROTOCOL_VERSION, PartitionVector, Ping, ReplicationBatch, Rewind, RewindReason,
+    TracedCommit,
+};
+pub use pauses::{decode_pause, encode_pause};
+pub use region_list::{decode_region_list, encode_region_list};
+pub use relay::{
+    ProxiedRequest, ProxiedResponse, ProxyFrame, RelayOutcome, RelayedHeaders, RelayedRequest,
+    RelayedResponse,
+};
+pub use request_scope::{RpcScope, ScopeRejection};
+pub use requests::{
+    BarrierRequest, ChunkRequest, DepartureRequest, PeerRequest, decode_response, encode_response,
+};
+pub use session::{ENGINES_MAX, ENTRIES_MAX, EngineTokens, TokenCodec, TokenError};

@@ -11,13 +11,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::codec::DecodeError;
 use crate::model::ids::{Key, Namespace, PartitionId, RegionId, Seq};
-use crate::model::namespaces::namespace::NamespaceConfiguration;
+use crate::model::namespaces::NamespaceConfiguration;
 use crate::model::objects::bucket::Bucket;
 use crate::model::records::change::ConflictPolicy;
-use crate::model::records::merge::MergeHandler;
-use crate::model::records::record::{RecordId, RecordType};
-use crate::model::security::rate_limit::RateLimit;
-use crate::model::time::hlc::Hlc;
+use crate::model::records::{MergeHandler, RecordId, RecordType};
+use crate::model::security::RateLimit;
+use crate::model::time::Hlc;
 
 /// An independently updated part of a namespace's configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -288,7 +287,7 @@ pub fn decode(bytes: &[u8]) -> Result<StoredSetting, DecodeError> {
 mod tests {
     use super::*;
     use crate::model::objects::bucket::Versioning;
-    use crate::model::time::hlc::WallTime;
+    use crate::model::time::WallTime;
 
     #[test]
     fn golden_bytes_and_round_trip() {

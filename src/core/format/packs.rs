@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::codec::{self, DecodeError};
 use crate::model::limits;
-use crate::model::objects::chunk::{ChunkId, ChunkOwner};
-use crate::model::objects::pack::{PackChange, PackDescription, Shard, ShardId};
-use crate::model::objects::quarantine::{ChunkRelease, QuarantineAction};
-use crate::model::objects::storage_class::{Demand, Tier};
-use crate::model::partitions::partition_set::PartitionSet;
+use crate::model::objects::{
+    ChunkId, ChunkOwner, ChunkRelease, Demand, PackChange, PackDescription, QuarantineAction, Shard, ShardId,
+    Tier,
+};
+use crate::model::partitions::PartitionSet;
 
 const CATALOG_FORMAT: u8 = 1;
 
@@ -50,23 +50,23 @@ pub enum PackRequest {
         /// Whether the node must first apply everything that the region has committed.
         is_linearizable: bool,
     },
-    /// Returns a [`StorageReport`](crate::model::objects::storage_report::StorageReport).
+    /// Returns a [`StorageReport`](crate::model::objects::StorageReport).
     Report,
     /// Like `PutShard`, but stores the description with the shard. The receiver must support
     /// feature level 3, as for all later variants.
     PutDescribedShard(Shard, PackDescription, Bytes),
-    /// Returns the IDs of the shards in a [bucket](crate::model::objects::pack::PackId::bucket).
+    /// Returns the IDs of the shards in a [bucket](crate::model::objects::PackId::bucket).
     ListShards(u8),
-    /// Returns the [`Evidence`](crate::model::objects::quarantine::Evidence) for each chunk.
+    /// Returns the [`Evidence`](crate::model::objects::Evidence) for each chunk.
     Evidence(Vec<ChunkId>),
-    /// Returns a [`QuarantineReport`](crate::model::objects::quarantine::QuarantineReport).
+    /// Returns a [`QuarantineReport`](crate::model::objects::QuarantineReport).
     Quarantine(QuarantineAction),
     /// Like `ReferenceSurvey`, but returns a [`ReleaseSurvey`].
     SurveyReleases {
         chunks: Vec<ChunkId>,
         is_linearizable: bool,
     },
-    /// Returns the node's [`Reclaimable`](crate::model::objects::storage_report::Reclaimable) space.
+    /// Returns the node's [`Reclaimable`](crate::model::objects::Reclaimable) space.
     Reclaimable,
     /// Releases the chunks of an upload that started at most `age_ms` ago and has failed. Also sent
     /// before level 3 is active, to nodes that support that level.

@@ -1,7 +1,7 @@
 //! Storage encoding of the link pause states that operators set.
 
 use crate::format::codec::{self, DecodeError};
-use crate::model::cluster::pauses::LinkPause;
+use crate::model::cluster::LinkPause;
 
 const PAUSE_FORMAT: u8 = 1;
 
@@ -22,7 +22,7 @@ pub fn decode_pause(bytes: &[u8]) -> Result<LinkPause, DecodeError> {
 mod tests {
     use super::*;
     use crate::model::cluster::pauses::PauseTimestamp;
-    use crate::model::time::hlc::WallTime;
+    use crate::model::time::WallTime;
 
     #[test]
     fn pause_round_trips_and_truncated_input_is_rejected() {

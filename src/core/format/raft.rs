@@ -10,9 +10,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::format::codec::{self, DecodeError};
-use crate::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
-use crate::model::consensus::{NodeRole, SplitLevel};
-use crate::model::time::hlc::Hlc;
+use crate::model::consensus::{NodeRole, RaftIndex, RaftNodeId, SplitLevel, Term};
+use crate::model::time::Hlc;
 
 const ENTRY_FORMAT: u8 = 1;
 const VOTE_FORMAT: u8 = 1;

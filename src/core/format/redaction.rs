@@ -11,7 +11,7 @@
 //! | `erased:ID` | the receipt, which replaces all other parts |
 
 use crate::model::ids::Key;
-use crate::model::services::redaction::{ErasureId, ErasurePart};
+use crate::model::services::{ErasureId, ErasurePart};
 
 /// Key prefix of the parts of pending erasures.
 pub const PENDING_PREFIX: &str = "erasing:";

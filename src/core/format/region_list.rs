@@ -1,7 +1,7 @@
 //! Encoding of the region list, as stored by each node and proposed to other regions.
 
 use crate::format::codec::{self, DecodeError};
-use crate::model::cluster::region_list::RegionList;
+use crate::model::cluster::RegionList;
 
 const FORMAT: u8 = 1;
 const SUBJECT: &str = "the region list";

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::model::cluster::placement::PlacementName;
-use crate::model::security::access::Principal;
+use crate::model::security::Principal;
 
 /// HTTP headers as name-value pairs.
 pub type RelayedHeaders = Vec<(String, Bytes)>;

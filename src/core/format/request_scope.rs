@@ -77,7 +77,7 @@ mod tests {
     use super::*;
     use crate::format::durability::DurabilityRequest;
     use crate::format::packs::PackRequest;
-    use crate::model::objects::chunk::ChunkScope;
+    use crate::model::objects::ChunkScope;
 
     #[test]
     fn other_regions_may_read_chunks_but_not_inspect_or_change_storage() {

@@ -16,21 +16,17 @@ use crate::format::codec::{self, DecodeError};
 use crate::format::durability::DurabilityRequest;
 use crate::format::log_requests::LogRequest;
 use crate::format::packs::PackRequest;
-use crate::model::causality::frontier::Frontier;
-use crate::model::causality::session::{Consistency, SessionToken};
-use crate::model::causality::vector::Dot;
-use crate::model::cluster::paxos::Proposal;
+use crate::model::causality::{Consistency, Dot, Frontier, SessionToken};
 use crate::model::cluster::placement::PlacementName;
-use crate::model::cluster::region_list::Epoch;
+use crate::model::cluster::{Epoch, Proposal};
 use crate::model::ids::{Key, Namespace, PartitionId, RegionId};
 use crate::model::limits;
-use crate::model::namespaces::namespace::NamespaceChange;
-use crate::model::objects::chunk::ChunkScope;
+use crate::model::namespaces::NamespaceChange;
+use crate::model::objects::ChunkScope;
 use crate::model::objects::object::{ChunkId, ObjectVersion, pair_bytes};
-use crate::model::partitions::partition_set::PartitionSet;
-use crate::model::partitions::partitioning::are_colocated;
+use crate::model::partitions::{PartitionSet, are_colocated};
 use crate::model::records::change::Content;
-use crate::model::records::record::{RowId, Version};
+use crate::model::records::{RowId, Version};
 use crate::model::request::{
     Action, Operation, PageRequest, Precondition, Query, Request, Transaction, WriteRequest,
 };

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use super::*;
 use crate::format::samples_test::replica;
 use crate::model::ids::{Key, SubKey};
+use crate::model::objects::ChunkScope;
 use crate::model::objects::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
-use crate::model::objects::chunk::ChunkScope;
 use crate::model::objects::object::{ObjectBytes, null_version};
 use crate::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
-use crate::model::records::record::{RecordId, RecordType};
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::records::{RecordId, RecordType};
+use crate::model::time::{Hlc, WallTime};
 
 fn part(text: &str) -> SubKey {
     SubKey::new(text).unwrap()

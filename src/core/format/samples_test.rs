@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::ids::{Incarnation, Key, ReplicaId, SubKey};
 use crate::model::objects::object::ObjectValue;
+use crate::model::records::RecordId;
 use crate::model::records::change::{Change, Commit, ConflictPolicy, Content, Delta, Replaces};
-use crate::model::records::record::RecordId;
 use crate::model::samples::vector;
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 pub(super) fn replica(region: &str, incarnation: u32) -> ReplicaId {
     ReplicaId {
@@ -70,7 +70,7 @@ fn deltas() -> Vec<Delta> {
         },
         Delta::UploadRemove { part: part() },
         Delta::Purge(crate::model::records::rows::Purge {
-            record_type: crate::model::records::record::RecordType::Register,
+            record_type: crate::model::records::RecordType::Register,
             part: None,
             expired: Vec::new(),
             stable: vec![dot],

@@ -16,13 +16,13 @@
 
 use std::collections::BTreeMap;
 
+use crate::model::causality::SessionToken;
 use crate::model::causality::footprint::{self, Footprint};
-use crate::model::causality::session::SessionToken;
+use crate::model::cluster::Epoch;
 use crate::model::cluster::placement::PLACEMENTS_MAX;
-use crate::model::cluster::region_list::Epoch;
 use crate::model::ids::{ClusterName, PartitionId, RegionId};
 use crate::model::limits;
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 /// Number of value bits in each byte of a variable-length number.
 const DIGIT_BITS: usize = 7;

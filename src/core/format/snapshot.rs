@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::format::codec::{self, DecodeError};
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
-use crate::model::partitions::digest::DigestSum;
-use crate::model::time::hlc::WallTime;
+use crate::model::partitions::DigestSum;
+use crate::model::time::WallTime;
 
 const CHUNK_FORMAT: u8 = 1;
 const PROGRESS_FORMAT: u8 = 1;

@@ -8,21 +8,18 @@ use crc_fast::CrcAlgorithm;
 use serde::{Deserialize, Serialize};
 
 use crate::format::codec::{self, DecodeError};
-use crate::model::causality::frontier::Frontier;
-use crate::model::causality::lineage::Lineage;
-use crate::model::causality::releases::Releases;
-use crate::model::causality::vector::{Dot, VersionVector};
-use crate::model::cluster::feature_level::FeatureLevel;
+use crate::model::causality::{Dot, Frontier, Lineage, Releases, VersionVector};
+use crate::model::cluster::FeatureLevel;
 use crate::model::ids::{ReplicaId, Seq};
 use crate::model::namespaces::usage::Usage;
+use crate::model::objects::HeldChunk;
 use crate::model::objects::object::ObjectValue;
-use crate::model::objects::quarantine::HeldChunk;
 use crate::model::partitions::partition::PartitionState;
 use crate::model::records::change::{Change, Commit, CommitTrailer, EncodedCommit};
 use crate::model::records::overlay::RowConflict;
-use crate::model::records::record::{RecordType, RowId, Version};
 use crate::model::records::rows::{LossReason, LostValue, Row, Summary};
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::records::{RecordType, RowId, Version};
+use crate::model::time::{Hlc, WallTime};
 
 const ROW_FORMAT: u8 = 1;
 const SUMMARY_FORMAT: u8 = 1;
@@ -407,7 +404,7 @@ pub fn decode_frontier(bytes: &[u8]) -> Result<Frontier, DecodeError> {
 /// A conflict log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConflictLogEntry {
-    pub record: crate::model::records::record::RecordId,
+    pub record: crate::model::records::RecordId,
     /// Subkey of the conflicting row, such as a map field or object version. `None` for a register.
     pub field: Option<crate::model::ids::SubKey>,
     /// The version that remains visible.

@@ -6,7 +6,7 @@ use crate::format::samples_test::commit;
 use crate::model::ids::{LogIndex, PartitionId};
 use crate::model::partitions::partition::Unlogged;
 use crate::model::samples::vector;
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 fn partition_state() -> PartitionState {
     PartitionState {

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::health::RegionState;
 use crate::model::ids::NodeId;
-use crate::model::partitions::partition_set::PartitionSet;
-use crate::model::records::record::Version;
+use crate::model::partitions::PartitionSet;
+use crate::model::records::Version;
 
 /// Reason why a request failed. Error messages suggest a next step. They omit the namespace,
 /// because its internal name differs from the name that tenants use.

@@ -11,7 +11,7 @@ use derive_more::derive::Display;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::model::limits;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 pub use label::{
     BackupName, ClusterName, ConsumerName, HandlerName, KmsKeyName, NodeId, PlacementName, ProviderName,

@@ -21,10 +21,10 @@ pub use storage::*;
 pub const LABEL_BYTES_MAX: usize = 24;
 
 /// Minimum length of a namespace name, set by the HTTP contract.
-pub const NAMESPACE_BYTES_MIN: usize = 2;
+pub(crate) const NAMESPACE_BYTES_MIN: usize = 2;
 /// Maximum length of a namespace name, set by the HTTP contract. A name fits in a DNS label, as
 /// bucket names must.
-pub const NAMESPACE_BYTES_MAX: usize = 63;
+pub(crate) const NAMESPACE_BYTES_MAX: usize = 63;
 
 /// Maximum length of keys, members and fields, set by the HTTP contract. Matches the S3 limit on
 /// object keys.
@@ -45,11 +45,11 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 /// Limit on how far a remote timestamp may be ahead of the local clock: ten years. This tolerates a
 /// wrong time zone, a wrong year or a typo. A limit is needed because timestamps overflow in 2106,
 /// and an accepted timestamp advances all clocks permanently.
-pub const TIMESTAMP_AHEAD_DAYS_MAX: u64 = 3650;
+pub(crate) const TIMESTAMP_AHEAD_DAYS_MAX: u64 = 3650;
 
 /// Maximum number of partitions in a cluster. Each costs a 16 KiB digest and a version vector in
 /// heartbeats. 1024 is enough for hundreds of nodes.
-pub const PARTITIONS_MAX: u16 = 1024;
+pub(crate) const PARTITIONS_MAX: u16 = 1024;
 
 /// Maximum number of regions in a cluster. Every version vector has an entry per region, and the
 /// number of full-mesh links grows quadratically.
@@ -57,14 +57,14 @@ pub const REGIONS_MAX: usize = 32;
 
 /// Maximum size of `regions.toml`. Fits [`REGIONS_MAX`] regions of [`NODES_PER_REGION_MAX`] nodes
 /// with ample comments.
-pub const CONFIG_BYTES_MAX: u64 = 4 * 1024 * 1024;
+pub(crate) const CONFIG_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// Maximum number of nodes in a region. Keeps the configuration and status output readable.
 pub const NODES_PER_REGION_MAX: usize = 256;
 
 /// Maximum number of replicas of a partition in a region. Seven replicas tolerate three
 /// simultaneous node failures, and every write waits for four.
-pub const REPLICATION_FACTOR_MAX: usize = 7;
+pub(crate) const REPLICATION_FACTOR_MAX: usize = 7;
 
 /// Maximum number of nodes per region in `atoll dev`, which spaces their ports 100 apart.
 pub const DEV_NODES_MAX: usize = 9;
@@ -105,7 +105,7 @@ pub const WRITE_READ_BURST_MS: u64 = 1000;
 pub const PURGE_ROWS_MAX: usize = COMMIT_CHANGES_MAX / 2;
 
 /// Maximum length of `Idempotency-Key`, set by the HTTP contract. A UUID takes 36 bytes.
-pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
+pub(crate) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// Default retention period of idempotency records, set by the HTTP contract.
 pub const IDEMPOTENCY_SECONDS: u64 = 24 * 60 * 60;
 /// Time within which SDKs and client libraries retry a write automatically. Covers ten attempts that
@@ -117,7 +117,7 @@ pub const RETRY_WINDOW_SECONDS: u64 = 15 * 60;
 pub const IDEMPOTENCY_RECORDS_MAX: u64 = 2 * 1024 * 1024;
 /// Maximum total size of the idempotency records of a partition, about 250 bytes per record. A size
 /// limit is needed because a batch's outcome has one entry per operation.
-pub const IDEMPOTENCY_BYTES_MAX: u64 = 512 * 1024 * 1024;
+pub(crate) const IDEMPOTENCY_BYTES_MAX: u64 = 512 * 1024 * 1024;
 /// Maximum number of expired idempotency records that a partition purges in one entry, once per
 /// second. Equals the commit size limit, so a sweep delays clients no more than other writes do.
 /// With 64 partitions this purges 65,000 records per second, which exceeds the creation rate.
@@ -141,4 +141,4 @@ pub const CONFLICT_LOG_ENTRIES_MAX: u64 = 1_000_000;
 
 /// Base-2 logarithm of the number of digest leaves per partition. With 10 million rows in 64
 /// partitions, a leaf covers 150 rows and a node's leaves take 1 MiB.
-pub const DIGEST_LEAF_BITS: u32 = 10;
+pub(crate) const DIGEST_LEAF_BITS: u32 = 10;

@@ -4,7 +4,7 @@ pub mod causality;
 pub mod cluster;
 pub mod consensus;
 pub mod durability;
-pub mod errors;
+mod errors;
 pub mod health;
 pub mod ids;
 pub mod limits;
@@ -15,11 +15,15 @@ pub mod partitions;
 pub mod records;
 pub mod replication;
 pub mod request;
-pub mod restart_budget;
+mod restart_budget;
 pub mod results;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;
 pub mod security;
 pub mod services;
 pub mod time;
-pub mod trace;
+mod trace;
+
+pub use errors::{Committed, RequestError, Shedding};
+pub use restart_budget::{RestartBudget, RestartDecision};
+pub use trace::{SpanId, TraceContext, TraceId};

@@ -8,19 +8,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::frontier::Frontier;
-use crate::model::causality::session::{Consistency, SessionToken};
+use crate::model::causality::{Consistency, Frontier, SessionToken};
 use crate::model::ids::{Key, Namespace, NodeId, PartitionCount, RegionId, Tenant};
 use crate::model::limits;
-use crate::model::namespaces::namespace::NamespaceChange;
+use crate::model::namespaces::NamespaceChange;
 use crate::model::objects::bucket::ObjectQuery;
-use crate::model::partitions::partition_set::{PartitionScope, PartitionSet};
-use crate::model::partitions::partitioning::{SYSTEM_PARTITION, partition_of};
+use crate::model::partitions::{PartitionScope, PartitionSet, SYSTEM_PARTITION, partition_of};
 use crate::model::records::idempotency::Idempotency;
-use crate::model::records::record::{RecordId, RecordType, RowId};
-use crate::model::records::rows::bounded::BoundedOperation;
-use crate::model::security::access::{Principal, Resource};
+use crate::model::records::{BoundedOperation, RecordId, RecordType, RowId};
 use crate::model::security::policy::{AccessRequest, Permission, RequestContext};
+use crate::model::security::{Principal, Resource};
 use crate::model::trace::TraceContext;
 
 pub use crate::model::records::rows::Operation;

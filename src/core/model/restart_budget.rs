@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::model::limits;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Action to take after a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

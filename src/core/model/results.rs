@@ -8,21 +8,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::lineage::Lineage;
-use crate::model::causality::vector::VersionVector;
+use crate::model::causality::{Lineage, VersionVector};
 use crate::model::ids::{Namespace, PartitionId, SubKey};
-use crate::model::namespaces::namespace::NamespaceConfiguration;
+use crate::model::namespaces::NamespaceConfiguration;
 use crate::model::namespaces::usage::{NamespaceUsage, Quota};
 use crate::model::objects::bucket::ObjectPosition;
 use crate::model::objects::object::ObjectVersion;
-use crate::model::objects::search::SearchPage;
-use crate::model::objects::storage_class::StorageClass;
-use crate::model::partitions::digest::DigestSum;
+use crate::model::objects::{SearchPage, StorageClass};
+use crate::model::partitions::DigestSum;
 use crate::model::records::idempotency::WriteResult;
-use crate::model::records::merge::MergeHandler;
-use crate::model::records::record::{RecordId, Version};
 use crate::model::records::rows::{LossReason, ObjectSummary, Row};
-use crate::model::time::hlc::WallTime;
+use crate::model::records::{MergeHandler, RecordId, Version};
+use crate::model::time::WallTime;
 
 /// The protocol-independent result of a request.
 #[derive(Debug, Serialize, Deserialize)]

@@ -2,10 +2,10 @@
 //! access keys.
 #![allow(clippy::unwrap_used, reason = "only tests call this module")]
 
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::consensus::MemberId;
 use crate::model::ids::{Incarnation, ReplicaId, Seq};
-use crate::model::security::access::{AccessKeyRecord, Grant, KeySecret};
+use crate::model::security::{AccessKeyRecord, Grant, KeySecret};
 
 pub fn replica(region: &str) -> ReplicaId {
     ReplicaId {

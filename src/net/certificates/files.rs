@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
-use atoll_runtime::env::link::PeerIdentity;
+use atoll_runtime::env::PeerIdentity;
 use pem::{EncodeConfig, LineEnding, Pem};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -47,7 +47,7 @@ pub struct CertificateFiles {
 
 impl CertificateFiles {
     /// Reads the revocation list from the CA bundle.
-    pub fn revoked(&self) -> Result<RevocationList, CertificateError> {
+    pub(crate) fn revoked(&self) -> Result<RevocationList, CertificateError> {
         let text = read_pem(&self.ca, &self.dir().init_command(None))?;
         RevocationList::parse(&text).map_err(|line| CertificateError::InvalidRevocationLine {
             path: self.ca.clone(),
@@ -62,7 +62,7 @@ impl CertificateFiles {
     }
 
     /// Returns the error reporting that this node's certificate was revoked.
-    pub fn revoked_error(&self, identity: &PeerIdentity) -> CertificateError {
+    pub(crate) fn revoked_error(&self, identity: &PeerIdentity) -> CertificateError {
         let command = self.dir().issue_command(Some((identity.region, identity.node)));
         CertificateError::Revoked {
             path: self.certificate.clone(),
@@ -276,7 +276,7 @@ impl CertificateDir {
     }
 
     /// Returns the command that issues the HTTPS certificate.
-    pub fn https_command(&self) -> String {
+    pub(crate) fn https_command(&self) -> String {
         format!(
             "atoll certs https --host HOST --dir {} --force",
             self.dir.display()

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_core::model::ids::{ClusterName, NameError, NodeId, RegionId};
-use atoll_runtime::env::link::PeerIdentity;
+use atoll_runtime::env::PeerIdentity;
 use data_encoding::HEXLOWER;
 use derive_more::derive::Display;
 use rustls::pki_types::SubjectPublicKeyInfoDer;
@@ -36,7 +36,7 @@ pub struct NodeName {
 impl NodeName {
     /// Returns `NODE.REGION.CLUSTER.atoll`, the server name that TLS verifies when the node is
     /// dialed.
-    pub fn dns_name(&self) -> String {
+    pub(crate) fn dns_name(&self) -> String {
         format!("{}.{}.{}.atoll", self.node, self.region, self.cluster)
     }
 
@@ -45,7 +45,7 @@ impl NodeName {
         format!("{URI_SCHEME}{}/{}/{}", self.cluster, self.region, self.node)
     }
 
-    pub fn from_identity(identity: &PeerIdentity) -> Self {
+    pub(crate) fn from_identity(identity: &PeerIdentity) -> Self {
         Self {
             cluster: identity.cluster,
             region: identity.region,
@@ -140,7 +140,7 @@ fn check_is_ca(subject: &str, certificate: &X509Certificate<'_>) -> Result<(), C
 
 /// Returns a CA's abbreviated fingerprint, for display, and its expiry time. The certificate must
 /// already have been validated.
-pub fn ca_summary(der: &[u8]) -> (String, SystemTime) {
+pub(crate) fn ca_summary(der: &[u8]) -> (String, SystemTime) {
     let expires = validity_of("", der).map_or(UNIX_EPOCH, |validity| validity.until);
     (fingerprint_of(der)[..16].to_owned(), expires)
 }

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::time::SystemTime;
 
-use atoll_runtime::env::link::PeerIdentity;
+use atoll_runtime::env::PeerIdentity;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::files::{read_certificates, read_key};

@@ -9,11 +9,11 @@ use std::time::Duration;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor};
 
 /// Default interval between certificate reloads. Reading three small files is cheap.
-pub const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts the `certificates` worker, which calls `reload` every `interval`. Only a panic fails a
 /// run. Invalid files do not affect health, because the previous certificates remain in use.
-pub fn reload_periodically(
+pub(crate) fn reload_periodically(
     supervisor: &Supervisor,
     interval: Duration,
     reload: impl Fn() + Clone + Send + Sync + 'static,
@@ -28,9 +28,9 @@ async fn run(reload: impl Fn() + Send + 'static, _: Activity) -> Result<(), Fail
 
 /// Tracks and debounces certificate reload errors.
 #[derive(Debug, Default)]
-pub struct ReloadErrors {
+pub(crate) struct ReloadErrors {
     /// The reported error that prevents the certificate files on disk from being loaded, if any.
-    pub error: Option<String>,
+    pub(crate) error: Option<String>,
     /// The error from the most recent reload.
     last_error: Option<String>,
 }
@@ -39,7 +39,7 @@ impl ReloadErrors {
     /// Records a reload error and returns whether to log it. Each error is logged only once, on its
     /// second consecutive occurrence. A single failure is ignored because the files are briefly
     /// inconsistent while they are replaced one at a time.
-    pub fn should_report(&mut self, error: &str) -> bool {
+    pub(crate) fn should_report(&mut self, error: &str) -> bool {
         let is_repeated = self.last_error.replace(error.to_owned()).as_deref() == Some(error);
         let is_new = is_repeated && self.error.as_deref() != Some(error);
         if is_new {

@@ -22,7 +22,7 @@ const PREFIX: &str = "revoked ";
 const FINGERPRINT_DIGITS: usize = 64;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RevocationList {
+pub(crate) struct RevocationList {
     /// Fingerprints of individually revoked certificates.
     certificates: BTreeSet<String>,
     /// Per-node cutoff. Certificates issued before this time are revoked.
@@ -85,7 +85,7 @@ impl RevocationList {
     }
 
     /// Merges `other` into this list and returns whether the list changed.
-    pub fn extend(&mut self, other: Self) -> bool {
+    pub(crate) fn extend(&mut self, other: Self) -> bool {
         let before = self.clone();
         self.certificates.extend(other.certificates);
         for (node, time) in other.nodes {
@@ -96,7 +96,7 @@ impl RevocationList {
     }
 
     /// Returns whether any certificate in `chain` is revoked.
-    pub fn covers(&self, chain: &[CertificateDer<'_>]) -> bool {
+    pub(crate) fn covers(&self, chain: &[CertificateDer<'_>]) -> bool {
         let is_listed =
             |certificate: &CertificateDer<'_>| self.certificates.contains(&fingerprint_of(certificate));
         chain.iter().any(is_listed) || chain.first().is_some_and(|leaf| self.covers_node_of(leaf))

@@ -14,12 +14,12 @@ use rustls::{CertificateError, Error, RootCertStore};
 use super::identity::public_key_of;
 
 /// Returns the `ring` crypto provider.
-pub fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// Builds a root store from CA certificates.
-pub fn roots(cas: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, Error> {
+pub(crate) fn roots(cas: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, Error> {
     let mut roots = RootCertStore::empty();
     for ca in cas {
         roots.add(ca.clone())?;
@@ -28,14 +28,14 @@ pub fn roots(cas: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, Erro
 }
 
 /// Builds the verifier for the certificates of incoming peers.
-pub fn client_verifier(cas: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+pub(crate) fn client_verifier(cas: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     let builder = WebPkiClientVerifier::builder_with_provider(roots(cas)?, provider());
     builder.build().map_err(|error| Error::General(error.to_string()))
 }
 
 /// Returns the CA in `cas` that is the trust anchor for `chain`, or `None` if the chain is not
 /// trusted at time `at`.
-pub fn anchor<'a>(
+pub(crate) fn anchor<'a>(
     cas: &'a [CertificateDer<'static>],
     chain: &[CertificateDer<'_>],
     at: SystemTime,

@@ -21,7 +21,7 @@ use atoll_core::model::ids::RegionId;
 use atoll_crypto::{Cipher, KeyBytes, random};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
-use atoll_services::admin::encryption::{EncryptionAdmin, EncryptionView, RewrapMode};
+use atoll_services::admin::{EncryptionAdmin, EncryptionView, RewrapMode};
 use atoll_storage::{DATA_KEY_COPY, DATA_KEY_FILE, FileChunks, FileShards, is_encrypted};
 
 use self::root_key::{RootKey, WrappedKey, read_optional, write_durably};

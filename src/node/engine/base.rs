@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::engine_state::{EngineState, EngineStateParts};
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_coordinator::construction::{Coordinator, CoordinatorParts};
-use atoll_coordinator::routing::placements::PlacementRouter;
+use atoll_cluster::state::{GroupTable, NodeIdentity};
+use atoll_cluster::{EngineState, EngineStateParts};
+use atoll_coordinator::routing::PlacementRouter;
+use atoll_coordinator::{Coordinator, CoordinatorParts};
 use atoll_core::config::ClusterConfig;
-use atoll_replication::geo::shipper::Shippers;
+use atoll_replication::geo::Shippers;
 use atoll_replication::multiraft::GroupTasks;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::supervision::Supervisor;
 use atoll_storage::Identity;
 use atoll_storage::partition::{finish_drops, finish_installs};

@@ -14,16 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{EngineApi, EngineApiParts, EngineRouter, RenderMetrics, s3};
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::rpc::request_handler::RequestHandlerSlot;
-use atoll_coordinator::construction::Coordinator;
+use atoll_cluster::EngineState;
+use atoll_cluster::rpc::RequestHandlerSlot;
+use atoll_coordinator::Coordinator;
 use atoll_core::config::ClusterConfig;
-use atoll_objects::construction::ObjectLayer;
+use atoll_objects::ObjectLayer;
 use atoll_replication::maintenance::reclaim;
 use atoll_replication::maintenance::watch::LagObserver;
 use atoll_services::backup::ColdClaim;
-use atoll_services::cluster_metadata::ClusterMetadata;
-use atoll_services::construction::{ErasureParts, ServiceLayer, ServiceParts};
+use atoll_services::{ClusterMetadata, ErasureParts, ServiceLayer, ServiceParts};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::hooks::NodeHooks;
@@ -49,7 +48,7 @@ pub struct EngineComponents {
     pub handles: Arc<EngineState>,
     pub coordinator: Arc<Coordinator>,
     pub objects: Arc<ObjectLayer>,
-    pub services: Arc<ServiceLayer>,
+    pub(crate) services: Arc<ServiceLayer>,
 }
 
 /// Owns the components and workers of one engine. Dropping it cancels the workers.

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use atoll_cluster::state::feature_levels::FeatureLevels;
-use atoll_cluster::state::peer_regions::RegionListScope;
+use atoll_cluster::state::{FeatureLevels, RegionListScope};
 use atoll_core::config::ClusterConfig;
-use atoll_core::model::cluster::region_list::RegionList;
+use atoll_core::model::cluster::RegionList;
 use atoll_core::model::ids::NodeId;
 use atoll_storage::Identity;
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::metadata::consumers::ConsumerStatus;
+use atoll_cluster::EngineState;
+use atoll_cluster::metadata::ConsumerStatus;
 use atoll_core::format::consumer::ConsumerId;
-use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::telemetry::counts::ByName;
+use atoll_runtime::env::Clock as _;
+use atoll_runtime::telemetry::ByName;
 
 use crate::metrics::page::{MetricsPage, label};
 
@@ -31,7 +31,7 @@ fn by_label(statuses: &[ConsumerStatus]) -> BTreeMap<String, ConsumerStatus> {
     groups
 }
 
-pub fn render_consumers(page: &mut MetricsPage, node: &EngineState) {
+pub(crate) fn render_consumers(page: &mut MetricsPage, node: &EngineState) {
     page.help("Open change feeds")
         .gauge("feeds_open", node.partitions.watchers.feeds());
     let statuses = by_label(&node.consumers.statuses());

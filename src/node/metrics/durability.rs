@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use atoll_cluster::health::checker::HealthChecker;
-use atoll_cluster::health::durability::DataDurability;
+use atoll_cluster::health::{DataDurability, HealthChecker};
 use atoll_core::model::durability::DurabilityState;
 use atoll_core::model::health::{Severity, Subject};
 
 use crate::metrics::page::{MetricsPage, label};
 
 /// Renders the values of one engine. All nodes of a region report the same survey.
-pub fn render_durability(page: &mut MetricsPage, checker: &HealthChecker) {
+pub(crate) fn render_durability(page: &mut MetricsPage, checker: &HealthChecker) {
     let mut report = checker.durability_report();
     report.data.retain(|data| data.placement.is_none());
     let by_kind = |value: fn(&DataDurability) -> Option<i64>| {

@@ -1,12 +1,9 @@
 //! Metrics of the region list and the links to other regions.
 
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::state::peer_view::{LinkState, PeerView};
-use atoll_core::model::cluster::bandwidth::BYTES_PER_MBIT;
-use atoll_core::model::cluster::region_list::RegionList;
-use atoll_runtime::telemetry::counts::NodeCounters;
-use atoll_runtime::telemetry::violations::Violations;
+use atoll_cluster::EngineState;
+use atoll_cluster::state::{LinkState, PeerRegions, PeerView};
+use atoll_core::model::cluster::{BYTES_PER_MBIT, RegionList};
+use atoll_runtime::telemetry::{NodeCounters, Violations};
 
 use super::{peer_label, seconds};
 use crate::metrics::page::{MetricsPage, label};

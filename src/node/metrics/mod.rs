@@ -2,36 +2,34 @@
 //! are per node because one process can run several nodes. A test checks that
 //! docs/reference/metrics.md lists them all.
 
-pub mod consumers;
-pub mod durability;
+mod consumers;
+mod durability;
 mod links;
-pub mod objects;
+mod objects;
 pub mod page;
 mod partitions;
-pub mod redaction;
-pub mod requests;
+mod redaction;
+mod requests;
 mod security;
-pub mod workers;
+pub(crate) mod workers;
 
 use std::collections::BTreeMap;
 
 use atoll_api::{ObservedRequest, RequestObserver};
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::health::monitor::{HealthMonitor, HealthReport};
-use atoll_cluster::health::status::RequestTotals;
+use atoll_cluster::EngineState;
+use atoll_cluster::health::{HealthMonitor, HealthReport, RequestTotals};
 use atoll_core::format::namespace::policy_name;
 use atoll_core::model::health::RegionState;
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::records::merge::MergeFailure;
+use atoll_core::model::records::MergeFailure;
 use atoll_core::model::records::rows::{ConflictOutcome, LossReason};
 use atoll_net::certificates::HttpsCertificate;
 use atoll_replication::maintenance::watch::LagObserver;
 use atoll_runtime::admission::{Admissions, NotAdmitted};
-use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::env::link::TlsCredentialStatus;
 use atoll_runtime::env::store::Durability;
-use atoll_runtime::telemetry::counts::{Counter, Histogram, NodeCounters, exponential_bounds};
-use atoll_services::admin::encryption::EncryptionView;
+use atoll_runtime::env::{Clock as _, TlsCredentialStatus};
+use atoll_runtime::telemetry::{Counter, Histogram, NodeCounters, exponential_bounds};
+use atoll_services::admin::EncryptionView;
 use atoll_storage::{CommitObserver, CommitReport, RocksStore};
 use parking_lot::Mutex;
 use strum::VariantArray as _;

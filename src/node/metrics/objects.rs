@@ -1,16 +1,21 @@
 //! Metrics for object data.
 
-use atoll_core::model::cluster::exposure::{ExposureReport, TransferBacklog};
-use atoll_core::model::objects::lifecycle::ExpiredKind;
-use atoll_core::model::objects::quarantine::{QuarantineReport, UnknownKind};
-use atoll_core::model::objects::storage_report::{DiskReport, Reclaimable, StorageTally, TierUsage};
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_core::model::cluster::{ExposureReport, TransferBacklog};
+use atoll_core::model::objects::{
+    DiskReport, ExpiredKind, QuarantineReport, Reclaimable, StorageTally, TierUsage, UnknownKind,
+};
+use atoll_core::model::time::Tick;
+use atoll_runtime::telemetry::NodeCounters;
 use atoll_storage::NodeChunks;
 
 use crate::metrics::page::{MetricsPage, label};
 
-pub fn render_objects(page: &mut MetricsPage, chunks: &NodeChunks, counters: &NodeCounters, now: Tick) {
+pub(crate) fn render_objects(
+    page: &mut MetricsPage,
+    chunks: &NodeChunks,
+    counters: &NodeCounters,
+    now: Tick,
+) {
     render_exposure(page, &chunks.exposure().report);
     let measured = chunks.exposure().measured.len() as u64;
     page.help("Partitions that this node's exposure metrics cover completely")
@@ -90,7 +95,7 @@ fn render_exposure(page: &mut MetricsPage, report: &ExposureReport) {
 }
 
 /// Renders this node's share of the region's totals. The sum over all nodes is the region's total.
-pub fn render_packs(page: &mut MetricsPage, tally: &StorageTally) {
+pub(crate) fn render_packs(page: &mut MetricsPage, tally: &StorageTally) {
     let by_tier = |size: fn(TierUsage) -> u64| {
         tally
             .usage()
@@ -116,7 +121,7 @@ pub fn render_packs(page: &mut MetricsPage, tally: &StorageTally) {
         .gauge("cold_store_failing", u8::from(tally.cold_error.is_some()));
 }
 
-pub fn render_quarantine(page: &mut MetricsPage, report: &QuarantineReport) {
+pub(crate) fn render_quarantine(page: &mut MetricsPage, report: &QuarantineReport) {
     let kinds = || {
         UnknownKind::ALL
             .into_iter()
@@ -135,7 +140,7 @@ pub fn render_quarantine(page: &mut MetricsPage, report: &QuarantineReport) {
         .counter("storage_adoptions", report.adopted);
 }
 
-pub fn render_reclaimable(page: &mut MetricsPage, reclaimable: Reclaimable) {
+pub(crate) fn render_reclaimable(page: &mut MetricsPage, reclaimable: Reclaimable) {
     page.help("Space of deleted object data that is waiting for the end of its grace period")
         .gauge("storage_reclaimable_bytes", reclaimable.bytes);
     page.help("Estimated time until all reclaimable data is removed")
@@ -144,7 +149,7 @@ pub fn render_reclaimable(page: &mut MetricsPage, reclaimable: Reclaimable) {
         .gauge("storage_fragmented_bytes", reclaimable.fragmented_bytes);
 }
 
-pub fn render_disks(page: &mut MetricsPage, disks: &[DiskReport]) {
+pub(crate) fn render_disks(page: &mut MetricsPage, disks: &[DiskReport]) {
     let by_disk = |value: fn(&DiskReport) -> u64| {
         disks
             .iter()

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 
-use atoll_runtime::telemetry::counts::Histogram;
+use atoll_runtime::telemetry::Histogram;
 
 const EOF: &str = "# EOF\n";
 
@@ -22,7 +22,7 @@ pub fn label(name: &str, value: &str) -> String {
 }
 
 /// Combines two pages. OpenMetrics requires one header per metric, followed by all its samples.
-pub fn merge_pages(first: &str, second: &str) -> String {
+pub(crate) fn merge_pages(first: &str, second: &str) -> String {
     let mut metrics = BTreeMap::<&str, String>::new();
     for page in [first, second] {
         for metric in page.trim_end_matches(EOF).split("# HELP ").skip(1) {
@@ -51,7 +51,7 @@ impl MetricsPage {
     }
 
     /// Adds a label to all later samples.
-    pub fn add_label(&mut self, name: &str, value: &str) {
+    pub(crate) fn add_label(&mut self, name: &str, value: &str) {
         self.common_labels.push_str(&label(name, value));
     }
 
@@ -82,13 +82,13 @@ impl MetricsPage {
         self.write_all(name, "info", "_info", [(labels, 1)]);
     }
 
-    pub fn histogram(&mut self, name: &str, per_unit: f64, histogram: &Histogram) {
+    pub(crate) fn histogram(&mut self, name: &str, per_unit: f64, histogram: &Histogram) {
         self.histograms(name, per_unit, [(String::new(), histogram)]);
     }
 
     /// Writes histograms, dividing recorded values by `per_unit`. For example, `1e6` exports
     /// microseconds as seconds.
-    pub fn histograms<'a>(
+    pub(crate) fn histograms<'a>(
         &mut self,
         name: &str,
         per_unit: f64,

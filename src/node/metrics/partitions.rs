@@ -1,17 +1,14 @@
 //! Metrics of partitions, their Raft groups and the store.
 
-use atoll_cluster::engine_state::EngineState;
+use atoll_cluster::EngineState;
+use atoll_cluster::health::ScrubState;
 use atoll_cluster::health::overview::{NodeReachability, RegionOverview};
-use atoll_cluster::health::scrub::ScrubState;
+use atoll_cluster::metadata::Quotas;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::replication::resync::ResyncProgress;
+use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PeerRegions};
+use atoll_core::model::replication::ResyncProgress;
 use atoll_replication::maintenance::SearchIndexer;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_storage::RocksStore;
 use parking_lot::Mutex;
 

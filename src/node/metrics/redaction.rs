@@ -2,11 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
-use atoll_runtime::telemetry::counts::ErasureCounts;
+use atoll_runtime::telemetry::ErasureCounts;
 
 use crate::metrics::page::MetricsPage;
 
-pub fn render_erasures(page: &mut MetricsPage, counts: &ErasureCounts) {
+pub(crate) fn render_erasures(page: &mut MetricsPage, counts: &ErasureCounts) {
     page.help("Erasures that have not completed in all regions")
         .gauge("erasures_pending", counts.pending.load(Ordering::Relaxed));
     let oldest_ms = counts.oldest_age_ms.load(Ordering::Relaxed);

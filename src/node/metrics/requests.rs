@@ -5,8 +5,8 @@
 use std::sync::OnceLock;
 
 use atoll_api::{ObservedRequest, RequestKind};
-use atoll_cluster::health::status::RequestTotals;
-use atoll_runtime::telemetry::counts::{Counter, Histogram};
+use atoll_cluster::health::RequestTotals;
+use atoll_runtime::telemetry::{Counter, Histogram};
 
 use crate::metrics::page::{MetricsPage, label};
 
@@ -38,7 +38,7 @@ impl Default for KindStats {
 }
 
 /// Request statistics of a node, allocated on first use for each request kind.
-pub struct RequestTable(Box<[OnceLock<KindStats>]>);
+pub(crate) struct RequestTable(Box<[OnceLock<KindStats>]>);
 
 impl Default for RequestTable {
     fn default() -> Self {
@@ -47,7 +47,7 @@ impl Default for RequestTable {
 }
 
 impl RequestTable {
-    pub fn record(&self, request: &ObservedRequest) {
+    pub(crate) fn record(&self, request: &ObservedRequest) {
         let kind = self.0[request.kind.index()].get_or_init(KindStats::default);
         let micros = u64::try_from(request.duration.as_micros()).unwrap_or(u64::MAX);
         kind.latency.observe(micros);
@@ -58,7 +58,7 @@ impl RequestTable {
     }
 
     /// Sums the statistics of data and S3 requests.
-    pub fn totals(&self) -> RequestTotals {
+    pub(crate) fn totals(&self) -> RequestTotals {
         let mut totals = RequestTotals::default();
         for (index, stats) in self.0.iter().enumerate() {
             let Some(stats) = stats.get() else { continue };
@@ -88,7 +88,7 @@ impl RequestTable {
         })
     }
 
-    pub fn render(&self, page: &mut MetricsPage) {
+    pub(crate) fn render(&self, page: &mut MetricsPage) {
         let completed = self.kinds().flat_map(|(labels, kind)| {
             let statuses = (STATUS_MIN..).zip(kind.statuses.iter());
             let counts = statuses

@@ -3,10 +3,9 @@
 use std::time::SystemTime;
 
 use atoll_auth::audit::AuditLog;
-use atoll_cluster::metadata::access::AccessRules;
-use atoll_cluster::metadata::authorizer::Authorizer;
+use atoll_cluster::metadata::{AccessRules, Authorizer};
 use atoll_net::certificates::HttpsCertificate;
-use atoll_runtime::env::link::TlsCredentialStatus;
+use atoll_runtime::env::TlsCredentialStatus;
 
 use crate::metrics::page::{MetricsPage, label};
 

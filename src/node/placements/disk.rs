@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use async_trait::async_trait;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::CopyId;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::Store;
 use atoll_runtime::supervision::{Spec, Supervisor};
 use atoll_storage::{
@@ -72,7 +72,7 @@ impl OpenCopy {
 type CopyLock = Arc<tokio::sync::Mutex<Option<OpenCopy>>>;
 
 /// The copies in a node's data directory.
-pub struct DiskStorage {
+pub(crate) struct DiskStorage {
     options: NodeOptions,
     /// Overrides [`NodeOptions::new_incarnation`], because a reload can set it.
     new_incarnation: AtomicBool,
@@ -82,7 +82,7 @@ pub struct DiskStorage {
 }
 
 impl DiskStorage {
-    pub fn new(options: &NodeOptions, disks: Disks, encryption: Option<Arc<ActiveDataKey>>) -> Self {
+    pub(crate) fn new(options: &NodeOptions, disks: Disks, encryption: Option<Arc<ActiveDataKey>>) -> Self {
         Self {
             disks,
             encryption,
@@ -97,7 +97,7 @@ impl DiskStorage {
     }
 
     /// Makes every copy continue as a new incarnation. Their engines must have stopped.
-    pub async fn force_new_incarnation(&self, now: WallTime) -> Result<(), StartError> {
+    pub(crate) async fn force_new_incarnation(&self, now: WallTime) -> Result<(), StartError> {
         self.new_incarnation.store(true, Ordering::Release);
         let copies = self.copies.lock().clone();
         for (copy, lock) in copies {
@@ -111,7 +111,7 @@ impl DiskStorage {
     }
 
     /// Closes all copies. Their engines must have stopped.
-    pub async fn close_all(&self) {
+    pub(crate) async fn close_all(&self) {
         let copies: Vec<CopyId> = self.copies.lock().keys().copied().collect();
         for copy in copies {
             self.close(copy).await;

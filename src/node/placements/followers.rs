@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::pauses::PauseTable;
+use atoll_cluster::state::PauseTable;
 use atoll_replication::multiraft::NodeMembership;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 

@@ -5,17 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::{EngineRouter, RenderMetrics};
-use atoll_cluster::rpc::placements::PlacementNetworks;
-use atoll_cluster::state::counterparts::Counterparts;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::rpc::PlacementNetworks;
+use atoll_cluster::state::{Counterparts, NodeIdentity, PeerRegions};
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord};
 use atoll_core::model::health::{Condition, Severity, Subject};
-use atoll_runtime::env::back_reference::BackReference;
-use atoll_runtime::env::cold::ColdError;
+use atoll_runtime::env::{BackReference, ColdError};
 use atoll_runtime::supervision::{Activity, Failure, Spec, Supervisor, external};
-use atoll_services::cluster_metadata::ClusterMetadata;
+use atoll_services::ClusterMetadata;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -70,17 +67,17 @@ impl Engines {
 }
 
 /// The parts of the node from which placement engines are built.
-pub struct HostParts {
-    pub config: ClusterConfig,
+pub(crate) struct HostParts {
+    pub(crate) config: ClusterConfig,
     /// The global engine's ports. A placement replaces the storage and the network.
-    pub ports: EnginePorts,
-    pub hooks: NodeHooks,
-    pub storage: Arc<dyn PlacementStorage>,
-    pub networks: PlacementNetworks,
-    pub global: EngineComponents,
-    pub metadata: Arc<ClusterMetadata>,
-    pub engines: Arc<Engines>,
-    pub router: Arc<EngineRouter>,
+    pub(crate) ports: EnginePorts,
+    pub(crate) hooks: NodeHooks,
+    pub(crate) storage: Arc<dyn PlacementStorage>,
+    pub(crate) networks: PlacementNetworks,
+    pub(crate) global: EngineComponents,
+    pub(crate) metadata: Arc<ClusterMetadata>,
+    pub(crate) engines: Arc<Engines>,
+    pub(crate) router: Arc<EngineRouter>,
 }
 
 impl HostParts {
@@ -113,13 +110,13 @@ impl HostParts {
 }
 
 /// Owns the placement engines of a node. Dropping it cancels them.
-pub struct PlacementHost {
+pub(crate) struct PlacementHost {
     hosted: Arc<Hosted>,
     supervisor: Supervisor,
 }
 
 impl PlacementHost {
-    pub fn start(parts: HostParts) -> Self {
+    pub(crate) fn start(parts: HostParts) -> Self {
         let supervisor = parts.ports.supervisor.subtree("placements");
         let hosted = Arc::new(Hosted {
             parts: Arc::new(parts),
@@ -132,7 +129,7 @@ impl PlacementHost {
     }
 
     /// Waits until each engine has started, has failed, or depends on other nodes.
-    pub async fn wait_for_boot(&self) {
+    pub(crate) async fn wait_for_boot(&self) {
         let slots = self.hosted.parts.engines.slots();
         let _ = timeout(
             BOOT_TIMEOUT,
@@ -142,7 +139,7 @@ impl PlacementHost {
     }
 
     /// Stops all engines gracefully.
-    pub async fn stop(self, deadline: Instant) {
+    pub(crate) async fn stop(self, deadline: Instant) {
         self.supervisor.stop().await;
         let slots = self.hosted.parts.engines.slots();
         join_all(slots.iter().map(|slot| slot.stop(deadline))).await;

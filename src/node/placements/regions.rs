@@ -5,13 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::GroupTable;
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::PlacementRecord;
-use atoll_core::model::cluster::region_list::{RegionList, RegionListError};
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::cluster::{RegionList, RegionListError};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use atoll_runtime::wait::Subscription;
-use atoll_services::cluster_metadata::ClusterMetadata;
+use atoll_services::ClusterMetadata;
 use atoll_services::jobs::{LeaderWorker, OnLeader};
 use tokio::time::Instant;
 

@@ -6,12 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use async_trait::async_trait;
-use atoll_cluster::state::continuity::Continuity;
+use atoll_cluster::state::Continuity;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::CopyId;
-use atoll_runtime::env::chunks::ChunkStore;
-use atoll_runtime::env::shards::ShardStore;
 use atoll_runtime::env::store::{Committer, Store};
+use atoll_runtime::env::{ChunkStore, ShardStore};
 use atoll_runtime::supervision::Supervisor;
 use atoll_storage::Identity;
 

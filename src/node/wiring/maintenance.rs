@@ -3,23 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::rpc::fetch_rows::RowFetcher;
+use atoll_cluster::EngineState;
+use atoll_cluster::rpc::RowFetcher;
 use atoll_core::config::ClusterConfig;
-use atoll_replication::maintenance::holds::Holds;
-use atoll_replication::maintenance::redaction::Redactor;
 use atoll_replication::maintenance::watch::{self, LagObserver};
 use atoll_replication::maintenance::{
-    Comparer, ConflictLogTrimmer, LogAllowances, Purger, ReplicaFinder, RetentionPlanner, Scrubber,
-    SearchIndexer, SearchMeter, Verifier,
+    Comparer, ConflictLogTrimmer, Holds, LogAllowances, Purger, Redactor, ReplicaFinder, RetentionPlanner,
+    Scrubber, SearchIndexer, SearchMeter, Verifier,
 };
 use atoll_replication::multiraft::RaftHandles;
 use atoll_replication::partition::PartitionHandle;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::supervision::Supervisor;
 use parking_lot::Mutex;
 
-pub fn start_retention(
+pub(crate) fn start_retention(
     node: &EngineState,
     cluster: &ClusterConfig,
     handles: &Arc<[PartitionHandle]>,
@@ -56,7 +54,7 @@ pub fn start_retention(
     retention.start(conflict_log, allowances, supervisor);
 }
 
-pub fn redactor(
+pub(crate) fn redactor(
     node: &EngineState,
     cluster: &ClusterConfig,
     handles: &Arc<[PartitionHandle]>,
@@ -72,7 +70,7 @@ pub fn redactor(
     })
 }
 
-pub fn start_purge(
+pub(crate) fn start_purge(
     node: &EngineState,
     cluster: &ClusterConfig,
     handles: &Arc<[PartitionHandle]>,
@@ -93,7 +91,7 @@ pub fn start_purge(
     purger.start(cluster.storage.purge_interval, supervisor);
 }
 
-pub fn start_search(node: &EngineState, handles: &Arc<[PartitionHandle]>, supervisor: &Supervisor) {
+pub(crate) fn start_search(node: &EngineState, handles: &Arc<[PartitionHandle]>, supervisor: &Supervisor) {
     let meter = SearchMeter {
         database: node.database.clone(),
         namespaces: Arc::clone(&node.namespaces),
@@ -112,12 +110,12 @@ pub fn start_search(node: &EngineState, handles: &Arc<[PartitionHandle]>, superv
     meter.start(supervisor);
 }
 
-pub fn start_health_watch(node: &EngineState, lag: Arc<dyn LagObserver>, supervisor: &Supervisor) {
+pub(crate) fn start_health_watch(node: &EngineState, lag: Arc<dyn LagObserver>, supervisor: &Supervisor) {
     let heartbeat = node.replication.heartbeat_interval;
     watch::start(Arc::clone(&node.health_checker), lag, heartbeat, supervisor);
 }
 
-pub fn scrubber(
+pub(crate) fn scrubber(
     node: &EngineState,
     handles: &Arc<[PartitionHandle]>,
     raft: Option<RaftHandles>,

@@ -3,28 +3,27 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::rpc::Peers;
-use atoll_cluster::rpc::serve_rows::RowServer;
-use atoll_cluster::state::fenced_nodes::FencedNodes;
+use atoll_cluster::EngineState;
+use atoll_cluster::rpc::{Peers, RowServer};
+use atoll_cluster::state::FencedNodes;
 use atoll_core::config::ClusterConfig;
 use atoll_core::format::keys::meta;
 use atoll_core::format::raft::decode_timestamp;
 use atoll_core::model::consensus::Layout;
 use atoll_core::model::ids::Incarnation;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use atoll_replication::multiraft::{GroupTasks, RaftParts};
 use atoll_replication::partition::PartitionHandle;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::env::store::Family;
-use atoll_storage::group_split::read_split_level;
 use atoll_storage::partition::ReadError;
+use atoll_storage::read_split_level;
 
 use crate::ports::EnginePorts;
 use crate::start_error::StartError;
 
 /// Builds the Raft groups for this node's partitions. Returns `None` in a single-node region.
-pub fn build(
+pub(crate) fn build(
     cluster: &ClusterConfig,
     node: &EngineState,
     partitions: &Arc<[PartitionHandle]>,

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_auth::audit::AuditLog;
-use atoll_cluster::engine_state::EngineState;
+use atoll_cluster::EngineState;
 use atoll_core::config::ClusterConfig;
 use atoll_net::certificates::{CertificateDir, HttpsCertificate, NodeName};
 use atoll_net::{BindError, QuicConfig, QuicNetwork};
-use atoll_runtime::env::link::Network;
+use atoll_runtime::env::Network;
 use atoll_runtime::supervision::{Schedule, Spec, Supervisor};
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::{CommitterThread, Disks, FileChunks};
@@ -27,7 +27,7 @@ const BULK_TRAFFIC_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Adds the writer threads to the tree. The audit writer is not critical, because data requests
 /// succeed without it.
-pub fn watch_threads(
+pub(crate) fn watch_threads(
     committer: &CommitterThread,
     chunks: &FileChunks,
     audit: &AuditLog,
@@ -39,7 +39,7 @@ pub fn watch_threads(
 }
 
 /// Checks the markers and the free space of the node's disks periodically.
-pub fn watch_disks(disks: &Disks, storage: &Supervisor) {
+pub(crate) fn watch_disks(disks: &Disks, storage: &Supervisor) {
     let check = |disks: Disks, _| async move {
         disks.check().await;
         Ok(())
@@ -53,7 +53,7 @@ pub fn watch_disks(disks: &Disks, storage: &Supervisor) {
 }
 
 /// Loads the HTTPS certificate, if configured, and watches its files for changes.
-pub fn https_certificate(
+pub(crate) fn https_certificate(
     cluster: &ClusterConfig,
     options: &NodeOptions,
     api: &Supervisor,
@@ -68,7 +68,7 @@ pub fn https_certificate(
 }
 
 /// Binds the QUIC port. The endpoint owns the `transport` subtree.
-pub async fn bind(
+pub(crate) async fn bind(
     cluster: &ClusterConfig,
     options: &NodeOptions,
     root: &Supervisor,
@@ -90,7 +90,7 @@ pub async fn bind(
 }
 
 /// Lists a host setting that limits throughput as a problem, once the node receives bulk data.
-pub fn report_host_limit(node: &EngineState, network: &dyn Network) {
+pub(crate) fn report_host_limit(node: &EngineState, network: &dyn Network) {
     let Some(condition) = network.host_limit() else {
         return;
     };
@@ -104,7 +104,7 @@ pub fn report_host_limit(node: &EngineState, network: &dyn Network) {
 }
 
 /// Binds the QUIC port after a reload, retrying until the old components have released it.
-pub async fn rebind(
+pub(crate) async fn rebind(
     cluster: &ClusterConfig,
     options: &NodeOptions,
     root: &Supervisor,

@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::engine_state::EngineState;
-use atoll_replication::partition::fetch::Fetcher;
-use atoll_replication::partition::{self, EngineServices, PartitionHandle};
+use atoll_cluster::EngineState;
+use atoll_replication::partition::{self, EngineServices, Fetcher, PartitionHandle};
 use atoll_runtime::supervision::Supervisor;
 
 use crate::start_error::{StartError, with_component};
 
 /// Starts all partitions and returns their handles in ID order.
-pub async fn start(
+pub(crate) async fn start(
     node: &EngineState,
     supervisor: &Supervisor,
 ) -> Result<Arc<[PartitionHandle]>, StartError> {

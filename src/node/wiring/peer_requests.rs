@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::rpc::request_handler::RequestHandlerSlot;
-use atoll_services::cluster_metadata::ClusterMetadata;
+use atoll_cluster::rpc::RequestHandlerSlot;
+use atoll_services::ClusterMetadata;
 
 use crate::engine::EngineComponents;
 use crate::peer_requests::PeerHandler;
 
 /// Installs the engine's handler, which serves requests until the result is dropped.
-pub fn install(
+pub(crate) fn install(
     engine: &EngineComponents,
     metadata: &ClusterMetadata,
     relay_handler: Arc<RequestHandlerSlot>,

@@ -2,20 +2,19 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::rpc::Peers;
-use atoll_cluster::rpc::fencing::Fencing;
-use atoll_cluster::rpc::fetch_rows::RowFetcher;
-use atoll_cluster::state::fenced_nodes::FencedNodes;
-use atoll_replication::geo::shipper::{ShipperShared, Shippers};
-use atoll_replication::geo::{LinkManager, LinkService, PeerSurveyor, ReplicaIdCheck, Resyncer, RowImporter};
+use atoll_cluster::EngineState;
+use atoll_cluster::rpc::{Fencing, Peers, RowFetcher};
+use atoll_cluster::state::FencedNodes;
+use atoll_replication::geo::{
+    LinkManager, LinkService, PeerSurveyor, ReplicaIdCheck, Resyncer, RowImporter, ShipperShared, Shippers,
+};
 use atoll_replication::partition::PartitionHandle;
 use atoll_runtime::supervision::Supervisor;
 
 use crate::start_error::{StartError, with_component};
 
 /// Starts dialing, accepting and shipping to the nodes of other regions.
-pub async fn connect_regions(
+pub(crate) async fn connect_regions(
     peers: &Peers,
     fenced: &Arc<FencedNodes>,
     node: &EngineState,
@@ -42,7 +41,7 @@ pub async fn connect_regions(
     Ok(())
 }
 
-pub fn resyncer(node: &EngineState, handles: &Arc<[PartitionHandle]>, start_empty: bool) -> Resyncer {
+pub(crate) fn resyncer(node: &EngineState, handles: &Arc<[PartitionHandle]>, start_empty: bool) -> Resyncer {
     Resyncer {
         identity: node.identity,
         clock: Arc::clone(&node.clock),

@@ -7,28 +7,22 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::quotas::Quotas;
+use atoll_cluster::metadata::Quotas;
 use atoll_cluster::rpc::{Rpc, calls};
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::requests::ChunkRequest;
+use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PeerRegions};
+use atoll_core::format::ChunkRequest;
 use atoll_core::inject_bug;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::cluster::PeerNode;
+use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::time::Tick;
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admissions;
-use atoll_runtime::env::chunks::ChunkError;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::store::StoreError;
+use atoll_runtime::env::{ChunkError, Clock as _, ClusterClock};
 use atoll_runtime::wait::{Subscription, wait_until};
-use atoll_storage::chunk_sweeps::InDoubt;
-use atoll_storage::{Database, NodeChunks, compression};
+use atoll_storage::{Database, InDoubt, NodeChunks, compression};
 use bytes::Bytes;
 
 use crate::erasure_coding::PackReader;
@@ -116,7 +110,7 @@ impl LocalChunks {
         Ok(found)
     }
 
-    pub async fn in_use_locally(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RequestError> {
+    pub(crate) async fn in_use_locally(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RequestError> {
         let chunks = &self.chunks;
         // A write's chunks are protected first by a pin, and later by the in-doubt list or a row.
         // Check in the same order, so that a chunk is not missed during the transition.
@@ -134,7 +128,7 @@ impl LocalChunks {
     }
 
     /// Returns the chunks among `ids` that rows on this node reference.
-    pub async fn referenced(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RequestError> {
+    pub(crate) async fn referenced(&self, ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RequestError> {
         self.chunks
             .referenced(ids)
             .await
@@ -143,7 +137,7 @@ impl LocalChunks {
 
     /// Waits until this node's partitions have applied every write that another region committed
     /// before the call.
-    pub async fn wait_for_remote_writes(&self) -> Result<(), RequestError> {
+    pub(crate) async fn wait_for_remote_writes(&self) -> Result<(), RequestError> {
         let now = Some(self.clock.tick());
         let regions: Vec<_> = self.peers.iter().map(|peer| peer.region()).collect();
         for region in regions {
@@ -165,7 +159,7 @@ impl LocalChunks {
 
     /// Returns the chunks of writes whose outcome is unknown and that may still commit. Also stops
     /// tracking writes that can no longer commit.
-    pub fn refresh_unsettled_chunks(&self) -> BTreeSet<ChunkId> {
+    pub(crate) fn refresh_unsettled_chunks(&self) -> BTreeSet<ChunkId> {
         self.chunks.sweeps.in_doubt(|write: &InDoubt, deadline: Tick| {
             if self.peers.region(&write.region).is_none() {
                 return self.clock.tick() >= deadline;
@@ -186,7 +180,10 @@ impl LocalChunks {
 
     /// Stores an uploaded chunk on this node. Fails if the chunk's owner is far over its disk space
     /// limit on this node.
-    pub async fn store_uploaded_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, RequestError> {
+    pub(crate) async fn store_uploaded_chunk(
+        self: &Arc<Self>,
+        chunk: Chunk,
+    ) -> Result<ChunkId, RequestError> {
         let owner = chunk.id().owner();
         if let Some(budget) = self.quotas.chunk_budget(owner) {
             let stored = self.chunks.charged_bytes(owner);
@@ -202,7 +199,7 @@ impl LocalChunks {
 
     /// Stores a chunk on this node. For a manifest, also schedules a fetch of any missing chunks
     /// that it references.
-    pub async fn store_local_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, ChunkError> {
+    pub(crate) async fn store_local_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<ChunkId, ChunkError> {
         let this = Arc::clone(self);
         let id = chunk.id();
         // Spawned to survive cancellation by the sender. Once a manifest is stored, its references
@@ -222,7 +219,7 @@ impl LocalChunks {
     }
 
     /// Stores a chunk from another node, and removes it from the backlog.
-    pub async fn store_fetched_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<(), ChunkError> {
+    pub(crate) async fn store_fetched_chunk(self: &Arc<Self>, chunk: Chunk) -> Result<(), ChunkError> {
         let len = chunk.bytes().len();
         let id = self.store_local_chunk(chunk).await?;
         self.chunks.backlog().record_pull(&id, len);
@@ -230,7 +227,7 @@ impl LocalChunks {
     }
 
     /// Waits briefly for a background pull that has just started. Returns the chunk if it arrives.
-    pub async fn wait_for_pull(&self, id: ChunkId) -> Option<Bytes> {
+    pub(crate) async fn wait_for_pull(&self, id: ChunkId) -> Option<Bytes> {
         let is_arriving = || self.chunks.backlog().is_arriving(&id, self.clock.tick());
         if !is_arriving() {
             return None;
@@ -245,7 +242,7 @@ impl LocalChunks {
     }
 
     /// Subscribes to the arrival of rows and manifests that reference chunks.
-    pub fn subscribe_to_references(&self) -> Subscription {
+    pub(crate) fn subscribe_to_references(&self) -> Subscription {
         self.chunks.new_references.subscribe()
     }
 

@@ -1,6 +1,11 @@
 //! Stores, replicates and fetches the chunks of objects.
 
-pub mod local;
-pub mod quorum;
-pub mod reads;
-pub mod replicator;
+mod local;
+mod quorum;
+mod reads;
+mod replicator;
+
+pub use local::LocalChunks;
+pub use quorum::QuorumChunks;
+pub use reads::ChunkReads;
+pub use replicator::{ChunkReplicator, ChunkSource};

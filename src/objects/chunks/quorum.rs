@@ -5,13 +5,11 @@
 
 use std::time::Duration;
 
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::cluster::PeerNode;
+use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::{Permit, Queue};
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::admission::{Admission, Permit, Queue};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
@@ -26,7 +24,7 @@ const ROW_TIMEOUT: Duration = Duration::from_millis(limits::REQUEST_TIMEOUT_MS_D
 /// Ratio of the time spent waiting for a row to the minimum interval between checks for that row.
 const CHECK_SPACING_DIVISOR: u32 = 4;
 
-/// Serves one [`PeerRequest::Replicate`](atoll_core::format::requests::PeerRequest::Replicate).
+/// Serves one [`PeerRequest::Replicate`](atoll_core::format::PeerRequest::Replicate).
 pub struct QuorumChunks<'a> {
     pub replicator: &'a ChunkReplicator,
     pub writer: &'a PeerNode,

@@ -6,14 +6,14 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_cluster::state::PeerRegions;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_runtime::admission::pools::Queue;
-use atoll_runtime::env::link::Priority;
+use atoll_runtime::admission::Queue;
+use atoll_runtime::env::Priority;
 use atoll_runtime::wait::wait_until;
 
 use crate::chunks::local::LocalChunks;
@@ -36,7 +36,7 @@ impl<'a> ChunkReads<'a> {
     }
 
     /// Returns the chunk if `source` supplies it.
-    pub async fn download(&self, source: &ChunkSource, id: ChunkId) -> Option<Chunk> {
+    pub(crate) async fn download(&self, source: &ChunkSource, id: ChunkId) -> Option<Chunk> {
         let received = self
             .replicator
             .get_chunks(source, &[id], Priority::Foreground)
@@ -46,7 +46,7 @@ impl<'a> ChunkReads<'a> {
     }
 
     /// Completes when the heartbeats of a source in another region have stopped.
-    pub async fn wait_for_link_failure(&self, source: &ChunkSource) {
+    pub(crate) async fn wait_for_link_failure(&self, source: &ChunkSource) {
         let ChunkSource::Link(connection) = source else {
             return std::future::pending().await;
         };
@@ -56,7 +56,11 @@ impl<'a> ChunkReads<'a> {
     }
 
     /// Makes the partition's leader fetch a chunk from other regions, unless this node is the leader.
-    pub async fn through_leader(&self, partition: PartitionId, id: ChunkId) -> Option<(ChunkSource, Chunk)> {
+    pub(crate) async fn through_leader(
+        &self,
+        partition: PartitionId,
+        id: ChunkId,
+    ) -> Option<(ChunkSource, Chunk)> {
         let raft = self.replicator.raft.as_ref()?;
         let leader = self.local_chunks.groups.leader(partition)?;
         if !raft.router.reachable_peers().contains(&leader) || self.peers.levels.active() < FeatureLevel::V3 {

@@ -4,20 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::calls::ReceivedChunk;
-use atoll_cluster::rpc::{CallError, EncodedRpc, Rpc, RpcResult, broadcast, calls, query};
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::node_table::NodeTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::rpc::calls::{self, ReceivedChunk};
+use atoll_cluster::rpc::{CallError, EncodedRpc, Rpc, RpcResult, broadcast, query};
+use atoll_cluster::state::{NodeIdentity, NodeTable, PeerRegions};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::{RequestError, limits};
 use atoll_replication::multiraft::{FailedAttempts, RaftHandles};
-use atoll_runtime::admission::pools::Permit;
-use atoll_runtime::env::link::{Connection, Priority};
+use atoll_runtime::admission::Permit;
+use atoll_runtime::env::{Connection, Priority};
 use atoll_storage::{Database, compression};
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -61,14 +58,14 @@ impl ChunkSource {
         }
     }
 
-    pub fn is_remote(&self) -> bool {
+    pub(crate) fn is_remote(&self) -> bool {
         matches!(self, Self::Link(_))
     }
 }
 
 /// The request that downloads chunks.
 #[derive(Clone, Copy)]
-pub enum DownloadKind {
+pub(crate) enum DownloadKind {
     /// Uncompressed, with [`calls::GetChunks`].
     Get,
     /// Compressed and in the background, with [`calls::PullChunks`].
@@ -189,7 +186,7 @@ impl ChunkReplicator {
     }
 
     /// Returns [`Self::sources_in_region`], followed by the other regions, nearest first.
-    pub fn chunk_sources(&self, partition: PartitionId) -> Vec<ChunkSource> {
+    pub(crate) fn chunk_sources(&self, partition: PartitionId) -> Vec<ChunkSource> {
         let mut sources = self.sources_in_region(partition);
         let mut regions = Vec::new();
         for peer in self.peers.iter() {
@@ -214,7 +211,7 @@ impl ChunkReplicator {
     }
 
     /// Returns whether `source` is reached through a hub.
-    pub fn is_behind_hub(&self, source: &ChunkSource) -> bool {
+    pub(crate) fn is_behind_hub(&self, source: &ChunkSource) -> bool {
         let layout = &self.peers.routing.layout;
         let local = self.identity.region;
         matches!(source, ChunkSource::Link(link) if !layout.are_neighbors(local, link.peer().region))
@@ -280,7 +277,7 @@ impl ChunkReplicator {
     }
 
     /// Like [`Self::get_chunks`], with a specific kind of download request.
-    pub async fn request_chunks(
+    pub(crate) async fn request_chunks(
         &self,
         source: &ChunkSource,
         ids: &[ChunkId],
@@ -312,7 +309,10 @@ impl ChunkReplicator {
     }
 
     /// Makes a node in another region fetch the chunks of a write now, and waits until it has them.
-    pub async fn replicate_to(connection: &dyn Connection, ids: &[ChunkId]) -> Result<(), RequestError> {
+    pub(crate) async fn replicate_to(
+        connection: &dyn Connection,
+        ids: &[ChunkId],
+    ) -> Result<(), RequestError> {
         for page in ids.chunks(limits::CHUNK_PAGE_MAX) {
             let request = calls::ReplicateChunks(page.to_vec()).encode();
             query::call(connection, request, STORE_TIMEOUT).await??;
@@ -337,7 +337,7 @@ impl ChunkReplicator {
     }
 
     /// Returns whether `source` has or is fetching each chunk. Returns an empty list if that is unknown.
-    pub async fn probe_expected(&self, source: &ChunkSource, ids: &[ChunkId]) -> Vec<bool> {
+    pub(crate) async fn probe_expected(&self, source: &ChunkSource, ids: &[ChunkId]) -> Vec<bool> {
         if self.peers.levels.active() < FeatureLevel::V3 {
             return Vec::new();
         }
@@ -348,7 +348,7 @@ impl ChunkReplicator {
     /// Returns the chunks among `ids` that other nodes in this region still need, for example after
     /// taking over a partition from this node. A reachable node that fails to respond is assumed to
     /// need all of them.
-    pub async fn missing_on_other_nodes(&self, ids: &[ChunkId]) -> BTreeSet<ChunkId> {
+    pub(crate) async fn missing_on_other_nodes(&self, ids: &[ChunkId]) -> BTreeSet<ChunkId> {
         self.claimed_by_others(ids, calls::FindMissing(ids.to_vec()).encode())
             .await
     }
@@ -365,7 +365,10 @@ impl ChunkReplicator {
     }
 
     /// Returns the chunks among `ids` that no row on a reachable node of the region references.
-    pub async fn unreferenced_in_region(&self, mut ids: Vec<ChunkId>) -> Result<Vec<ChunkId>, RequestError> {
+    pub(crate) async fn unreferenced_in_region(
+        &self,
+        mut ids: Vec<ChunkId>,
+    ) -> Result<Vec<ChunkId>, RequestError> {
         let local: BTreeSet<ChunkId> = self
             .local_chunks
             .referenced(ids.clone())
@@ -403,7 +406,7 @@ impl ChunkReplicator {
     ///
     /// The returned future resolves once a majority has stored the chunk durably. The remaining
     /// writes get a short grace period, and the permit is released when all have ended.
-    pub fn store_chunk(
+    pub(crate) fn store_chunk(
         self: &Arc<Self>,
         holders: &[NodeId],
         chunk: &Chunk,
@@ -458,10 +461,9 @@ impl ChunkReplicator {
 mod tests {
     use atoll_cluster::rpc::streams::priority;
     use atoll_cluster::rpc::test_kit::MemoryConnection;
-    use atoll_core::format::messages::Message;
-    use atoll_core::format::requests::{ChunkRequest, PeerRequest};
-    use atoll_core::model::cluster::hubs::routes::PeerNode;
-    use atoll_core::model::objects::chunk::ChunkScope;
+    use atoll_core::format::{ChunkRequest, Message, PeerRequest};
+    use atoll_core::model::cluster::PeerNode;
+    use atoll_core::model::objects::ChunkScope;
     use tokio::time::Instant;
 
     use super::*;

@@ -3,14 +3,13 @@
 //! A pack with an unusable record is removed from the catalog, so that the sweepers adopt it again.
 
 use atoll_core::format::keys::packs as keys;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
-use atoll_core::model::objects::pack::{Pack, PackChange, PackId, PackState};
+use atoll_core::model::objects::{Pack, PackChange, PackId, PackState};
+use atoll_core::model::{RequestError, limits};
 
 use crate::erasure_coding::orphans::Orphans;
 
 /// Checks this node's replica of the catalog, and repairs all replicas.
-pub async fn run(orphans: &Orphans<'_>) -> Result<(), RequestError> {
+pub(crate) async fn run(orphans: &Orphans<'_>) -> Result<(), RequestError> {
     let region = orphans.region;
     region.catch_up().await?;
     let mut range = keys::full_range();
@@ -43,7 +42,7 @@ pub async fn run(orphans: &Orphans<'_>) -> Result<(), RequestError> {
 }
 
 /// The state in which [`check_pack`] has found the catalog entries of a pack.
-pub enum Entries {
+pub(crate) enum Entries {
     Intact,
     /// Needed chunks were missing from the index.
     Reindexed,
@@ -52,7 +51,7 @@ pub enum Entries {
 }
 
 /// Restores the index entries of a listed pack if a row needs a chunk that has none.
-pub async fn check_pack(orphans: &Orphans<'_>, pack: &Pack) -> Result<Entries, RequestError> {
+pub(crate) async fn check_pack(orphans: &Orphans<'_>, pack: &Pack) -> Result<Entries, RequestError> {
     let id = pack.id;
     let read = orphans.region.catalog(move |catalog| {
         let contents = catalog.contents(id)?;

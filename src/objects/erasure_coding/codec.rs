@@ -1,7 +1,7 @@
 //! Reed-Solomon encoding and decoding of stripes. All functions are CPU-bound.
 
 use atoll_core::model::limits;
-use atoll_core::model::objects::striping::Scheme;
+use atoll_core::model::objects::Scheme;
 use bytes::Bytes;
 use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
 
@@ -10,7 +10,7 @@ use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
 const SLICE_BYTES: usize = 256 * 1024;
 
 /// Splits a pack into padded data shards, and appends the parity shards.
-pub fn encode(scheme: Scheme, mut pack: Vec<u8>) -> Vec<Bytes> {
+pub(crate) fn encode(scheme: Scheme, mut pack: Vec<u8>) -> Vec<Bytes> {
     let data = usize::from(scheme.data);
     let shard_bytes = pack.len().div_ceil(data).max(1);
     let shard_bytes = shard_bytes.next_multiple_of(limits::SHARD_ALIGNMENT_BYTES as usize);
@@ -47,7 +47,7 @@ fn parity(scheme: Scheme, data: &[Bytes]) -> Option<Vec<Bytes>> {
 
 /// Returns the shards at the indexes `wanted`, or `None` if too few `shards` are present. The input
 /// may be any aligned range of the shards, in which case the output is the same range.
-pub fn decode(scheme: Scheme, shards: &[Option<Bytes>], wanted: &[usize]) -> Option<Vec<Bytes>> {
+pub(crate) fn decode(scheme: Scheme, shards: &[Option<Bytes>], wanted: &[usize]) -> Option<Vec<Bytes>> {
     let data_count = usize::from(scheme.data);
     let first = shards.iter().flatten().next()?;
     if shards.iter().flatten().any(|shard| shard.len() != first.len()) {

@@ -6,17 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::inject_bug;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
-use atoll_core::model::objects::pack::{Pack, PackChange, PackId, PackState};
-use atoll_core::model::objects::quarantine::{Amount, Remainder, UnknownKind};
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::objects::storage_report::{Reclaimable, StorageReport, TierUsage, is_low_on_space};
+use atoll_core::model::objects::{
+    Amount, ChunkId, ChunkOwner, Pack, PackChange, PackId, PackState, Reclaimable, Remainder, StorageReport,
+    Tier, TierUsage, UnknownKind, is_low_on_space,
+};
 use atoll_core::model::services::ownership::Tenure;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
 use tokio::time::Instant;
 

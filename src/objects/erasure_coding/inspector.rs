@@ -2,12 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use atoll_core::model::RequestError;
 use atoll_core::model::durability::{Elsewhere, Holders, Redundancy};
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::health::Subject;
-use atoll_core::model::objects::chunk::ChunkId;
-use atoll_core::model::objects::pack::{Pack, PackId, ShardId, ShardState};
-use atoll_core::model::objects::striping::ShardHealth;
+use atoll_core::model::objects::{ChunkId, Pack, PackId, ShardHealth, ShardId, ShardState};
 
 use crate::erasure_coding::layout::RegionLayout;
 use crate::erasure_coding::reader::PackReader;

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{NodeId, Zone};
-use atoll_core::model::objects::pack::{PackId, ShardState, Stripe};
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::objects::storage_report::{DiskReport, DiskState, StorageReport};
-use atoll_core::model::objects::striping::{Coding, Scheme, ShardCandidate, ShardHealth, StripeLayout};
+use atoll_core::model::objects::{
+    Coding, DiskReport, DiskState, PackId, Scheme, ShardCandidate, ShardHealth, ShardState, StorageReport,
+    Stripe, StripeLayout, Tier,
+};
 use tokio::time::Instant;
 
 use crate::erasure_coding::region::PackRegion;
@@ -21,7 +21,7 @@ const FREE_PERCENT: u64 = 20;
 const URGENT_FREE_PERCENT: u64 = 5;
 
 /// The time since which each unreachable member, or member without a usable disk, has been down.
-pub type Outages = BTreeMap<NodeId, Instant>;
+pub(crate) type Outages = BTreeMap<NodeId, Instant>;
 
 /// The region's nodes at one moment.
 pub struct RegionLayout {
@@ -153,7 +153,7 @@ impl RegionLayout {
         })
     }
 
-    pub fn is_leaving(&self, node: NodeId) -> bool {
+    pub(crate) fn is_leaving(&self, node: NodeId) -> bool {
         self.leaving.contains(&node)
     }
 
@@ -181,7 +181,7 @@ impl RegionLayout {
 
     /// Returns whether the chunks of a stripe should be encoded again with the current scheme, and
     /// reserves any additional space.
-    pub fn should_convert(&mut self, tier: Tier, pack: PackId, stripe: &Stripe) -> bool {
+    pub(crate) fn should_convert(&mut self, tier: Tier, pack: PackId, stripe: &Stripe) -> bool {
         let (layout, Ok((best, _))) = (self.tier(tier), self.place(tier, pack)) else {
             return false;
         };
@@ -226,7 +226,7 @@ impl RegionLayout {
     }
 
     /// Describes the conversions that [`Self::should_convert`] has rejected for lack of space.
-    pub fn conversion_condition(&self) -> Option<Condition> {
+    pub(crate) fn conversion_condition(&self) -> Option<Condition> {
         let count = self.postponed_conversions;
         (count > 0).then(|| Condition {
             subject: Subject::Shards,

@@ -31,18 +31,18 @@ mod codec;
 mod compactor;
 mod inspector;
 mod layout;
-pub mod orphans;
+pub(crate) mod orphans;
 mod pack_usage;
 mod packer;
-pub mod reader;
-pub mod region;
+pub(crate) mod reader;
+pub(crate) mod region;
 mod repairer;
 mod scrubber;
 mod shard_sweep;
 mod survey;
 mod sweep_state;
 mod sweeper;
-pub mod writer;
+pub(crate) mod writer;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,8 +54,8 @@ pub use self::inspector::{PackInspector, PackedCopy};
 pub use self::reader::PackReader;
 pub use self::region::PackRegion;
 pub use self::region::StorageStats;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_runtime::env::entropy::Entropy;
+use atoll_cluster::metadata::Quotas;
+use atoll_runtime::env::Entropy;
 use atoll_runtime::supervision::{Next, Schedule, Spec, Supervisor, Throttle};
 
 use self::writer::PackWriter;
@@ -75,7 +75,7 @@ fn next_scan(interval: Duration, started: Instant, has_worked: bool) -> Next {
 }
 
 /// Starts the workers under `supervisor`. Returns the compactor, which erasures also use.
-pub fn start(
+pub(crate) fn start(
     reader: &Arc<PackReader>,
     quotas: Arc<Quotas>,
     entropy: Arc<dyn Entropy>,

@@ -9,13 +9,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_cluster::rpc::calls;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::{Chunk, ChunkId, ChunkOwner};
-use atoll_core::model::objects::pack::{Pack, PackChange, PackContents, PackId, ShardState};
-use atoll_core::model::objects::quarantine::{Amount, Remainder, UnknownKind};
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::objects::{
+    Amount, Chunk, ChunkId, ChunkOwner, Pack, PackChange, PackContents, PackId, Remainder, ShardState, Tier,
+    UnknownKind,
+};
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::Clock as _;
 use atoll_storage::{QuarantineStore, crc64};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -26,11 +25,11 @@ use crate::erasure_coding::writer::PackWriter;
 
 /// The region's need for the chunks of an unlisted pack.
 #[derive(Default)]
-pub struct Need {
+pub(crate) struct Need {
     /// Chunks that must be kept, but that no replica and no listed pack can supply.
-    pub missing: BTreeSet<ChunkId>,
+    pub(crate) missing: BTreeSet<ChunkId>,
     /// Chunks that a listed pack can supply.
-    pub packed: BTreeSet<ChunkId>,
+    pub(crate) packed: BTreeSet<ChunkId>,
     /// Owners of the unreferenced chunks.
     garbage_owners: BTreeSet<ChunkOwner>,
     /// Whether an unreferenced chunk has neither a release record nor a listed pack.
@@ -39,19 +38,23 @@ pub struct Need {
 
 /// The data that one scan has left in quarantine.
 #[derive(Default)]
-pub struct Held {
+pub(crate) struct Held {
     packs: BTreeSet<PackId>,
     amount: Amount,
 }
 
 impl Held {
-    pub fn add(&mut self, pack: PackId, bytes: u64) {
+    pub(crate) fn add(&mut self, pack: PackId, bytes: u64) {
         self.packs.insert(pack);
         self.amount.record(bytes);
     }
 
     /// Reports the result of a complete scan, and removes the records of all other packs.
-    pub async fn finish(&self, kind: UnknownKind, quarantine: &QuarantineStore) -> Result<(), RequestError> {
+    pub(crate) async fn finish(
+        &self,
+        kind: UnknownKind,
+        quarantine: &QuarantineStore,
+    ) -> Result<(), RequestError> {
         quarantine.set_amount(kind, self.amount);
         for id in quarantine.held(kind).await?.difference(&self.packs) {
             quarantine.remove(kind, *id).await;
@@ -61,21 +64,21 @@ impl Held {
 }
 
 /// The rules that the scans of the disks and of the cold store share.
-pub struct Orphans<'a> {
-    pub region: &'a PackRegion,
-    pub reader: &'a PackReader,
-    pub quarantine: &'a QuarantineStore,
+pub(crate) struct Orphans<'a> {
+    pub(crate) region: &'a PackRegion,
+    pub(crate) reader: &'a PackReader,
+    pub(crate) quarantine: &'a QuarantineStore,
     writer: &'a PackWriter,
     /// The owners whose unreferenced chunks an erasure must remove.
     erased: Option<&'a BTreeSet<ChunkOwner>>,
     /// The data that this scan has kept, although it may contain erased chunks.
-    pub remainder: Mutex<Remainder>,
+    pub(crate) remainder: Mutex<Remainder>,
     /// The result of [`Self::is_all_data_listed`] for this scan.
     is_all_listed: OnceCell<bool>,
 }
 
 impl<'a> Orphans<'a> {
-    pub fn new(writer: &'a PackWriter, erased: Option<&'a BTreeSet<ChunkOwner>>) -> Self {
+    pub(crate) fn new(writer: &'a PackWriter, erased: Option<&'a BTreeSet<ChunkOwner>>) -> Self {
         Self {
             region: &writer.region,
             reader: &writer.reader,
@@ -88,7 +91,7 @@ impl<'a> Orphans<'a> {
     }
 
     /// Returns whether this node has been unable to fetch a referenced chunk for some time.
-    pub fn is_data_missing(&self) -> bool {
+    pub(crate) fn is_data_missing(&self) -> bool {
         let age_ms = self
             .region
             .chunks
@@ -124,7 +127,7 @@ impl<'a> Orphans<'a> {
     }
 
     /// Queries the reachable nodes. Rows on other nodes may need further chunks.
-    pub async fn need(&self, contents: &PackContents) -> Result<Need, RequestError> {
+    pub(crate) async fn need(&self, contents: &PackContents) -> Result<Need, RequestError> {
         let mut need = Need::default();
         for page in contents.chunks(limits::CHUNK_PAGE_MAX) {
             let ids: Vec<ChunkId> = page.iter().map(|(id, _)| *id).collect();
@@ -147,7 +150,7 @@ impl<'a> Orphans<'a> {
 
     /// Records a catalog ID of this region. An empty catalog takes over the ID, and with it the
     /// directory in the cold store.
-    pub async fn continue_catalog(&self, id: PackId) -> Result<(), RequestError> {
+    pub(crate) async fn continue_catalog(&self, id: PackId) -> Result<(), RequestError> {
         self.quarantine.add_catalog(id).await?;
         if !self.region.chunks.has_packs() {
             self.region.commit(PackChange::initialize(id)).await?;
@@ -156,17 +159,17 @@ impl<'a> Orphans<'a> {
     }
 
     /// Returns whether the erasure that runs this scan may cover some chunks of a pack.
-    pub fn has_erased_chunks(&self, need: &Need) -> bool {
+    pub(crate) fn has_erased_chunks(&self, need: &Need) -> bool {
         self.erased
             .is_some_and(|owners| !need.garbage_owners.is_disjoint(owners))
     }
 
-    pub async fn is_deleted(&self, id: PackId) -> Result<bool, RequestError> {
+    pub(crate) async fn is_deleted(&self, id: PackId) -> Result<bool, RequestError> {
         self.region.catalog(move |catalog| catalog.is_deleted(id)).await
     }
 
     /// Adds a pack or a shard to the catalog, unless another change comes first.
-    pub async fn adopt(&self, pack: Pack, contents: PackContents) -> Result<(), RequestError> {
+    pub(crate) async fn adopt(&self, pack: Pack, contents: PackContents) -> Result<(), RequestError> {
         let id = pack.id;
         if self.region.commit(PackChange::Put(pack, contents)).await? {
             self.on_adopted(id);
@@ -175,7 +178,12 @@ impl<'a> Orphans<'a> {
     }
 
     /// Writes chunks to a new pack, because their `source` cannot be added to the catalog.
-    pub async fn copy(&self, source: PackId, tier: Tier, chunks: Vec<Chunk>) -> Result<(), RequestError> {
+    pub(crate) async fn copy(
+        &self,
+        source: PackId,
+        tier: Tier,
+        chunks: Vec<Chunk>,
+    ) -> Result<(), RequestError> {
         if Box::pin(self.writer.write_chunks(tier, chunks)).await? {
             self.on_adopted(source);
         }
@@ -225,7 +233,7 @@ impl<'a> Orphans<'a> {
 
     /// Keeps an unlisted pack in quarantine, or commits its deletion. Returns whether the caller
     /// may delete the data. `contents` is `None` if the pack has no readable description.
-    pub async fn may_delete(
+    pub(crate) async fn may_delete(
         &self,
         kind: UnknownKind,
         id: PackId,
@@ -283,7 +291,11 @@ impl<'a> Orphans<'a> {
 
     /// Returns whether a retired pack must be kept, because one of its `unreferenced` chunks was not
     /// released by a deletion. The rows of that chunk may have been rolled back or lost.
-    pub async fn holds_retired(&self, id: PackId, unreferenced: &[ChunkId]) -> Result<bool, RequestError> {
+    pub(crate) async fn holds_retired(
+        &self,
+        id: PackId,
+        unreferenced: &[ChunkId],
+    ) -> Result<bool, RequestError> {
         for ids in unreferenced.chunks(limits::CHUNK_PAGE_MAX) {
             if self
                 .region

@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
-use atoll_core::model::objects::pack::{Extent, Pack, PackContents, PackId, Stripe};
-use atoll_core::model::objects::quarantine::ChunkRelease;
-use atoll_core::model::objects::storage_class::Demand;
+use atoll_core::model::RequestError;
+use atoll_core::model::objects::{
+    ChunkId, ChunkOwner, ChunkRelease, Demand, Extent, Pack, PackContents, PackId, Stripe,
+};
 
 use crate::erasure_coding::region::PackRegion;
 use crate::erasure_coding::survey::{self, Finding, SurveyConsistency};

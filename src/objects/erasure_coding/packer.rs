@@ -5,13 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::ChunkId;
-use atoll_core::model::objects::pack::{Pack, PackId, ShardState};
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::objects::storage_report::{Reclaimable, TierUsage};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::objects::{ChunkId, Pack, PackId, Reclaimable, ShardState, Tier, TierUsage};
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
 use tokio::time::Instant;
 
@@ -44,9 +40,9 @@ struct Scan {
 }
 
 #[derive(Clone)]
-pub struct Packer {
-    pub region: Arc<PackRegion>,
-    pub writer: Arc<PackWriter>,
+pub(crate) struct Packer {
+    pub(crate) region: Arc<PackRegion>,
+    pub(crate) writer: Arc<PackWriter>,
 }
 
 impl Packer {

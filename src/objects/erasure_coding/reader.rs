@@ -9,15 +9,13 @@ use std::time::Duration;
 use atoll_cluster::rpc::calls;
 use atoll_core::format::keys::chunks as keys;
 use atoll_core::format::packs;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::{Chunk, ChunkId};
-use atoll_core::model::objects::pack::{Extent, Pack, PackId, Shard, ShardId, ShardState, Stripe};
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::env::cold::{ColdError, ColdTier};
+use atoll_core::model::objects::{
+    Chunk, ChunkId, Extent, Pack, PackId, Shard, ShardId, ShardState, Stripe, Tier,
+};
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
+use atoll_runtime::env::{Clock as _, ColdError, ColdTier};
 use atoll_storage::compression::decompress;
 use bytes::Bytes;
 use futures_util::future::{select_ok, try_join_all};
@@ -73,7 +71,7 @@ impl PackReader {
         }
     }
 
-    pub fn clear_cache(&self) {
+    pub(crate) fn clear_cache(&self) {
         self.cache.clear();
     }
 
@@ -83,7 +81,7 @@ impl PackReader {
     }
 
     /// Records that a client has read a chunk of an `INTELLIGENT_TIERING` object.
-    pub fn record_access(&self, id: &ChunkId) {
+    pub(crate) fn record_access(&self, id: &ChunkId) {
         let mut set = WriteSet::new();
         set.put(
             Family::Chunks,
@@ -114,7 +112,7 @@ impl PackReader {
 
     /// Reads a chunk if the local catalog lists it in an active stripe, in which case it probably
     /// has no replicas. Returns `None` on any failure.
-    pub async fn read_striped(&self, id: ChunkId) -> Option<Chunk> {
+    pub(crate) async fn read_striped(&self, id: ChunkId) -> Option<Chunk> {
         let (pack, extent) = self.locate(&[id]).await.ok()?.pop()??;
         if pack.is_active() && pack.stripe.is_some() {
             self.read_cached(id, &pack, extent).await.ok()
@@ -142,7 +140,7 @@ impl PackReader {
     }
 
     /// Explains why the pack that has a chunk cannot supply it, or returns `None` if there is none.
-    pub async fn explain_failure(&self, id: ChunkId) -> Option<RequestError> {
+    pub(crate) async fn explain_failure(&self, id: ChunkId) -> Option<RequestError> {
         let (pack, _) = self.locate(&[id]).await.ok()?.pop()??;
         let cause = match (pack.tier, pack.is_lost()) {
             (Tier::Cold, false) => "the cold store cannot be read",
@@ -168,7 +166,12 @@ impl PackReader {
     }
 
     /// Reads and verifies a chunk at a known location.
-    pub async fn read_at(&self, id: ChunkId, pack: &Pack, extent: Extent) -> Result<Chunk, RequestError> {
+    pub(crate) async fn read_at(
+        &self,
+        id: ChunkId,
+        pack: &Pack,
+        extent: Extent,
+    ) -> Result<Chunk, RequestError> {
         let stored = match &pack.stripe {
             Some(stripe) => {
                 let pieces = stripe.pieces(extent.range());
@@ -230,7 +233,7 @@ impl PackReader {
     }
 
     /// Computes an aligned range of the shards at the indexes `wanted` from the other shards.
-    pub async fn reconstruct(
+    pub(crate) async fn reconstruct(
         &self,
         stripe: &Stripe,
         wanted: &[usize],
@@ -289,7 +292,7 @@ impl PackReader {
     }
 
     /// Returns the cold tier and the path of a pack in it.
-    pub async fn cold_path(&self, pack: PackId) -> Result<(&ColdTier, String), RequestError> {
+    pub(crate) async fn cold_path(&self, pack: PackId) -> Result<(&ColdTier, String), RequestError> {
         let unconfigured = "this node has no cold tier: add [region.cold] to its regions.toml";
         let cold = self
             .cold
@@ -299,7 +302,7 @@ impl PackReader {
     }
 
     /// Awaits a request to the cold store, and records whether the store is available.
-    pub async fn on_cold<T>(
+    pub(crate) async fn on_cold<T>(
         &self,
         limit: Duration,
         request: impl Future<Output = Result<T, ColdError>>,
@@ -324,7 +327,7 @@ impl PackReader {
         result
     }
 
-    pub async fn is_in_cold_store(&self, pack: PackId) -> Result<bool, RequestError> {
+    pub(crate) async fn is_in_cold_store(&self, pack: PackId) -> Result<bool, RequestError> {
         let (cold, path) = self.cold_path(pack).await?;
         self.on_cold(TIMEOUT, cold.store.exists(&path))
             .await
@@ -332,7 +335,7 @@ impl PackReader {
     }
 
     /// Returns whether every chunk of a pack can be read.
-    pub async fn is_intact(&self, pack: &Pack) -> Result<bool, RequestError> {
+    pub(crate) async fn is_intact(&self, pack: &Pack) -> Result<bool, RequestError> {
         let id = pack.id;
         for (chunk, extent) in self.region.catalog(move |catalog| catalog.contents(id)).await? {
             if Box::pin(self.read_at(chunk, pack, extent)).await.is_err() {
@@ -369,7 +372,7 @@ impl PackReader {
     ///
     /// # Errors
     /// Fails if a chunk is in the cold store and the store is unavailable.
-    pub async fn available(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RequestError> {
+    pub(crate) async fn available(&self, ids: &[ChunkId]) -> Result<Vec<bool>, RequestError> {
         let located = self.locate(ids).await?;
         let available = self.available_at(&located).await?;
         if !available.contains(&false) {
@@ -435,7 +438,7 @@ impl PackReader {
 
     /// Removes the chunks that are in an active pack from `ids`. Such a chunk is as durable as a
     /// chunk on a majority of replicas.
-    pub async fn retain_unpacked(&self, ids: &mut Vec<ChunkId>) -> Result<(), RequestError> {
+    pub(crate) async fn retain_unpacked(&self, ids: &mut Vec<ChunkId>) -> Result<(), RequestError> {
         if self.locate(ids).await?.iter().any(Option::is_some) {
             self.region.catch_up().await?;
             let mut located = self.locate(ids).await?.into_iter();

@@ -4,41 +4,28 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::conditions::Conditions;
-use atoll_cluster::metadata::consumers::ConsumerCatalog;
+use atoll_cluster::health::Conditions;
+use atoll_cluster::metadata::ConsumerCatalog;
 use atoll_cluster::rpc::{Rpc, RpcResult, broadcast, calls};
-use atoll_cluster::state::counterparts::Counterparts;
-use atoll_cluster::state::feature_levels::FeatureLevels;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::{Counterparts, FeatureLevels, GroupTable, NodeIdentity};
 use atoll_core::config::{ObjectsOptions, RegionConfig, StorageOptions};
 use atoll_core::format::packs::PackRequest;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::cluster::{FeatureLevel, PeerNode};
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::ChunkId;
-use atoll_core::model::objects::pack::{
-    Pack, PackChange, PackDescription, PackId, PackState, Shard, ShardId, Stripe,
+use atoll_core::model::objects::{
+    ChunkId, Demand, Evidence, Pack, PackChange, PackDescription, PackId, PackState, QuarantineAction,
+    QuarantineReport, Reclaimable, Shard, ShardId, StorageReport, StorageTally, Stripe, Tier,
+    is_low_on_space, weighted_score,
 };
-use atoll_core::model::objects::quarantine::{Evidence, QuarantineAction, QuarantineReport};
-use atoll_core::model::objects::storage_class::{Demand, Tier};
-use atoll_core::model::objects::storage_report::{Reclaimable, StorageReport, StorageTally, is_low_on_space};
-use atoll_core::model::objects::striping::weighted_score;
-use atoll_core::model::partitions::partition_set::PartitionSet;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionSet, SYSTEM_PARTITION};
+use atoll_core::model::{RequestError, limits};
 use atoll_replication::multiraft::{CallKind, RaftHandles};
 use atoll_replication::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use atoll_runtime::admission::Admissions;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::shards::ShardStore;
+use atoll_runtime::env::{Clock as _, ClusterClock, ShardStore, error_chain};
 use atoll_runtime::supervision::Throttle;
-use atoll_storage::chunk_demand::DemandReader;
-use atoll_storage::pack_catalog::PackCatalog;
 use atoll_storage::partition::ReadError;
-use atoll_storage::{Database, NodeChunks, crc64};
+use atoll_storage::{Database, DemandReader, NodeChunks, PackCatalog, crc64};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -50,16 +37,16 @@ use crate::erasure_coding::survey::{self, SurveyConsistency};
 use crate::erasure_coding::sweep_state::SweepState;
 
 /// Timeout for a request to another node, and for catching up with a leader.
-pub const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
+pub(crate) const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
 
 /// Converts a local storage error.
-pub fn unavailable(error: impl std::error::Error + 'static) -> RequestError {
+pub(crate) fn unavailable(error: impl std::error::Error + 'static) -> RequestError {
     RequestError::unavailable(error_chain(&error))
 }
 
 /// The reason for retiring a pack.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum RetirementCause {
+pub(crate) enum RetirementCause {
     /// The pack's chunks are garbage or have moved.
     Unneeded,
     /// The pack is unreadable.
@@ -107,16 +94,16 @@ pub struct PackRegion {
     pub raft: Option<RaftHandles>,
     /// The system partition. The lock is held for each change, because the partition's queue keeps
     /// only the latest change.
-    pub system: tokio::sync::Mutex<PartitionHandle>,
-    pub outages: Mutex<Outages>,
+    pub(crate) system: tokio::sync::Mutex<PartitionHandle>,
+    pub(crate) outages: Mutex<Outages>,
     pub levels: Arc<FeatureLevels>,
     /// Serializes the adoption and the deletion of local shards that the catalog does not list.
-    pub unlisted_shards: tokio::sync::Mutex<()>,
+    pub(crate) unlisted_shards: tokio::sync::Mutex<()>,
 }
 
 impl PackRegion {
     /// Reads this node's replica of the catalog, which may be outdated.
-    pub async fn catalog<T: Send + 'static>(
+    pub(crate) async fn catalog<T: Send + 'static>(
         &self,
         read: impl FnOnce(PackCatalog<'_>) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, RequestError> {
@@ -136,7 +123,7 @@ impl PackRegion {
         self.catch_up_with(SYSTEM_PARTITION).await
     }
 
-    pub async fn catch_up_with(&self, partition: PartitionId) -> Result<(), RequestError> {
+    pub(crate) async fn catch_up_with(&self, partition: PartitionId) -> Result<(), RequestError> {
         let Some(raft) = &self.raft else { return Ok(()) };
         let caught_up = timeout(TIMEOUT, Box::pin(raft.reads.catch_up_with_leader(partition))).await;
         caught_up.map_err(|_| {
@@ -151,7 +138,7 @@ impl PackRegion {
     }
 
     /// Returns whether this node is the custodian of a pack.
-    pub fn is_custodian(&self, pack: PackId) -> bool {
+    pub(crate) fn is_custodian(&self, pack: PackId) -> bool {
         let score = |node: &NodeId| weighted_score(pack.0, node.as_str().as_bytes(), 1);
         self.reachable()
             .into_iter()
@@ -160,26 +147,26 @@ impl PackRegion {
     }
 
     /// Returns whether the region has packs, and this node is a member.
-    pub fn should_scan_catalog(&self) -> bool {
+    pub(crate) fn should_scan_catalog(&self) -> bool {
         self.chunks.has_packs() && self.is_member()
     }
 
-    pub fn is_member(&self) -> bool {
+    pub(crate) fn is_member(&self) -> bool {
         let is_member = |raft: &RaftHandles| raft.router.region_nodes().contains(&self.identity.node);
         self.groups.expelled().is_none() && self.raft.as_ref().is_none_or(is_member)
     }
 
     /// Returns whether the last request to the cold store failed.
-    pub fn is_cold_store_failing(&self) -> bool {
+    pub(crate) fn is_cold_store_failing(&self) -> bool {
         self.stats.tally.lock().cold_error.is_some()
     }
 
-    pub fn set_cold_error(&self, error: Option<String>) {
+    pub(crate) fn set_cold_error(&self, error: Option<String>) {
         self.stats.tally.lock().cold_error = error;
     }
 
     /// Returns the number of times that this node has added unlisted data to the catalog.
-    pub fn adoptions(&self) -> u64 {
+    pub(crate) fn adoptions(&self) -> u64 {
         self.stats.sweeps.report().adopted
     }
 
@@ -321,7 +308,7 @@ impl PackRegion {
     }
 
     /// Returns whether a node can decode the requests of feature level 3, even before finalization.
-    pub fn is_upgraded(&self, node: NodeId) -> bool {
+    pub(crate) fn is_upgraded(&self, node: NodeId) -> bool {
         let peer = PeerNode {
             region: self.identity.region,
             node,
@@ -335,14 +322,14 @@ impl PackRegion {
     }
 
     /// Returns the reachable members that can decode the requests of feature level 3.
-    pub fn upgraded_nodes(&self) -> Vec<NodeId> {
+    pub(crate) fn upgraded_nodes(&self) -> Vec<NodeId> {
         let mut nodes = self.reachable();
         nodes.retain(|node| self.is_upgraded(*node));
         nodes
     }
 
     /// Returns whether the catalog accepts the changes of feature level 3.
-    pub fn describes_packs(&self) -> bool {
+    pub(crate) fn describes_packs(&self) -> bool {
         self.levels.active() >= FeatureLevel::V3
     }
 
@@ -371,7 +358,7 @@ impl PackRegion {
         self.catalog(move |catalog| catalog.is_deleted(id)).await
     }
 
-    pub async fn catalog_id(&self) -> Result<PackId, RequestError> {
+    pub(crate) async fn catalog_id(&self) -> Result<PackId, RequestError> {
         let totals = self.catalog(|catalog| catalog.totals()).await?;
         let totals =
             totals.ok_or_else(|| RequestError::unavailable("the pack catalog is being installed"))?;
@@ -379,7 +366,7 @@ impl PackRegion {
     }
 
     /// Returns the description for the shards of a listed pack.
-    pub async fn description_of(
+    pub(crate) async fn description_of(
         &self,
         pack: &Pack,
         stripe: &Stripe,
@@ -400,7 +387,11 @@ impl PackRegion {
     }
 
     /// Retires a pack. Returns the new record, or `None` if the record has changed.
-    pub async fn retire(&self, pack: &Pack, cause: RetirementCause) -> Result<Option<Pack>, RequestError> {
+    pub(crate) async fn retire(
+        &self,
+        pack: &Pack,
+        cause: RetirementCause,
+    ) -> Result<Option<Pack>, RequestError> {
         let is_lost = cause == RetirementCause::Lost;
         let since = self.clock.latest_time();
         let retired = pack.with_state(PackState::Retired { since, is_lost });
@@ -410,7 +401,7 @@ impl PackRegion {
             .then_some(retired))
     }
 
-    pub async fn read_shard(&self, shard: &Shard, range: Range<u32>) -> Result<Bytes, RequestError> {
+    pub(crate) async fn read_shard(&self, shard: &Shard, range: Range<u32>) -> Result<Bytes, RequestError> {
         let len = range.len();
         let bytes = self.call(shard.node, calls::ReadShard(shard.id, range)).await?;
         (bytes.len() == len)
@@ -419,7 +410,7 @@ impl PackRegion {
     }
 
     /// Stores shards on their holders.
-    pub async fn put_shards(
+    pub(crate) async fn put_shards(
         &self,
         description: &PackDescription,
         shards: &[Shard],
@@ -491,7 +482,7 @@ impl PackRegion {
     }
 
     /// Releases the chunks of a failed upload on `node`. Returns `false` if the call must be repeated.
-    pub async fn release_upload(&self, node: NodeId, chunks: &[ChunkId], age: Duration) -> bool {
+    pub(crate) async fn release_upload(&self, node: NodeId, chunks: &[ChunkId], age: Duration) -> bool {
         if !self.reachable().contains(&node) {
             return false;
         }
@@ -581,23 +572,23 @@ impl PackRegion {
     }
 
     /// Returns the combined demand of the region's nodes for each chunk, as [`survey::run`] does.
-    pub async fn linearizable_survey(&self, ids: &[ChunkId]) -> Result<Vec<Demand>, RequestError> {
+    pub(crate) async fn linearizable_survey(&self, ids: &[ChunkId]) -> Result<Vec<Demand>, RequestError> {
         let findings = survey::run(self, ids, SurveyConsistency::Linearizable).await?;
         Ok(findings.into_iter().map(|finding| finding.demand).collect())
     }
 
-    pub fn is_low_on_space(&self) -> bool {
+    pub(crate) fn is_low_on_space(&self) -> bool {
         is_low_on_space(&self.shards.disks())
     }
 
-    pub fn reaches_all_members(&self) -> bool {
+    pub(crate) fn reaches_all_members(&self) -> bool {
         let reachable = self.reachable();
         let mut members = self.raft.iter().flat_map(|raft| raft.router.region_nodes());
         members.all(|node| reachable.contains(&node))
     }
 
     /// Returns the demand of this node's rows for each chunk.
-    pub async fn demands(&self, ids: Vec<ChunkId>) -> Result<Vec<Demand>, RequestError> {
+    pub(crate) async fn demands(&self, ids: Vec<ChunkId>) -> Result<Vec<Demand>, RequestError> {
         let led: PartitionSet = self
             .identity
             .partitions

@@ -4,13 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::limits;
-use atoll_core::model::objects::pack::{
-    Pack, PackChange, PackId, PackState, Shard, ShardId, ShardState, Stripe,
+use atoll_core::model::objects::{
+    Pack, PackChange, PackId, PackState, Shard, ShardHealth, ShardId, ShardState, Stripe,
 };
-use atoll_core::model::objects::striping::ShardHealth;
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -77,9 +75,9 @@ fn diagnose(
 
 /// Repairs the stripes of which this node is the custodian.
 #[derive(Clone)]
-pub struct Repairer {
-    pub region: Arc<PackRegion>,
-    pub reader: Arc<PackReader>,
+pub(crate) struct Repairer {
+    pub(crate) region: Arc<PackRegion>,
+    pub(crate) reader: Arc<PackReader>,
 }
 
 impl Repairer {

@@ -4,10 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::model::health::{Condition, Severity, Subject};
-use atoll_core::model::objects::pack::Pack;
-use atoll_core::model::objects::storage_report::{DiskReport, DiskState};
-use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::env::shards::ShardError;
+use atoll_core::model::objects::{DiskReport, DiskState, Pack};
+use atoll_runtime::env::{Clock as _, ShardError};
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
 use tokio::time::Instant;
 
@@ -22,7 +20,7 @@ const THROTTLE: Throttle = Throttle::new(15);
 /// Interval at which the chunk store adapts to changed disks.
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
 
-pub fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
+pub(crate) fn start(reader: &Arc<PackReader>, supervisor: &Supervisor) {
     let region = &reader.region;
     let interval = region.options.scrub_interval;
     let schedule = Schedule::every(interval).first_after(interval.min(region.options.pack_interval));

@@ -5,14 +5,13 @@ use std::collections::BTreeMap;
 
 use atoll_cluster::rpc::{broadcast, calls};
 use atoll_core::inject_bug;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::objects::pack::{
-    Pack, PackContents, PackDescription, PackId, PackState, Shard, ShardId, ShardState, Stripe,
+use atoll_core::model::objects::{
+    Pack, PackContents, PackDescription, PackId, PackState, Shard, ShardId, ShardState, Stripe, Tier,
+    UnknownKind,
 };
-use atoll_core::model::objects::quarantine::UnknownKind;
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_runtime::env::shards::ShardError;
+use atoll_runtime::env::ShardError;
 use atoll_storage::crc64;
 use tokio::time::Instant;
 
@@ -24,7 +23,7 @@ use crate::erasure_coding::sweeper::list_shards;
 type Inventory = BTreeMap<PackId, Vec<(NodeId, ShardId)>>;
 
 /// One scan of this node's shards.
-pub struct ShardSweep<'a> {
+pub(crate) struct ShardSweep<'a> {
     orphans: &'a Orphans<'a>,
     held: Held,
     /// Loaded for the first adoption in each bucket.
@@ -33,7 +32,7 @@ pub struct ShardSweep<'a> {
 
 impl<'a> ShardSweep<'a> {
     /// Scans all shards. A failure for one shard does not end the scan.
-    pub async fn run(orphans: &'a Orphans<'a>) -> Result<(), RequestError> {
+    pub(crate) async fn run(orphans: &'a Orphans<'a>) -> Result<(), RequestError> {
         let mut sweep = Self {
             orphans,
             held: Held::default(),

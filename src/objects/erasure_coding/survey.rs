@@ -5,13 +5,10 @@ use std::time::Duration;
 
 use atoll_cluster::rpc::{broadcast, calls};
 use atoll_core::format::packs::{ReferenceSurvey, ReleaseSurvey};
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
-use atoll_core::model::objects::quarantine::ChunkRelease;
-use atoll_core::model::objects::storage_class::Demand;
-use atoll_core::model::partitions::partition_set::PartitionSet;
+use atoll_core::model::objects::{ChunkId, ChunkOwner, ChunkRelease, Demand};
+use atoll_core::model::partitions::PartitionSet;
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
@@ -22,7 +19,7 @@ const RETRY: RetryPolicy = RetryPolicy::every(Duration::from_millis(500));
 
 /// The writes that a survey must observe.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum SurveyConsistency {
+pub(crate) enum SurveyConsistency {
     /// The writes that each node has applied. Sufficient for planning.
     Eventual,
     /// Every write that has committed or may still commit. Required before data is deleted.
@@ -31,11 +28,11 @@ pub enum SurveyConsistency {
 
 /// The combined responses for one chunk.
 #[derive(Clone, Copy, Default)]
-pub struct Finding {
-    pub demand: Demand,
-    pub release: Option<ChunkRelease>,
+pub(crate) struct Finding {
+    pub(crate) demand: Demand,
+    pub(crate) release: Option<ChunkRelease>,
     /// Whether the chunk is kept only because a lost manifest may list it.
-    pub may_be_listed: bool,
+    pub(crate) may_be_listed: bool,
 }
 
 impl Finding {
@@ -56,7 +53,7 @@ impl Finding {
 ///
 /// # Errors
 /// Fails unless all reachable nodes respond, and together have the rows of all partitions.
-pub async fn run(
+pub(crate) async fn run(
     region: &PackRegion,
     ids: &[ChunkId],
     consistency: SurveyConsistency,
@@ -159,7 +156,7 @@ async fn query(
 }
 
 /// Returns this node's part of a survey.
-pub async fn respond(
+pub(crate) async fn respond(
     region: &PackRegion,
     ids: Vec<ChunkId>,
     is_linearizable: bool,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_core::model::objects::quarantine::{Amount, QuarantineAction, QuarantineReport, UnknownKind};
+use atoll_core::model::objects::{Amount, QuarantineAction, QuarantineReport, UnknownKind};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -73,7 +73,7 @@ impl SweepState {
         state.held = held;
     }
 
-    pub fn on_adopted(&self) {
+    pub(crate) fn on_adopted(&self) {
         self.state.lock().adopted += 1;
     }
 

@@ -5,17 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::format::keys::chunks as keys;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::health::{Condition, Severity, Subject};
-use atoll_core::model::objects::chunk::ChunkOwner;
-use atoll_core::model::objects::pack::{Pack, PackState, ShardId};
-use atoll_core::model::objects::quarantine::{Amount, Remainder, UnknownKind};
-use atoll_core::model::objects::storage_class::{COLD_AFTER_DAYS, Tier};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::objects::{
+    Amount, COLD_AFTER_DAYS, ChunkOwner, Pack, PackState, Remainder, ShardId, Tier, UnknownKind,
+};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::env::store::{Durability, commit};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
-use atoll_storage::chunk_demand::expired_accesses;
+use atoll_storage::expired_accesses;
 use tokio::time::Instant;
 
 use crate::erasure_coding::orphans::Orphans;
@@ -31,7 +30,7 @@ const COLD_INTERVALS: u32 = 30;
 /// Number of pack intervals between listings while chunks are missing.
 const URGENT_COLD_INTERVALS: u32 = 3;
 
-pub fn start(writer: &Arc<PackWriter>, supervisor: &Supervisor) {
+pub(crate) fn start(writer: &Arc<PackWriter>, supervisor: &Supervisor) {
     let schedule = Schedule::every(writer.region.options.pack_interval);
     let shards = ShardSweeper {
         writer: Arc::clone(writer),
@@ -46,7 +45,7 @@ pub fn start(writer: &Arc<PackWriter>, supervisor: &Supervisor) {
 }
 
 /// Lists the local shards in a bucket, each with its pack if the local catalog lists that shard.
-pub async fn list_shards(
+pub(crate) async fn list_shards(
     region: &PackRegion,
     bucket: u8,
 ) -> Result<Vec<(ShardId, Option<Pack>)>, RequestError> {
@@ -69,7 +68,10 @@ pub async fn list_shards(
 }
 
 /// Deletes the unlisted data that contains released chunks of `owners` and no unknown chunks.
-pub async fn erase(writer: &PackWriter, owners: &BTreeSet<ChunkOwner>) -> Result<Remainder, RequestError> {
+pub(crate) async fn erase(
+    writer: &PackWriter,
+    owners: &BTreeSet<ChunkOwner>,
+) -> Result<Remainder, RequestError> {
     let orphans = Orphans::new(writer, Some(owners));
     ShardSweep::run(&orphans).await?;
     ColdSweep::run(&orphans, Directories::OfRegion, &mut None).await?;

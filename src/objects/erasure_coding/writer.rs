@@ -4,18 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::metadata::Quotas;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::{Chunk, ChunkId};
-use atoll_core::model::objects::pack::{
-    Extent, Pack, PackChange, PackContents, PackDescription, PackId, PackState, Shard, ShardId, Stripe,
+use atoll_core::model::objects::{
+    Chunk, ChunkId, Extent, Pack, PackChange, PackContents, PackDescription, PackId, PackState, Scheme,
+    Shard, ShardId, Stripe, Tier,
 };
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::objects::striping::Scheme;
-use atoll_runtime::env::cold::ColdError;
-use atoll_runtime::env::entropy::Entropy;
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::{ColdError, Entropy};
 use atoll_storage::compression::compress;
 use atoll_storage::crc64;
 use futures_util::{StreamExt as _, stream};
@@ -30,7 +26,7 @@ use crate::erasure_coding::region::{PackRegion, TIMEOUT, unavailable};
 /// Number of chunks that are read concurrently for a new pack.
 const READS_MAX: usize = 4;
 /// Timeout for transferring a cold pack, which allows for 1 Mbit/s.
-pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(150);
+pub(crate) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A chunk that is waiting to be written to a pack.
 pub struct Queued {
@@ -54,7 +50,7 @@ impl PackQueue {
         self.batches.values().map(Vec::len).sum()
     }
 
-    pub fn take_all(&mut self) -> Vec<Queued> {
+    pub(crate) fn take_all(&mut self) -> Vec<Queued> {
         std::mem::take(&mut self.batches)
             .into_values()
             .flatten()
@@ -89,7 +85,7 @@ impl PackWriter {
         }
     }
 
-    pub async fn new_queue(&self) -> PackQueue {
+    pub(crate) async fn new_queue(&self) -> PackQueue {
         PackQueue {
             generation: *self.generation.lock().await,
             batches: BTreeMap::new(),
@@ -97,16 +93,16 @@ impl PackWriter {
     }
 
     /// Waits until the pack that is being written, if any, is active or has failed.
-    pub async fn wait_for_current_write(&self) {
+    pub(crate) async fn wait_for_current_write(&self) {
         let _idle = self.generation.lock().await;
     }
 
     /// Waits for the current write, and prevents the existing queues from being written.
-    pub async fn invalidate_queues(&self) {
+    pub(crate) async fn invalidate_queues(&self) {
         *self.generation.lock().await += 1;
     }
 
-    pub fn has_quota(&self, id: &ChunkId) -> bool {
+    pub(crate) fn has_quota(&self, id: &ChunkId) -> bool {
         self.quotas.chunk_budget(id.owner()).is_some()
     }
 
@@ -119,7 +115,7 @@ impl PackWriter {
     }
 
     /// Returns the tier that stores data for `tier`. Without a cold store, cold data is warm.
-    pub fn effective_tier(&self, tier: Tier) -> Tier {
+    pub(crate) fn effective_tier(&self, tier: Tier) -> Tier {
         let is_draining = self
             .region
             .config
@@ -177,7 +173,7 @@ impl PackWriter {
 
     /// Writes some chunks of `source` to a stripe with the same scheme and holders, even if those
     /// are full. `queue` must have been created before the chunks were found to be referenced.
-    pub async fn write_beside(
+    pub(crate) async fn write_beside(
         &self,
         source: &Pack,
         chunks: &[Queued],
@@ -198,7 +194,11 @@ impl PackWriter {
     }
 
     /// Packs chunks that were recovered from unlisted data. Returns whether a pack was written.
-    pub async fn write_chunks(&self, tier: Tier, mut chunks: Vec<Chunk>) -> Result<bool, RequestError> {
+    pub(crate) async fn write_chunks(
+        &self,
+        tier: Tier,
+        mut chunks: Vec<Chunk>,
+    ) -> Result<bool, RequestError> {
         let tier = self.effective_tier(tier);
         let mut has_written = false;
         while !chunks.is_empty() {

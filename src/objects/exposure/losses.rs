@@ -5,21 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use atoll_cluster::rpc::{Rpc, broadcast, calls};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::cluster::witnesses::Witnesses;
+use atoll_core::model::cluster::{FeatureLevel, Witnesses};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::objects::object::ChunkId;
-use atoll_runtime::env::chunks::ChunkError;
+use atoll_runtime::env::ChunkError;
 use tokio::time::timeout;
 
-use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
+use crate::chunks::{ChunkReplicator, ChunkSource};
 
 /// Maximum time for which an announcement delays a pass. The next pass repeats it.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the partitions that have lost any of the `missing` chunks. Ignores the chunks in the
 /// backlog, which have been checked before.
-pub async fn find_losses(
+pub(crate) async fn find_losses(
     replicator: &ChunkReplicator,
     missing: &[ChunkId],
 ) -> Result<BTreeSet<PartitionId>, ChunkError> {

@@ -14,21 +14,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::exposure::Unconfirmed;
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::model::cluster::exposure::{ExposureReport, TransferRate, WaitingTime};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::format::keys::{RowKey, Unconfirmed};
+use atoll_core::model::cluster::{ExposureReport, FeatureLevel, TransferRate, WaitingTime};
 use atoll_core::model::ids::{Incarnation, PartitionId};
 use atoll_core::model::limits;
 use atoll_core::model::replication::leadership::LeadershipClaim;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use atoll_storage::Database;
 use tokio::time::Instant;
 
-use crate::chunks::local::LocalChunks;
-use crate::chunks::replicator::ChunkReplicator;
+use crate::chunks::{ChunkReplicator, LocalChunks};
 pub(super) use losses::find_losses;
 use pass::{ExposureQueue, Pass};
 use prober::{ProbeBudget, Prober};
@@ -57,7 +54,7 @@ struct Inputs {
 }
 
 /// Publishes this node's [`ExposureReport`].
-pub struct ExposureMeter {
+pub(crate) struct ExposureMeter {
     local_chunks: Arc<LocalChunks>,
     replicator: Arc<ChunkReplicator>,
     prober: Prober,
@@ -95,7 +92,7 @@ impl Worker for ExposureMeter {
 }
 
 impl ExposureMeter {
-    pub fn start(replicator: Arc<ChunkReplicator>, supervisor: &Supervisor) {
+    pub(crate) fn start(replicator: Arc<ChunkReplicator>, supervisor: &Supervisor) {
         let schedule = Schedule::every(INTERVAL).first_after(Duration::ZERO);
         supervisor.spawn_worker(Spec::new("exposure"), schedule, move || Self {
             local_chunks: Arc::clone(&replicator.local_chunks),

@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::exposure::Unconfirmed;
+use atoll_core::format::keys::Unconfirmed;
 use atoll_core::format::manifest;
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::{PartitionId, ReplicaId};
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::{ChunkId, ObjectBytes};
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use atoll_runtime::supervision::Failure;
 use tokio::time::Instant;
 
 use super::prober::{ProbeBudget, Prober};
-use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
+use crate::chunks::{ChunkReplicator, ChunkSource};
 
 /// A kind of waiting data from one origin.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
 use atoll_core::inject_bug;
-use atoll_core::model::cluster::exposure::CONFIRMED_CHUNKS_MAX;
+use atoll_core::model::cluster::CONFIRMED_CHUNKS_MAX;
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
 use atoll_core::model::objects::object::ChunkId;
 use tokio::time::Instant;
 
 use super::pass::Piece;
-use crate::chunks::replicator::{ChunkReplicator, ChunkSource};
+use crate::chunks::{ChunkReplicator, ChunkSource};
 
 /// Time after which an unsuccessful probe of one chunk is paid for. Equals 2.4 kB/s.
 const PROBE_COST: Duration = Duration::from_millis(20);

@@ -4,15 +4,13 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::exposure::{decode_witnesses, encode_witnesses, witnesses_key};
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::format::keys::usage::UsageKey;
+use atoll_core::format::keys::{RowKey, UsageKey, decode_witnesses, encode_witnesses, witnesses_key};
 use atoll_core::format::values::decode_usage;
-use atoll_core::model::causality::vector::Dot;
-use atoll_core::model::cluster::witnesses::{WitnessReport, Witnesses};
+use atoll_core::model::causality::Dot;
+use atoll_core::model::cluster::{WitnessReport, Witnesses};
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::time::{Hlc, WallTime};
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::env::store::{Family, Store};
 use atoll_runtime::supervision::Failure;
 use atoll_storage::Database;
@@ -20,7 +18,7 @@ use atoll_storage::partition::{ReadError, commits_from, scan};
 
 use super::pass::{ExposureQueue, Pass, QueueContents};
 use super::write_lazily;
-use crate::chunks::replicator::ChunkReplicator;
+use crate::chunks::ChunkReplicator;
 
 /// Bytes that a pass reads per partition and origin. The size of a longer backlog is extrapolated.
 const SAMPLE_BYTES: u64 = 32 * 1024;

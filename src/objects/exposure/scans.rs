@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::exposure::Unconfirmed;
-use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::format::keys::{KeyRange, RowKey, Unconfirmed};
 use atoll_core::format::values::decode_row;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;

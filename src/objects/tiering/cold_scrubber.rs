@@ -9,12 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::format::keys::meta;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::objects::pack::{Pack, PackId};
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::objects::{Pack, PackId, Tier};
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
 use tokio::time::Instant;
@@ -34,7 +33,7 @@ fn ring_share(elapsed: Duration, period: Duration) -> u64 {
 }
 
 /// Verifies the cold packs of which this node is the custodian.
-pub struct ColdScrubber {
+pub(crate) struct ColdScrubber {
     reader: Arc<PackReader>,
     /// The last pack ID that has been passed.
     cursor: PackId,
@@ -52,7 +51,7 @@ fn resume(stored: Option<&[u8]>, previous_run: WallTime, period: Duration) -> (P
 }
 
 impl ColdScrubber {
-    pub fn new(reader: Arc<PackReader>) -> Self {
+    pub(crate) fn new(reader: Arc<PackReader>) -> Self {
         let region = &reader.region;
         let stored = region
             .database

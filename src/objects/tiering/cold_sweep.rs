@@ -6,14 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::Chunk;
-use atoll_core::model::objects::pack::{Extent, Pack, PackContents, PackId, PackState};
-use atoll_core::model::objects::quarantine::{HeldPack, Remainder, UnknownKind};
-use atoll_core::model::objects::storage_class::Tier;
+use atoll_core::model::objects::{
+    Chunk, Extent, HeldPack, Pack, PackContents, PackId, PackState, Remainder, Tier, UnknownKind,
+};
 use atoll_core::model::services::ownership::Tenure;
-use atoll_runtime::env::cold::{ColdError, ColdTier};
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::{ColdError, ColdTier};
 use futures_util::StreamExt as _;
 use tokio::time::timeout;
 
@@ -23,7 +21,7 @@ use crate::erasure_coding::writer::UPLOAD_TIMEOUT;
 
 /// The directories whose objects a scan inspects. Each object costs one download.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Directories {
+pub(crate) enum Directories {
     OfRegion,
     All,
 }
@@ -45,7 +43,7 @@ impl Object {
 }
 
 /// One scan of the engine's part of the cold store.
-pub struct ColdSweep<'a> {
+pub(crate) struct ColdSweep<'a> {
     orphans: &'a Orphans<'a>,
     cold: &'a ColdTier,
     directories: Directories,
@@ -59,7 +57,7 @@ pub struct ColdSweep<'a> {
 impl<'a> ColdSweep<'a> {
     /// Scans all objects, and sets `active` to the number of active packs among them if the listing
     /// is complete. A failure for one object does not end the scan.
-    pub async fn run(
+    pub(crate) async fn run(
         orphans: &'a Orphans<'a>,
         directories: Directories,
         active: &mut Option<u64>,

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::rpc::serve_rows::RowServer;
+use atoll_cluster::EngineState;
+use atoll_cluster::rpc::RowServer;
 
 use crate::geo::shipper::{ShipperShared, Shippers};
 use crate::geo::{CommitReceiver, HeartbeatReceiver, LinkService, QueryServer};

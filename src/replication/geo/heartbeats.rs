@@ -5,30 +5,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use atoll_cluster::rpc::error::ConnectionError;
+use atoll_cluster::rpc::ConnectionError;
 use atoll_cluster::rpc::streams::{check_partitions_exist, next, unexpected};
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
 use atoll_cluster::state::link::Link;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_region::PeerRegion;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::state::routing::HeartbeatReport;
+use atoll_cluster::state::{
+    GroupTable, HeartbeatReport, LocalReplica, NodeIdentity, PartitionTable, PeerRegions,
+};
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::messages::{Heartbeat, Message, Ping};
-use atoll_core::model::causality::coverage::CoverageReport;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
-use atoll_core::model::cluster::hubs::routes::Announcement;
-use atoll_core::model::consensus::raft::Term;
+use atoll_core::format::{Heartbeat, Message, Ping};
+use atoll_core::model::causality::{CoverageReport, Dot, VersionVector};
+use atoll_core::model::cluster::Announcement;
+use atoll_core::model::consensus::Term;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
 use atoll_core::model::replication::leadership::{LeadershipClaim, LossDetector};
-use atoll_core::model::replication::stall::{PeerChangeTotals, StallDetector};
-use atoll_core::model::replication::vector_stream::VectorStream;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::link::Stream;
+use atoll_core::model::replication::{PeerChangeTotals, StallDetector, VectorStream};
+use atoll_core::model::time::Tick;
+use atoll_runtime::env::{Clock as _, ClusterClock, Stream};
 
 use crate::geo::leading;
 use crate::geo::shipper::{ShipperMessage, Shippers};
@@ -55,15 +49,15 @@ struct ReportedState {
 }
 
 /// Processes the control streams of inbound connections.
-pub struct HeartbeatReceiver {
-    pub identity: NodeIdentity,
-    pub clock: Arc<ClusterClock>,
-    pub local_replica: Arc<LocalReplica>,
-    pub peers: Arc<PeerRegions>,
-    pub groups: Arc<GroupTable>,
-    pub partitions: Arc<PartitionTable>,
-    pub handles: Arc<[PartitionHandle]>,
-    pub shippers: Arc<Shippers>,
+pub(crate) struct HeartbeatReceiver {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    pub(crate) shippers: Arc<Shippers>,
 }
 
 impl HeartbeatReceiver {

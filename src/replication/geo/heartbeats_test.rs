@@ -2,8 +2,8 @@
 //! partitions.
 
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::partitions::digest::DigestSum;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::partitions::DigestSum;
+use atoll_core::model::time::{Hlc, WallTime};
 
 use super::*;
 use crate::test_kit::{P, Q, TestNode, dot, drain_messages, leads, vector};

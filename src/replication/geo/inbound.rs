@@ -4,25 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::error::ConnectionError;
+use atoll_cluster::rpc::ConnectionError;
 use atoll_cluster::rpc::streams::unexpected;
-use atoll_cluster::state::group_table::GroupTable;
 use atoll_cluster::state::link::Link;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::batch;
+use atoll_cluster::state::{GroupTable, PartitionTable, PeerRegions};
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::messages::{Message, ReplicationBatch, RewindReason};
-use atoll_core::model::causality::vector::Dot;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::format::{Message, ReplicationBatch, RewindReason, batch};
+use atoll_core::model::causality::Dot;
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
 use atoll_core::model::records::change::EncodedCommit;
-use atoll_core::model::replication::vector_stream::VectorStream;
-use atoll_runtime::env::clock::ClusterClock;
-use atoll_runtime::env::link::Stream;
-use atoll_runtime::telemetry::tracer::Tracer;
-use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_core::model::replication::VectorStream;
+use atoll_runtime::env::{ClusterClock, Stream};
+use atoll_runtime::telemetry::{Tracer, Violation, Violations};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -48,7 +43,7 @@ pub struct CommitReceiver {
     pub violations: Arc<Violations>,
     pub shippers: Arc<Shippers>,
     /// The last change that arrived on an express lane, unless it has stalled.
-    pub express_offer: Mutex<Option<(PartitionId, Dot)>>,
+    pub(crate) express_offer: Mutex<Option<(PartitionId, Dot)>>,
 }
 
 impl CommitReceiver {

@@ -2,8 +2,8 @@
 
 use atoll_cluster::rpc::PeerService as _;
 use atoll_cluster::rpc::test_kit::introduction;
-use atoll_core::format::messages::{AppliedReport, Commits, Rewind};
-use atoll_core::model::partitions::partition_set::PartitionSet;
+use atoll_core::format::{AppliedReport, Commits, Rewind};
+use atoll_core::model::partitions::PartitionSet;
 use atoll_core::model::replication::leadership::LeadershipClaim;
 
 use super::*;

@@ -6,16 +6,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use atoll_cluster::state::link::{Link, QUARANTINE};
-use atoll_core::format::messages::{Message, Rewind, RewindReason, TracedCommit};
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::format::{Message, Rewind, RewindReason, TracedCommit};
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::replication::vector_stream::VectorStream;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::link::{FrameSender, LinkError};
-use atoll_runtime::telemetry::tracer::Tracer;
+use atoll_core::model::replication::VectorStream;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::{Clock as _, ClusterClock, FrameSender, LinkError};
+use atoll_runtime::telemetry::Tracer;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -84,7 +83,7 @@ impl LaneReceipts {
     }
 
     /// Registers traced commits that are about to arrive.
-    pub fn register_traced(&self, commits: Vec<TracedCommit>) {
+    pub(crate) fn register_traced(&self, commits: Vec<TracedCommit>) {
         let now = self.clock.now();
         let mut traced = self.traced.lock();
         traced.extend(commits.into_iter().map(|(partition, last, mut traces)| {

@@ -11,13 +11,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_core::format::messages::AppliedReport;
-use atoll_core::model::consensus::raft::Term;
+use atoll_cluster::state::{GroupTable, PartitionTable};
+use atoll_core::format::AppliedReport;
+use atoll_core::model::consensus::Term;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::replication::leadership::LeadershipClaim;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 
 /// Returns the term if this node leads `partition` with a valid lease.
 pub(super) fn term(groups: &GroupTable, partition: PartitionId) -> Option<Term> {
@@ -148,7 +147,7 @@ pub(super) fn leader_claims(
 
 #[cfg(test)]
 mod tests {
-    use atoll_cluster::state::group_table::GroupView;
+    use atoll_cluster::state::GroupView;
     use atoll_core::model::ids::{NodeId, PartitionCount};
 
     use super::*;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_cluster::rpc::{Dialers, PeerService};
 use atoll_cluster::state::peer_region::PeerRegion;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::supervision::{Activity, Failure, Spec, StartFailure, Supervisor};
 use tokio::sync::Mutex;
 

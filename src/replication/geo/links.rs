@@ -5,14 +5,12 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use atoll_cluster::rpc::PeerService;
-use atoll_cluster::rpc::error::ConnectionError;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::messages::{Introduction, Message};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_cluster::rpc::{ConnectionError, PeerService};
+use atoll_cluster::state::PeerRegions;
+use atoll_core::format::{Introduction, Message};
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::ids::RegionId;
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{Connection, Stream};
+use atoll_runtime::env::{Connection, Stream, error_chain};
 use futures_util::future::BoxFuture;
 
 use crate::geo::heartbeats::{HeartbeatReceiver, Peer};
@@ -29,7 +27,7 @@ pub struct LinkService {
     pub auth_key: Option<[u8; 32]>,
     /// Number of lanes to open on each outbound connection.
     pub lanes: u8,
-    pub heartbeats: HeartbeatReceiver,
+    pub(crate) heartbeats: HeartbeatReceiver,
     pub commits: CommitReceiver,
     pub queries: QueryServer,
 }

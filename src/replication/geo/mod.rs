@@ -11,20 +11,20 @@
 //! about what to fetch from which region belong in `atoll_core::model::replication`.
 
 mod construction;
-pub mod heartbeats;
+pub(crate) mod heartbeats;
 mod inbound;
 mod lane;
 mod leading;
 mod link_manager;
-pub mod links;
+pub(crate) mod links;
 mod queries;
 mod region_survey;
 mod replica_id;
 mod resync;
 mod row_import;
-pub mod shipper;
+pub(crate) mod shipper;
 
-pub use heartbeats::HeartbeatReceiver;
+pub(crate) use heartbeats::HeartbeatReceiver;
 pub use inbound::CommitReceiver;
 pub use link_manager::LinkManager;
 pub use links::LinkService;
@@ -33,3 +33,4 @@ pub use region_survey::PeerSurveyor;
 pub use replica_id::ReplicaIdCheck;
 pub use resync::Resyncer;
 pub use row_import::RowImporter;
+pub use shipper::{ShipperShared, Shippers};

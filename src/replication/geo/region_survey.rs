@@ -7,17 +7,16 @@ use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
 use atoll_cluster::rpc::query::fetch_vectors;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_cluster::state::PeerRegions;
+use atoll_core::model::causality::{Dot, VersionVector};
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::PartitionSet;
+use atoll_core::model::partitions::PartitionSet;
+use atoll_core::model::replication::PeerReport;
 use atoll_core::model::replication::leadership::LeadershipClaim;
-use atoll_core::model::replication::resync::PeerReport;
-use atoll_core::model::time::hlc::check_time;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::link::Connection;
-use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_core::model::time::check_time;
+use atoll_runtime::env::{Clock as _, ClusterClock, Connection};
+use atoll_runtime::telemetry::{Violation, Violations};
 use tokio::time::timeout;
 
 /// Minimum timeout of a query, in round trips. A route through several hubs can take seconds.

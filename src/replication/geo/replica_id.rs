@@ -4,16 +4,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use atoll_cluster::state::feature_levels::FeatureLevels;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::{FeatureLevels, LocalReplica, NodeIdentity, PartitionTable};
 use atoll_core::model::ids::Incarnation;
 use atoll_core::model::replication::incarnation::{IncarnationDecision, LocalProgress, decide};
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::error_chain;
+use atoll_core::model::time::Tick;
 use atoll_runtime::env::store::Store;
+use atoll_runtime::env::{Clock as _, ClusterClock, error_chain};
 use atoll_runtime::supervision::{Failure, external};
 use atoll_storage::{Database, bump_incarnation};
 

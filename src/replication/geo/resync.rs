@@ -9,25 +9,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::state::salvage::{SalvageRequest, SalvageRequests};
+use atoll_cluster::state::{
+    GroupTable, NodeIdentity, PartitionTable, PeerRegions, SalvageRequest, SalvageRequests,
+};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::causality::{Dot, VersionVector};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::partitions::entry::ResyncStep;
-use atoll_core::model::replication::resync::{
+use atoll_core::model::partitions::ResyncStep;
+use atoll_core::model::replication::{
     ResyncDecision, ResyncProgress, catch_up_source, decide_initial_resync,
 };
-use atoll_core::model::time::backoff::Backoff;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::Connection;
+use atoll_core::model::time::{Backoff, Tick};
+use atoll_runtime::env::{Clock as _, ClusterClock, Connection, error_chain};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};

@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
+use atoll_cluster::state::PartitionTable;
+use atoll_core::format::keys::ConflictLogKey;
 use atoll_core::format::namespace::namespace_of;
 use atoll_core::format::values::decode_conflict_log_entry;
 use atoll_core::model::ids::{Namespace, PartitionId, RegionId};
 use atoll_core::model::limits;
 use atoll_core::model::namespaces::usage::allowance;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
 use atoll_runtime::supervision::{Failure, Throttle};
 use atoll_storage::Database;
@@ -261,9 +261,9 @@ fn fair_share(mut counts: Vec<u64>, mut total: u64) -> u64 {
 mod tests {
     use atoll_core::format::values::{ConflictLogEntry, encode_conflict_log_entry};
     use atoll_core::model::ids::Key;
-    use atoll_core::model::records::record::{RecordId, RecordType, Version};
     use atoll_core::model::records::rows::LossReason;
-    use atoll_core::model::time::hlc::Hlc;
+    use atoll_core::model::records::{RecordId, RecordType, Version};
+    use atoll_core::model::time::Hlc;
     use atoll_storage::MemoryStore;
 
     use super::*;

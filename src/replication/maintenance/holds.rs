@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use atoll_cluster::metadata::consumers::ConsumerCatalog;
-use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
+use atoll_cluster::metadata::ConsumerCatalog;
+use atoll_cluster::state::{PartitionTable, PartitionView};
 use atoll_core::config::ReplicationOptions;
 use atoll_core::format::consumer::ConsumerId;
 use atoll_core::model::ids::{LogIndex, PartitionCount, PartitionId};
-use atoll_core::model::replication::retention::{ConsumerHold, LogAges};
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_core::model::replication::{ConsumerHold, LogAges};
+use atoll_runtime::env::{Clock as _, ClusterClock};
+use atoll_runtime::telemetry::NodeCounters;
 use atoll_storage::partition::{NextEntry, ReadError};
 use parking_lot::Mutex;
 

@@ -11,7 +11,7 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_core::format::codec;
 use atoll_core::model::ids::{LogIndex, Namespace, PartitionId};
 use atoll_core::model::records::change::{Change, Commit};
-use atoll_core::model::services::redaction::{ErasureKeys, ErasureScope};
+use atoll_core::model::services::{ErasureKeys, ErasureScope};
 use atoll_runtime::env::store::Store;
 use atoll_runtime::supervision::Failure;
 use atoll_storage::partition::visit_commits;

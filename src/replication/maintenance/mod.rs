@@ -9,11 +9,11 @@
 mod compare;
 mod conflict_log;
 mod error;
-pub mod holds;
+mod holds;
 mod log_allowances;
 mod purge;
 pub mod reclaim;
-pub mod redaction;
+mod redaction;
 mod repair;
 mod replicas;
 mod retention;
@@ -25,8 +25,10 @@ pub mod watch;
 
 pub use compare::Comparer;
 pub use conflict_log::ConflictLogTrimmer;
+pub use holds::{ERASURE_DELAY_MS_MAX, Holds, REGISTRATION_TIME, RETENTION_DURING_ERASURE};
 pub use log_allowances::LogAllowances;
 pub use purge::Purger;
+pub use redaction::{Readers, RedactionSelection, Redactor};
 pub use replicas::ReplicaFinder;
 pub use retention::RetentionPlanner;
 pub use scrubber::Scrubber;

@@ -7,19 +7,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{GroupTable, LocalReplica, PartitionTable, PartitionView, PeerRegions};
 use atoll_cluster::tables::iam::PENDING_ERASURES;
-use atoll_core::model::causality::stability::{MemberVector, Stability, are_predecessors_stable};
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::region_list::MemberState;
+use atoll_core::model::causality::{MemberVector, Stability, VersionVector, are_predecessors_stable};
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::records::record::RowId;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::records::RowId;
+use atoll_core::model::time::{Tick, WallTime};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{
     Activity, Failure, Next, Schedule, Spec, Supervisor, Throttle, Worker, external,
 };

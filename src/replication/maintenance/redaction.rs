@@ -3,19 +3,17 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use atoll_cluster::metadata::consumers::ConsumerCatalog;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::metadata::ConsumerCatalog;
+use atoll_cluster::state::{GroupTable, PartitionTable, PeerRegions};
 use atoll_cluster::tables::iam::SINK_PROGRESS;
 use atoll_core::config::SinkConfig;
 use atoll_core::format::consumer::ConsumerId;
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{LogIndex, PartitionId};
-use atoll_core::model::partitions::entry::Redaction;
+use atoll_core::model::partitions::Redaction;
 use atoll_core::model::records::change::Commit;
-use atoll_core::model::services::redaction::ErasureScope;
+use atoll_core::model::services::ErasureScope;
 use atoll_runtime::env::store::Store;
 use atoll_runtime::supervision::Failure;
 use atoll_storage::Database;

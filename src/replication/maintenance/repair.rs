@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::RowKey;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
 use tokio::sync::oneshot;

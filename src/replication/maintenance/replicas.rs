@@ -2,13 +2,10 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::health::scrub::ScrubState;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::health::ScrubState;
+use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
-use atoll_runtime::env::link::Connection;
+use atoll_runtime::env::Connection;
 
 use crate::multiraft::{NodeClient, Router};
 

@@ -6,18 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::format::keys::meta;
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::replication::retention::{
-    LogTruncation, TruncationPlanner, excess_bytes, truncation_bytes_min,
-};
-use atoll_core::model::time::steady_time::{CHECKPOINT_INTERVAL, STEP_MAX};
-use atoll_runtime::env::clock::ClusterClock;
+use atoll_core::model::replication::{LogTruncation, TruncationPlanner, excess_bytes, truncation_bytes_min};
+use atoll_core::model::time::{CHECKPOINT_INTERVAL, STEP_MAX};
+use atoll_runtime::env::ClusterClock;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use atoll_storage::Database;

@@ -5,14 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::scrub::ScrubState;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::health::ScrubState;
+use atoll_cluster::state::{PartitionTable, PeerRegions};
 use atoll_core::model::ids::{PartitionCount, PartitionId};
-use atoll_core::model::time::backoff::Backoff;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::error_chain;
+use atoll_core::model::time::{Backoff, Tick};
+use atoll_runtime::env::{Clock as _, ClusterClock, error_chain};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use parking_lot::Mutex;
 

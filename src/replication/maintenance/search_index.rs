@@ -6,10 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::{GroupTable, PartitionTable};
 use atoll_core::model::ids::{Namespace, PartitionId};
-use atoll_core::model::namespaces::namespace::NamespaceConfiguration;
+use atoll_core::model::namespaces::NamespaceConfiguration;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, Throttle, external};
 use tokio::time::Instant;
 

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::metadata::Quotas;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::{GroupTable, PartitionTable};
 use atoll_core::model::ids::{Namespace, PartitionId};
 use atoll_core::model::namespaces::usage::Usage;
 use atoll_runtime::env::store::Store;

@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_cluster::health::scrub::ScrubState;
-use atoll_cluster::rpc::fetch_rows::RowFetcher;
-use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::health::ScrubState;
+use atoll_cluster::rpc::RowFetcher;
+use atoll_cluster::state::GroupTable;
 use atoll_core::inject_bug;
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::partitions::digest::LeafId;
+use atoll_core::model::partitions::LeafId;
 use atoll_core::model::partitions::repair::{LeafCorruption, Repair, repair};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::Store;

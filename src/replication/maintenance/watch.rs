@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::checker::HealthChecker;
+use atoll_cluster::health::HealthChecker;
 use atoll_core::model::ids::RegionId;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
 use tokio::time::Instant;

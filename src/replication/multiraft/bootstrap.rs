@@ -6,22 +6,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use atoll_cluster::rpc::PeerConnections;
-use atoll_cluster::rpc::error::ConnectionError;
 use atoll_cluster::rpc::streams::{next, open, unexpected};
+use atoll_cluster::rpc::{ConnectionError, PeerConnections};
+use atoll_core::format::Message;
 use atoll_core::format::bootstrap::encode_bootstrap;
 use atoll_core::format::keys::meta;
-use atoll_core::format::messages::Message;
-use atoll_core::model::consensus::bootstrap::{BootstrapWaitReason, Reply, Step};
 use atoll_core::model::consensus::{
-    Bootstrap, BootstrapError, BootstrapResponse, BootstrapState, LocalMembership, MemberId,
+    Bootstrap, BootstrapError, BootstrapResponse, BootstrapState, BootstrapWaitReason, LocalMembership,
+    MemberId, Reply, Step,
 };
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::Clock;
-use atoll_runtime::env::link::Connection;
+use atoll_core::model::time::Tick;
 use atoll_runtime::env::store::{Committer, Durability, Family, StoreError, WriteSet};
+use atoll_runtime::env::{Clock, Connection};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};

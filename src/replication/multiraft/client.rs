@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{CallError, PeerConnections};
-use atoll_cluster::state::node_table::NodeTable;
+use atoll_cluster::state::NodeTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::model::consensus::{GroupId, MemberId, REGION_GROUP};
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_runtime::env::link::Connection;
+use atoll_runtime::env::Connection;
 use bytes::Bytes;
 
 /// Timeout for checking that a node is running. The node responds without disk I/O.
@@ -97,7 +97,7 @@ impl NodeClient {
         Err(CallError::not_sent(reason))
     }
 
-    /// Sends an encoded [`PeerRequest`](atoll_core::format::requests::PeerRequest) to a node, even if the
+    /// Sends an encoded [`PeerRequest`](atoll_core::format::PeerRequest) to a node, even if the
     /// failure detector suspects it.
     pub(super) async fn query_node(
         &self,

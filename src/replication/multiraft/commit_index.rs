@@ -10,8 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_core::format::group::CommittedUpto;
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::consensus::{GroupId, MemberId};
+use atoll_core::model::consensus::{GroupId, MemberId, RaftIndex};
 use atoll_core::model::ids::NodeId;
 use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::Mutex;
@@ -171,7 +170,7 @@ impl CommitIndexQueue {
 #[cfg(test)]
 mod tests {
     use atoll_core::format::raft::{StoredLogId, StoredVote};
-    use atoll_core::model::consensus::raft::{RaftNodeId, Term};
+    use atoll_core::model::consensus::{RaftNodeId, Term};
     use atoll_core::model::ids::PartitionId;
     use atoll_core::model::samples::member;
     use futures_util::FutureExt as _;

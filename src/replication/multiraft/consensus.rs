@@ -8,15 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::NodeIdentity;
 use atoll_core::model::consensus::{
     Layout, LocalMembership, MemberId, Members, MembershipPlan, NodeRole, REGION_GROUP, ReplicationFactor,
     SplitLevel,
 };
 use atoll_core::model::ids::{NodeId, PartitionCount, PartitionId, RegionId, Zone};
-use atoll_core::model::time::hlc::Hlc;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::time::{Hlc, Tick};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;

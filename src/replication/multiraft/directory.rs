@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
 use atoll_core::format::group::{GroupRequest, GroupResponse, LedGroup};
-use atoll_core::model::consensus::raft::RaftNodeId;
-use atoll_core::model::consensus::{GroupId, GroupMembers, MemberId, Members, REGION_GROUP, Voters};
+use atoll_core::model::consensus::{
+    GroupId, GroupMembers, MemberId, Members, REGION_GROUP, RaftNodeId, Voters,
+};
 use atoll_core::model::ids::NodeId;
 
 use crate::multiraft::client::NodeClient;

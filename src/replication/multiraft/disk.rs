@@ -11,11 +11,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_cluster::health::HealthMonitor;
 use atoll_core::model::health::{CommitDelay, NodeHealth, RegionState};
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::Tick;
 use atoll_runtime::env::store::Committer;
 
 /// Tracks whether the local disk is stalled.

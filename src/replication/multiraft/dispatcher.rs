@@ -6,14 +6,12 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::{GroupTable, PartitionTable};
 use atoll_core::format::keys::raft;
 use atoll_core::format::raft::StoredApplied;
 use atoll_core::format::snapshot::SnapshotId;
 use atoll_core::inject_bug;
-use atoll_core::model::consensus::GroupId;
-use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::consensus::{GroupId, RaftIndex};
 use atoll_core::model::ids::PartitionId;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
 use atoll_storage::Database;

@@ -5,17 +5,15 @@ use std::time::Duration;
 use atoll_core::format::group::{self, PartitionProposal, ProposalBatch};
 use atoll_core::format::keys::raft::RaftEntryKey;
 use atoll_core::format::raft::{StoredEntry, StoredLogId, StoredMembers, StoredPayload, encode_entry};
-use atoll_core::model::consensus::raft::Term;
-use atoll_core::model::consensus::{LeaderEpoch, LocalMembership, NodeRole};
-use atoll_core::model::partitions::entry::Entry;
+use atoll_core::model::consensus::{LeaderEpoch, LocalMembership, NodeRole, Term};
+use atoll_core::model::partitions::Entry;
 use atoll_core::model::samples::member;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::store::{Committer, Completion, Update};
 use atoll_storage::{FailedWrite, MemoryStore};
 
 use super::*;
-use crate::partition::fetch::Fetcher;
-use crate::partition::{self, EngineServices};
+use crate::partition::{self, EngineServices, Fetcher};
 use crate::test_kit::{P, Q, TestNode, commit, dot};
 
 const GROUP: GroupId = GroupId { first: P, last: Q };

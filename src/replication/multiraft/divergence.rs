@@ -8,15 +8,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::conditions::Conditions;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::salvage::SalvageRequests;
+use atoll_cluster::health::Conditions;
+use atoll_cluster::state::{GroupTable, PartitionTable, SalvageRequests};
 use atoll_core::format::group::{GroupRequest, GroupResponse, SalvageProgress};
 use atoll_core::format::raft::StoredVote;
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::consensus::GroupId;
-use atoll_core::model::consensus::raft::Term;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::consensus::{GroupId, Term};
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use futures_util::future::join_all;

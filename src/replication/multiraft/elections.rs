@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_core::model::consensus::votes::VOTER_LEASE_MS;
-use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId};
+use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId, VOTER_LEASE_MS};
 
 use crate::multiraft::consensus::Consensus;
 use crate::multiraft::disk::DiskWatch;

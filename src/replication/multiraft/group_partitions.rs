@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::state::group_table::{GroupTable, GroupView};
-use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::metadata::Quotas;
+use atoll_cluster::state::{GroupTable, GroupView, PartitionTable};
 use atoll_core::format::keys::raft;
 use atoll_core::model::consensus::{GroupId, Layout};
 use atoll_core::model::ids::{Incarnation, NodeId, RegionId};
 use atoll_runtime::env::store::{Family, Store};
-use atoll_runtime::telemetry::counts::GroupCounts;
+use atoll_runtime::telemetry::GroupCounts;
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::join_all;
 

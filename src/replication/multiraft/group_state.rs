@@ -3,14 +3,11 @@
 use std::collections::BTreeSet;
 
 use atoll_core::inject_bug;
-use atoll_core::model::consensus::raft::Term;
-use atoll_core::model::consensus::recovery::LogPosition;
-use atoll_core::model::consensus::votes::lease_holds;
 use atoll_core::model::consensus::{
-    Candidacy, ClosedTimestamp, GroupId, GroupMembers, LeaderEpoch, MemberId, Members, MembershipPlan, Voters,
+    Candidacy, ClosedTimestamp, GroupId, GroupMembers, LeaderEpoch, LogPosition, MemberId, Members,
+    MembershipPlan, Term, Voters, lease_holds,
 };
-use atoll_core::model::time::hlc::Hlc;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::{Hlc, Tick};
 
 use crate::raft::RaftStatus;
 

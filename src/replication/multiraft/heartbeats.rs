@@ -3,18 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use atoll_cluster::health::monitor::HealthMonitor;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::node_table::NodeTable;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_core::format::heartbeat::{Acknowledgement, NodeHeartbeat};
+use atoll_cluster::health::HealthMonitor;
+use atoll_cluster::state::{GroupTable, NodeTable, PartitionTable};
 use atoll_core::format::keys::meta;
 use atoll_core::format::raft::encode_timestamp;
-use atoll_core::model::consensus::raft::Term;
-use atoll_core::model::consensus::{GroupId, MemberId, NodeRole};
+use atoll_core::format::{Acknowledgement, NodeHeartbeat};
+use atoll_core::model::consensus::{GroupId, MemberId, NodeRole, Term};
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::time::hlc::{Hlc, HybridClock};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::time::{Hlc, HybridClock};
 use atoll_runtime::env::store::{Committer, Durability, Family, WriteSet};
 
 use crate::multiraft::consensus::Consensus;

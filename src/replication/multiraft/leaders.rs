@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::state::group_table::GroupView;
-use atoll_core::model::consensus::raft::Term;
-use atoll_core::model::consensus::{GroupId, LeaderEpoch, REGION_GROUP};
+use atoll_cluster::state::GroupView;
+use atoll_core::model::consensus::{GroupId, LeaderEpoch, REGION_GROUP, Term};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use parking_lot::Mutex;
 

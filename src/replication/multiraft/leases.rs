@@ -3,14 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
-use atoll_cluster::state::group_table::{GroupLiveness, SuspectedFailures};
-use atoll_cluster::state::node_table::NodeTable;
+use atoll_cluster::state::{GroupLiveness, NodeTable, SuspectedFailures};
 use atoll_core::inject_bug;
-use atoll_core::model::consensus::GroupId;
-use atoll_core::model::consensus::raft::Term;
+use atoll_core::model::consensus::{GroupId, Term};
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::time::hlc::Hlc;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::{Hlc, Tick};
 
 use crate::multiraft::consensus::Consensus;
 use crate::multiraft::group_partitions::GroupPartitions;

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::format::group::GroupRequest;
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::consensus::{GroupId, GroupMembers, MemberId};
+use atoll_core::model::consensus::{GroupId, GroupMembers, MemberId, RaftIndex};
 use atoll_core::model::ids::PartitionId;
 use atoll_runtime::supervision::Activity;
 use tokio::sync::Mutex;

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::CallError;
-use atoll_cluster::state::fenced_nodes::FencedNodes;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::node_table::NodeTable;
+use atoll_cluster::state::{FencedNodes, GroupTable, NodeTable};
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::format::keys::{meta, raft};
 use atoll_core::inject_bug;
@@ -15,7 +13,7 @@ use atoll_core::model::consensus::{
     ChangeNodeError, GroupMembers, MemberId, Members, NodeChange, NodeRole, REGION_GROUP,
 };
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_runtime::wait::{RetryPolicy, wait_until};
 use atoll_storage::Database;

@@ -16,7 +16,7 @@
 //! This module must use openraft only through `raft`. Decision logic belongs in
 //! `atoll_core::model::consensus`.
 
-pub mod bootstrap;
+mod bootstrap;
 mod client;
 mod commit_index;
 mod consensus;
@@ -35,11 +35,11 @@ mod log_upkeep;
 mod lost_quorum;
 mod membership;
 mod node_health;
-pub mod nodes_view;
+mod nodes_view;
 mod outdated;
 mod parts;
 mod pauses;
-pub mod peers;
+mod peers;
 mod progress;
 mod read_index;
 mod rebuilding;
@@ -59,11 +59,14 @@ mod transport;
 mod voting;
 mod writes;
 
+pub use bootstrap::{BootstrapParts, BootstrapRegionError, bootstrap_region};
 pub use client::NodeClient;
 pub use log_upkeep::LogPurger;
 pub use lost_quorum::QuorumRecovery;
 pub use membership::NodeMembership;
+pub use nodes_view::{NodeState, NodesView, RegionGroupView, RegionNodeView};
 pub use parts::RaftParts;
+pub use peers::RegionPeers;
 pub use read_index::ReadIndex;
 pub use router::{CallKind, FailedAttempts, Router};
 pub use tasks::GroupTasks;

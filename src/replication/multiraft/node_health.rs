@@ -4,12 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_cluster::health::HealthMonitor;
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::node_table::NodeTable;
+use atoll_cluster::state::NodeTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::model::ids::NodeId;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure};
 
 use crate::multiraft::client::NodeClient;

@@ -3,30 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use atoll_cluster::health::conditions::Conditions;
-use atoll_cluster::health::monitor::HealthMonitor;
-use atoll_cluster::health::scrub::ScrubState;
-use atoll_cluster::metadata::homes::Homes;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::rpc::PeerConnections;
-use atoll_cluster::rpc::request_handler::RequestHandlerSlot;
-use atoll_cluster::rpc::serve_rows::RowServer;
-use atoll_cluster::state::fenced_nodes::FencedNodes;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::node_table::NodeTable;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::pauses::PauseTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::state::salvage::SalvageRequests;
+use atoll_cluster::health::{Conditions, HealthMonitor, ScrubState};
+use atoll_cluster::metadata::{Homes, Quotas};
+use atoll_cluster::rpc::{PeerConnections, RequestHandlerSlot, RowServer};
+use atoll_cluster::state::{
+    FencedNodes, GroupTable, LocalReplica, NodeIdentity, NodeTable, PartitionTable, PauseTable, PeerRegions,
+    SalvageRequests,
+};
 use atoll_core::model::consensus::{LocalMembership, ReplicationFactor};
 use atoll_core::model::ids::{Incarnation, NodeId, Zone};
-use atoll_core::model::time::hlc::{Hlc, HybridClock};
-use atoll_runtime::env::clock::ClusterClock;
-use atoll_runtime::env::entropy::Entropy;
+use atoll_core::model::time::{Hlc, HybridClock};
+use atoll_runtime::env::{ClusterClock, Entropy};
 use atoll_runtime::supervision::Supervisor;
-use atoll_runtime::telemetry::violations::Violations;
+use atoll_runtime::telemetry::Violations;
 use atoll_storage::Database;
 use parking_lot::Mutex;
 

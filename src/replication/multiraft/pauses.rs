@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::node_table::NodeTable;
-use atoll_cluster::state::pauses::PauseTable;
+use atoll_cluster::state::{NodeTable, PauseTable};
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::model::ids::NodeId;
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker};

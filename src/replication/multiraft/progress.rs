@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use atoll_cluster::health::monitor::HealthMonitor;
-use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::health::HealthMonitor;
+use atoll_cluster::state::GroupTable;
 use atoll_runtime::supervision::{Activity, Failure};
 use futures_util::future::join_all;
 use tokio::time::timeout;

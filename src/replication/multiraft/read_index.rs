@@ -3,16 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
+use atoll_cluster::state::{GroupTable, PartitionTable, PartitionView};
 use atoll_core::format::group::{GroupRequest, GroupResponse};
-use atoll_core::model::consensus::GroupId;
-use atoll_core::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::consensus::{GroupId, HEARTBEAT_INTERVAL_MS, RaftIndex};
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::wait::RetryPolicy;
 
 use crate::multiraft::client::NodeClient;

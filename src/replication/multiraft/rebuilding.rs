@@ -3,13 +3,11 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::consensus::GroupId;
-use atoll_core::model::consensus::lost_quorum::Rebuild;
+use atoll_core::model::consensus::{GroupId, Rebuild};
 use atoll_runtime::env::store::{Durability, StoreError};
 use atoll_runtime::wait::RetryPolicy;
-use atoll_storage::Database;
-use atoll_storage::group_rebuild::rebuild_group;
 use atoll_storage::partition::SnapshotError;
+use atoll_storage::{Database, rebuild_group};
 
 use crate::multiraft::consensus::Consensus;
 use crate::multiraft::dropping::wait_for_store;

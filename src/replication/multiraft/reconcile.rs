@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use atoll_core::inject_bug;
 use atoll_core::model::consensus::{GroupId, MemberId, MembershipStep, REGION_GROUP};
-use atoll_storage::Database;
-use atoll_storage::pack_catalog::PackCatalog;
+use atoll_storage::{Database, PackCatalog};
 
 use crate::multiraft::consensus::Consensus;
 use crate::multiraft::directory::GroupDirectory;

@@ -6,16 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::continuity::Continuity;
-use atoll_cluster::state::node_table::NodeTable;
+use atoll_cluster::state::{Continuity, NodeTable};
 use atoll_core::format::group::{GroupRequest, GroupResponse, NodeRaftReport};
 use atoll_core::inject_bug;
-use atoll_core::model::consensus::recovery::{
-    REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, RecoverySurvey, Rejoin, ReplicaReport, TORN_LOG_TIMEOUT_MS,
+use atoll_core::model::consensus::{
+    GroupId, MemberId, REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, RecoverySurvey, Rejoin, ReplicaReport,
+    TORN_LOG_TIMEOUT_MS,
 };
-use atoll_core::model::consensus::{GroupId, MemberId};
 use atoll_core::model::ids::{Incarnation, NodeId};
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::Tick;
 use atoll_runtime::supervision::{Activity, Failure};
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::join_all;

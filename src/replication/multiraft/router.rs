@@ -5,16 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{CallError, EncodedRpc, RpcError, broadcast};
-use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::GroupTable;
 use atoll_core::format::group::{GroupRequest, GroupResponse};
-use atoll_core::model::consensus::NodeRole;
 use atoll_core::model::consensus::cover::cover;
-use atoll_core::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::consensus::{HEARTBEAT_INTERVAL_MS, NodeRole};
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::PartitionSet;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::partitions::PartitionSet;
+use atoll_core::model::time::Hlc;
+use atoll_core::model::{RequestError, limits};
 use bytes::Bytes;
 use tokio::time::sleep;
 

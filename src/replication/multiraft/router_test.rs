@@ -3,10 +3,9 @@
 
 use atoll_cluster::rpc::PeerService as _;
 use atoll_cluster::rpc::test_kit::{RemoteEnd, connect_to, introduction};
-use atoll_core::format::messages::{CallRequest, CallResponse, Message};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::consensus::raft::{RaftIndex, Term};
-use atoll_core::model::consensus::{LocalMembership, MemberId, ReplicationFactor};
+use atoll_core::format::{CallRequest, CallResponse, Message};
+use atoll_core::model::cluster::PeerNode;
+use atoll_core::model::consensus::{LocalMembership, MemberId, RaftIndex, ReplicationFactor, Term};
 use atoll_core::model::ids::Incarnation;
 
 use super::*;

@@ -5,9 +5,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::NodeIdentity;
 use atoll_core::model::consensus::{GroupId, LocalMembership};
-use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::env::Entropy;
 use atoll_runtime::supervision::{
     Activity, Backoff, Directive, Failure, Phase, Spec, Supervised, Supervisor, external,
 };

@@ -2,16 +2,13 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::rpc::error::HandlerError;
-use atoll_cluster::rpc::request_handler::RequestHandlerSlot;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::pauses::PauseTable;
+use atoll_cluster::rpc::{HandlerError, RequestHandlerSlot};
+use atoll_cluster::state::{PartitionTable, PauseTable};
 use atoll_core::format::group::{GroupRequest, GroupResponse};
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::Stream;
-use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_runtime::env::{Stream, error_chain};
+use atoll_runtime::telemetry::{Violation, Violations};
 use bytes::Bytes;
 
 use crate::multiraft::consensus::Consensus;

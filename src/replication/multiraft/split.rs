@@ -6,14 +6,13 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::GroupTable;
 use atoll_core::model::consensus::Layout;
 use atoll_runtime::env::store::StoreError;
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker, external};
 use atoll_runtime::wait::RetryPolicy;
-use atoll_storage::Database;
-use atoll_storage::group_split::{GroupSplit, read_split_level};
 use atoll_storage::partition::SnapshotError;
+use atoll_storage::{Database, GroupSplit, read_split_level};
 use futures_util::future::join_all;
 
 use crate::multiraft::consensus::Consensus;

@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_cluster::health::HealthMonitor;
 use atoll_core::inject_bug;
 use atoll_core::model::consensus::{
     ClosedTimestampFloor, GroupId, Layout, LeaderEpoch, Liveness, MemberId, MembershipPlan, NodeRole,
     REGION_GROUP, SplitLevel, VoterLeases, Voters,
 };
 use atoll_core::model::ids::{NodeId, PartitionId};
-use atoll_core::model::time::hlc::Hlc;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::{Hlc, Tick};
 
 use crate::multiraft::group_state::GroupState;
 
@@ -260,8 +259,7 @@ pub(super) fn required_level(plan: &MembershipPlan) -> SplitLevel {
 mod tests {
     use std::collections::BTreeMap;
 
-    use atoll_core::model::consensus::ReplicationFactor;
-    use atoll_core::model::consensus::votes::VOTER_LEASE_MS;
+    use atoll_core::model::consensus::{ReplicationFactor, VOTER_LEASE_MS};
     use atoll_core::model::ids::PartitionCount;
     use atoll_core::model::samples::member;
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::consensus::liveness::HEARTBEAT_INTERVAL_MS;
+use atoll_core::model::consensus::HEARTBEAT_INTERVAL_MS;
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::supervision::{
     Activity, Backoff, Failure, Next, Schedule, Spec, Supervisor, Worker, external,
 };

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use atoll_core::format::raft::StoredVote;
-use atoll_core::model::consensus::lost_quorum::Rebuild;
-use atoll_core::model::consensus::{GroupId, Layout};
+use atoll_core::model::consensus::{GroupId, Layout, Rebuild};
 use atoll_runtime::wait::ChangeNotifier;
 use parking_lot::Mutex;
 
@@ -146,8 +145,7 @@ impl ReplicaTeardowns {
 mod tests {
     use std::future::ready;
 
-    use atoll_core::model::consensus::SplitLevel;
-    use atoll_core::model::consensus::raft::Term;
+    use atoll_core::model::consensus::{SplitLevel, Term};
     use atoll_core::model::ids::{PartitionCount, PartitionId};
     use atoll_core::model::samples::member;
 

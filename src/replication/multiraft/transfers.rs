@@ -9,12 +9,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::monitor::HealthMonitor;
+use atoll_cluster::health::HealthMonitor;
 use atoll_cluster::rpc::broadcast;
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId};
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::Tick;
 use tokio::time::{Instant, sleep};
 
 use crate::multiraft::client::NodeClient;

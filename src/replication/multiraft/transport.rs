@@ -4,12 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::scrub::ScrubState;
-use atoll_cluster::rpc::CallError;
-use atoll_cluster::rpc::error::HandlerError;
+use atoll_cluster::health::ScrubState;
+use atoll_cluster::rpc::{CallError, HandlerError};
 use atoll_core::format::group::{Appended, CommittedUpto, GroupRequest, GroupResponse};
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::consensus::{GroupId, MemberId, REGION_GROUP};
+use atoll_core::model::consensus::{GroupId, MemberId, REGION_GROUP, RaftIndex};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::limits;
 use atoll_runtime::supervision::{Activity, Failure};

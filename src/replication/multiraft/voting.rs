@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use atoll_core::format::raft::StoredVote;
 use atoll_core::inject_bug;
-use atoll_core::model::consensus::recovery::LogPosition;
-use atoll_core::model::consensus::{GroupId, LeaderEpoch};
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::consensus::{GroupId, LeaderEpoch, LogPosition};
+use atoll_core::model::time::Hlc;
 
 use crate::multiraft::consensus::Consensus;
 use crate::multiraft::teardowns::ReplicaTeardowns;

@@ -9,21 +9,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::homes::Homes;
-use atoll_cluster::rpc::error::HandlerError;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::metadata::Homes;
+use atoll_cluster::rpc::HandlerError;
+use atoll_cluster::state::{GroupTable, PartitionTable};
 use atoll_core::format::group::{GroupRequest, GroupResponse};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::consensus::LeaderEpoch;
-use atoll_core::model::consensus::raft::Term;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::consensus::{LeaderEpoch, Term};
 use atoll_core::model::ids::{Namespace, NodeId, PartitionId};
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::records::idempotency::WriteResult;
 use atoll_core::model::request::Transaction;
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admission;
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::future::try_join_all;

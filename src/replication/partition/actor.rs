@@ -10,10 +10,8 @@ use std::time::Duration;
 
 use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::limits;
-use atoll_core::model::restart_budget::{RestartBudget, RestartDecision};
-use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::env::error_chain;
+use atoll_core::model::{RestartBudget, RestartDecision, limits};
+use atoll_runtime::env::{Clock as _, error_chain};
 use atoll_runtime::supervision::{
     Activity, Backoff, Directive, Failure, Phase, Spec, StartFailure, Supervised, Supervisor, external,
 };

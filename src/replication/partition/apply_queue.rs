@@ -6,12 +6,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use atoll_cluster::state::partition_queue::PartitionQueue;
+use atoll_cluster::state::PartitionQueue;
 use atoll_core::format::group::{PartitionProposal, ProposalBatch};
 use atoll_core::format::keys::raft::RaftEntryKey;
 use atoll_core::format::raft::decode_entry;
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::consensus::{GroupId, takes_effect};
+use atoll_core::model::consensus::{GroupId, RaftIndex, takes_effect};
 use atoll_core::model::ids::PartitionId;
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{read_applied, read_value};
@@ -80,7 +79,7 @@ impl State {
 
 /// Passes committed entries from a Raft group to one of its partitions.
 #[derive(Debug)]
-pub struct ApplyQueue {
+pub(crate) struct ApplyQueue {
     partition: PartitionId,
     gauges: Arc<PartitionQueue>,
     /// Never locked during I/O.
@@ -112,7 +111,7 @@ impl ApplyQueue {
     ///
     /// # Errors
     /// Fails if the partition has stopped and pins too much of the log.
-    pub fn open(&self, group: GroupId) -> Result<(), RaftApplyError> {
+    pub(crate) fn open(&self, group: GroupId) -> Result<(), RaftApplyError> {
         self.update(|state| {
             if state.pinned_bytes <= PINNED_BYTES_MAX {
                 state.clear();
@@ -131,7 +130,7 @@ impl ApplyQueue {
 
     /// Discards the queued entries because the group has stopped. The partition remains behind
     /// [`Self::last`] until the next instance delivers them again.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         self.update(State::clear);
     }
 
@@ -150,7 +149,7 @@ impl ApplyQueue {
     ///
     /// # Errors
     /// Fails if the group must restart.
-    pub fn push(
+    pub(crate) fn push(
         &self,
         entry: &Arc<CommittedEntry>,
         previous: Option<&AppliedRecord>,
@@ -172,12 +171,12 @@ impl ApplyQueue {
     }
 
     /// Returns the index of the last delivered entry, whether or not it has been written.
-    pub fn last(&self) -> Option<RaftIndex> {
+    pub(crate) fn last(&self) -> Option<RaftIndex> {
         self.state.lock().last
     }
 
     /// Returns the applied index that was last written to or loaded from the store.
-    pub fn written(&self) -> Option<RaftIndex> {
+    pub(crate) fn written(&self) -> Option<RaftIndex> {
         self.state.lock().written
     }
 
@@ -186,7 +185,7 @@ impl ApplyQueue {
     ///
     /// # Errors
     /// Fails if the group must restart.
-    pub fn limit_checkpoint(
+    pub(crate) fn limit_checkpoint(
         &self,
         checkpoint: Option<AppliedRecord>,
         pinned_bytes: usize,

@@ -6,9 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::causality::vector::Dot;
+use atoll_cluster::state::{PartitionTable, PeerRegions};
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
 use atoll_core::model::records::change::EncodedCommit;
@@ -39,7 +38,7 @@ struct Unapplied {
 }
 
 /// The large offers of one stream that its partitions have not applied.
-pub struct ApplyWindow<'a> {
+pub(crate) struct ApplyWindow<'a> {
     table: &'a PartitionTable,
     peers: &'a PeerRegions,
     unapplied: BTreeMap<PartitionId, Unapplied>,
@@ -47,7 +46,7 @@ pub struct ApplyWindow<'a> {
 }
 
 impl<'a> ApplyWindow<'a> {
-    pub fn new(table: &'a PartitionTable, peers: &'a PeerRegions) -> Self {
+    pub(crate) fn new(table: &'a PartitionTable, peers: &'a PeerRegions) -> Self {
         Self {
             table,
             peers,
@@ -57,7 +56,7 @@ impl<'a> ApplyWindow<'a> {
     }
 
     /// Waits until `partition` has room for `commits`. Returns `false` if it has stalled instead.
-    pub async fn reserve(&mut self, partition: PartitionId, commits: &[EncodedCommit]) -> bool {
+    pub(crate) async fn reserve(&mut self, partition: PartitionId, commits: &[EncodedCommit]) -> bool {
         let bytes: usize = commits.iter().map(|sent| sent.bytes.len()).sum();
         let Some(newest) = commits.last().filter(|_| bytes > limits::BULK_BYTES_MIN) else {
             return true;

@@ -3,14 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_cluster::metadata::loader::CatalogLoader;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::metadata::scope::EngineScope;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::metadata::{CatalogLoader, EngineScope, Quotas};
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Namespace, PartitionCount, PartitionId};
 use atoll_core::model::namespaces::usage::{NamespaceUsage, Quota, allowance};
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 use atoll_core::model::request::Transaction;
 use atoll_runtime::env::store::Store;
 use atoll_storage::partition::{EntryBuilder, EntryError, ReadError, outcome_bytes};
@@ -19,11 +17,11 @@ use crate::partition::message::PendingWrite;
 
 /// Keeps cached system records and usage current, and enforces quotas on client writes.
 pub struct Catalogs {
-    pub loader: Arc<CatalogLoader>,
+    pub(crate) loader: Arc<CatalogLoader>,
     pub namespaces: Arc<NamespaceCatalog>,
     pub scope: EngineScope,
     pub quotas: Arc<Quotas>,
-    pub partition_count: PartitionCount,
+    pub(crate) partition_count: PartitionCount,
 }
 
 impl Catalogs {

@@ -3,15 +3,13 @@
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
-use atoll_core::format::keys::row::KeyRange;
+use atoll_core::format::keys::{ConflictLogKey, KeyRange};
 use atoll_core::format::values;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::limits;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::records::RecordId;
 use atoll_core::model::results::{ConflictPage, ConflictView, RawConflictPage};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{ReadError, scan};
 use bytes::Bytes;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::engine_state::EngineState;
-use atoll_cluster::metadata::loader::CatalogLoader;
+use atoll_cluster::EngineState;
+use atoll_cluster::metadata::CatalogLoader;
 use atoll_core::model::limits;
 use tokio::sync::Semaphore;
 

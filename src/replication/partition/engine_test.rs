@@ -3,19 +3,18 @@
 use std::path::PathBuf;
 
 use atoll_core::format::group::encode_entry;
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{Key, SubKey};
-use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::partitions::partition_of;
 use atoll_core::model::records::change::{
     Change, Commit, ConflictPolicy, Content, Delta, EncodedCommit, Replaces,
 };
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::{Operation, Precondition, Transaction, WriteRejection, WriteRequest};
-use atoll_core::model::time::hlc::Hlc;
-use atoll_runtime::admission::Admissions;
-use atoll_runtime::admission::pools::{PoolShare, ShareKind};
+use atoll_core::model::time::Hlc;
+use atoll_runtime::admission::{Admissions, PoolShare, ShareKind};
 use atoll_runtime::env::store::Durability;
-use atoll_storage::new_references::NewReferences;
+use atoll_storage::NewReferences;
 use futures_util::FutureExt as _;
 
 use super::*;
@@ -53,7 +52,7 @@ fn commit(record: &RecordId, first_seq: u64, changes: usize) -> EncodedCommit {
 }
 
 /// Returns the services of a single node whose committer never writes.
-pub async fn test_services(peer_regions: &[(&str, usize)]) -> Arc<EngineServices> {
+pub(crate) async fn test_services(peer_regions: &[(&str, usize)]) -> Arc<EngineServices> {
     let node = TestNode::start(1, peer_regions).await;
     Arc::new(EngineServices::from(&*node.handles))
 }
@@ -64,7 +63,7 @@ pub(in crate::partition) fn test_engine(services: &Arc<EngineServices>) -> Parti
 }
 
 /// Returns the ID of a register in partition `P`.
-pub fn test_record(services: &EngineServices) -> RecordId {
+pub(crate) fn test_record(services: &EngineServices) -> RecordId {
     let namespace = "shop".parse().unwrap();
     let mut keys = (0..).map(|number| Key::new(&format!("k{number}")).unwrap());
     let key = keys.find(|key| partition_of(&namespace, key, services.identity.partitions) == P);
@@ -74,7 +73,7 @@ pub fn test_record(services: &EngineServices) -> RecordId {
 type ResponseReceiver = oneshot::Receiver<Result<WriteResult, RequestError>>;
 
 /// Builds a transaction that writes `record` the given number of times.
-pub fn pending_write(record: &RecordId, writes: usize) -> (PendingWrite, ResponseReceiver) {
+pub(crate) fn pending_write(record: &RecordId, writes: usize) -> (PendingWrite, ResponseReceiver) {
     let put = Operation::PutRegister {
         content: content(),
         context: None,

@@ -8,23 +8,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::batch;
+use atoll_cluster::state::{GroupTable, PartitionTable, PeerRegions};
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::messages::{Message, ReplicationBatch};
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::format::{Message, ReplicationBatch, batch};
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
 use atoll_core::model::records::change::EncodedCommit;
-use atoll_core::model::replication::inbox::MissingRange;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{Connection, LinkError};
-use atoll_runtime::env::response_window::acknowledge_frame;
-use atoll_runtime::env::stall::detect_stall;
-use atoll_runtime::telemetry::violations::{Violation, Violations};
+use atoll_core::model::replication::MissingRange;
+use atoll_runtime::env::{
+    Clock as _, ClusterClock, Connection, LinkError, acknowledge_frame, detect_stall, error_chain,
+};
+use atoll_runtime::telemetry::{Violation, Violations};
 use atoll_runtime::wait::wait_until;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;

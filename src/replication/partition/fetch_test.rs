@@ -1,7 +1,7 @@
 //! Tests when and from which peers a node fetches missing commits.
 
-use atoll_core::format::messages::{Commits, ReplicationBatch};
-use atoll_runtime::env::link::Stream;
+use atoll_core::format::{Commits, ReplicationBatch};
+use atoll_runtime::env::Stream;
 use atoll_runtime::env::link_conformance::within;
 use tokio::sync::mpsc::UnboundedReceiver;
 

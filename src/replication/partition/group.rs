@@ -3,15 +3,15 @@
 
 use std::sync::Arc;
 
+use atoll_core::format::RewindReason;
 use atoll_core::format::group::decode_entry;
 use atoll_core::format::keys::raft;
-use atoll_core::format::messages::RewindReason;
 use atoll_core::format::raft::decode_applied;
 use atoll_core::inject_bug;
-use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::consensus::{RaftIndex, RaftNodeId, Term};
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::partitions::entry::Entry;
+use atoll_core::model::partitions::Entry;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::Family;
 use atoll_storage::partition::{

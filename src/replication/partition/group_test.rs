@@ -5,15 +5,15 @@ use std::pin::pin;
 use std::sync::OnceLock;
 use std::task::{Context, Wake, Waker};
 
-use atoll_cluster::state::partition_table::PartitionView;
+use atoll_cluster::state::PartitionView;
 use atoll_core::format::group::{PartitionProposal, ProposalBatch, encode_entry};
 use atoll_core::format::raft::{StoredApplied, StoredEntry, StoredLogId, StoredPayload};
 use atoll_core::model::consensus::LeaderEpoch;
-use atoll_core::model::partitions::entry::ResyncStep;
+use atoll_core::model::partitions::ResyncStep;
 use atoll_core::model::records::change::{Change, Commit, ConflictPolicy, Content, Delta, Replaces};
 use atoll_core::model::samples::member;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::env::store::StoreError;
 
 use super::*;

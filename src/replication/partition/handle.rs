@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::PartitionTable;
+use atoll_core::model::RequestError;
 use atoll_core::model::consensus::LeaderEpoch;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::records::idempotency::WriteResult;
 use atoll_core::model::request::Transaction;
@@ -23,7 +23,7 @@ pub struct PartitionHandle {
     partition: PartitionId,
     /// The mailbox of the current actor instance.
     pub(super) mailbox: Arc<RwLock<Arc<Mailbox<PartitionShell>>>>,
-    pub apply_queue: Arc<ApplyQueue>,
+    pub(crate) apply_queue: Arc<ApplyQueue>,
     staging: Arc<Mutex<()>>,
     pub(super) is_suspended: Arc<RwLock<bool>>,
 }

@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::state::partition_table::WHOLE_LOG;
+use atoll_cluster::state::WHOLE_LOG;
 use atoll_core::format::snapshot::PendingRowMerge;
-use atoll_core::model::partitions::entry::ResyncStep;
+use atoll_core::model::partitions::ResyncStep;
 use atoll_storage::partition::join_rows;
 
 use crate::partition::engine::{BlockReason, PartitionEngine, PartitionReload};

@@ -13,7 +13,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 
-use atoll_cluster::state::partition_queue::PartitionQueue;
+use atoll_cluster::state::PartitionQueue;
 use parking_lot::Mutex;
 use ractor::ActorRef;
 

@@ -5,20 +5,19 @@
 use std::collections::VecDeque;
 use std::fmt::Display;
 
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::region_list::MemberState;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::objects::pack::PackChange;
-use atoll_core::model::partitions::entry::{AgedOutcome, Redaction, ResyncStep};
+use atoll_core::model::objects::PackChange;
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_core::model::partitions::repair::{Repair, RowRepair};
-use atoll_core::model::replication::retention::LogTruncation;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::partitions::{AgedOutcome, Redaction, ResyncStep};
+use atoll_core::model::replication::LogTruncation;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::Store;
-use atoll_storage::partition::SearchIndexGoal;
 use atoll_storage::partition::{
-    EntryBuilder, EntryError, PurgeBatch, check_join_space, marks_from, rows_changed,
+    EntryBuilder, EntryError, PurgeBatch, SearchIndexGoal, check_join_space, marks_from, rows_changed,
 };
 use tokio::sync::oneshot;
 
@@ -228,9 +227,9 @@ impl MaintenanceQueue {
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::format::keys::row::RowKey;
+    use atoll_core::format::keys::RowKey;
     use atoll_core::model::ids::LogIndex;
-    use atoll_core::model::records::overlay::target_row;
+    use atoll_core::model::records::target_row;
 
     use super::*;
     use crate::test_kit::{P, TestNode, commit, dot, vector};

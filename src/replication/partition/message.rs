@@ -2,18 +2,17 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::state::frontier_waiter::FrontierStatus;
-use atoll_core::format::messages::RewindReason;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
-use atoll_core::model::consensus::LeaderEpoch;
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::state::FrontierStatus;
+use atoll_core::format::RewindReason;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::{Dot, VersionVector};
+use atoll_core::model::consensus::{LeaderEpoch, RaftIndex};
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::records::change::EncodedCommit;
 use atoll_core::model::records::idempotency::WriteResult;
-use atoll_core::model::replication::inbox::MissingRange;
+use atoll_core::model::replication::MissingRange;
 use atoll_core::model::request::Transaction;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use atoll_runtime::admission::Admission;
 use atoll_runtime::env::store::StoreError;
 use atoll_storage::partition::SnapshotReceiver;
@@ -44,9 +43,9 @@ pub struct CommitOrigin {
 pub struct ReceivedSnapshot {
     pub receiver: Box<SnapshotReceiver>,
     /// Index of the last Raft entry included in the snapshot.
-    pub last_index: Option<RaftIndex>,
+    pub(crate) last_index: Option<RaftIndex>,
     /// Protects the staged chunks until the installation ends.
-    pub staging: Arc<OwnedMutexGuard<()>>,
+    pub(crate) staging: Arc<OwnedMutexGuard<()>>,
 }
 
 /// Result of draining a partition. An error gives the reason that earlier writes may still take

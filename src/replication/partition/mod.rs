@@ -7,14 +7,14 @@
 
 mod actor;
 mod apply_queue;
-pub mod apply_window;
+pub(crate) mod apply_window;
 mod catalogs;
 pub mod conflict_log;
 mod construction;
 mod engine;
 mod entry;
 pub mod events;
-pub mod fetch;
+pub(crate) mod fetch;
 mod group;
 mod handle;
 mod install;
@@ -27,17 +27,19 @@ mod recovery;
 mod rejections;
 mod remote;
 mod replication;
-pub mod search;
+mod search;
 mod services;
 mod shell;
 mod space;
 
 pub use actor::start;
 pub use catalogs::Catalogs;
+pub use fetch::Fetcher;
 pub use handle::PartitionHandle;
 pub use maintenance::{Maintenance, MaintenanceReply};
 pub use message::{
     AppliedSender, CommitOrigin, DrainResult, Leadership, PartitionMessage, PendingWrite, Receipts,
     ReceivedSnapshot,
 };
+pub use search::Searcher;
 pub use services::EngineServices;

@@ -3,19 +3,17 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use atoll_core::format::keys::names::{Listing, NameKey};
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::{Listing, NameKey, RowKey};
 use atoll_core::format::values;
 use atoll_core::model::ids::{Key, PartitionCount, SubKey};
+use atoll_core::model::objects::StorageClass;
 use atoll_core::model::objects::bucket::{ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery};
 use atoll_core::model::objects::object::{
     NULL_VERSION, ObjectBytes, null_version, parse_upload_part, upload_part, upload_upper_bound,
 };
-use atoll_core::model::objects::storage_class::StorageClass;
-use atoll_core::model::partitions::partitioning::partition_of;
-use atoll_core::model::records::overlay::RowSource as _;
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::partitions::partition_of;
 use atoll_core::model::records::rows::{ObjectSummary, Row, Summary};
+use atoll_core::model::records::{RecordId, RecordType, RowSource as _};
 use atoll_core::model::results::{
     ListedObject, ObjectEntry, ObjectPage, QueryResult, UploadPartView, UploadView,
 };

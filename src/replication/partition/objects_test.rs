@@ -3,42 +3,40 @@
 
 use std::collections::BTreeSet;
 
-use atoll_cluster::state::partition_table::PartitionTable;
+use atoll_cluster::state::PartitionTable;
 use atoll_core::model::ids::{Incarnation, Namespace, PartitionId, ReplicaId};
 use atoll_core::model::namespaces::usage::NamespaceUsage;
 use atoll_core::model::objects::object::{ObjectVersion, version_id};
-use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
 use atoll_core::model::partitions::partition::PartitionState;
-use atoll_core::model::partitions::partition_set::PartitionSet;
-use atoll_core::model::records::record::Version;
+use atoll_core::model::partitions::{DigestTree, PartitionSet, RowHasher};
+use atoll_core::model::records::Version;
 use atoll_core::model::request::{Operation, Precondition, Transaction, WriteRequest};
 use atoll_core::model::results::ObjectView;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::store::Durability;
 use atoll_storage::MemoryStore;
-use atoll_storage::partition::EntryBuilder;
-use atoll_storage::partition::SearchIndexGoal;
+use atoll_storage::partition::{EntryBuilder, SearchIndexGoal};
 use proptest::prelude::*;
 
 use super::*;
 
-pub fn count() -> PartitionCount {
+pub(crate) fn count() -> PartitionCount {
     PartitionCount::new(4).unwrap()
 }
 
-pub fn bucket() -> Namespace {
+pub(crate) fn bucket() -> Namespace {
     "photos".parse().unwrap()
 }
 
 /// A node with all partitions.
-pub struct Node {
-    pub store: MemoryStore,
+pub(crate) struct Node {
+    pub(crate) store: MemoryStore,
     partitions: Vec<(PartitionState, DigestTree)>,
     timestamp: u64,
 }
 
 impl Node {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let partitions = count().ids();
         Self {
             store: MemoryStore::new(),
@@ -50,7 +48,7 @@ impl Node {
     }
 
     /// Applies an operation to an object and returns the version of its first change.
-    pub fn write(&mut self, key: &str, operation: Operation) -> Version {
+    pub(crate) fn write(&mut self, key: &str, operation: Operation) -> Version {
         let write = WriteRequest::new(bucket(), Key::new(key).unwrap(), Precondition::None, operation);
         let partition = partition_of(&write.namespace, &write.key, count());
         let (state, digest) = &mut self.partitions[usize::from(partition.0)];
@@ -82,7 +80,7 @@ impl Node {
     }
 
     /// Performs one step of the search index in each partition, and publishes the new states.
-    pub fn advance_index(&mut self, is_enabled: bool, table: &PartitionTable) {
+    pub(crate) fn advance_index(&mut self, is_enabled: bool, table: &PartitionTable) {
         for (state, digest) in &mut self.partitions {
             let store = &self.store;
             let partition = state.partition;

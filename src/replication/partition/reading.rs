@@ -4,20 +4,16 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::names::{Listing, NameKey};
-use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::format::keys::{KeyRange, Listing, NameKey, RowKey};
 use atoll_core::format::values;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{PartitionCount, PartitionId};
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::PartitionSet;
-use atoll_core::model::partitions::partitioning::partition_of;
-use atoll_core::model::records::overlay::RowSource as _;
-use atoll_core::model::records::record::{RecordId, RowId};
+use atoll_core::model::partitions::{PartitionSet, partition_of};
 use atoll_core::model::records::rows::{Collection, DropMarker, Row, Summary};
+use atoll_core::model::records::{RecordId, RowId, RowSource as _};
 use atoll_core::model::request::PageRequest;
 use atoll_core::model::results::{FieldPage, ListedKey, ListingPage, MemberPage};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{ReadError, StoredRows, scan};
 

@@ -6,11 +6,10 @@ use std::sync::Arc;
 
 use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
 use atoll_core::model::partitions::partition::PartitionState;
-use atoll_core::model::replication::inbox::Inbox;
-use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::env::error_chain;
+use atoll_core::model::partitions::{DigestTree, RowHasher};
+use atoll_core::model::replication::Inbox;
+use atoll_runtime::env::{Clock as _, error_chain};
 use atoll_storage::partition::{LoadError, load, read_digest};
 use tokio::sync::oneshot;
 

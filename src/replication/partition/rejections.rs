@@ -1,11 +1,10 @@
 //! Handles entries that cannot be built or written, and notifies their waiters.
 
-use atoll_core::format::messages::RewindReason;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::records::overlay::ApplyError;
-use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::env::error_chain;
+use atoll_core::format::RewindReason;
+use atoll_core::model::RequestError;
+use atoll_core::model::records::ApplyError;
 use atoll_runtime::env::store::StoreError;
+use atoll_runtime::env::{Clock as _, error_chain};
 use atoll_storage::partition::{EntryError, ReadError};
 
 use crate::partition::engine::{PartitionEngine, PartitionReload};

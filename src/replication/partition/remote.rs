@@ -4,18 +4,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_core::format::messages::RewindReason;
+use atoll_core::format::RewindReason;
 use atoll_core::inject_bug;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
-use atoll_core::model::cluster::region_list::RegionList;
+use atoll_core::model::causality::{Dot, VersionVector};
+use atoll_core::model::cluster::RegionList;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
 use atoll_core::model::partitions::partition::{CommitRejection, PartitionState};
 use atoll_core::model::records::change::EncodedCommit;
-use atoll_core::model::replication::inbox::{MissingRange, OfferOutcome};
-use atoll_core::model::time::hlc::{WallTime, check_time};
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::telemetry::violations::Violation;
+use atoll_core::model::replication::{MissingRange, OfferOutcome};
+use atoll_core::model::time::{Tick, WallTime, check_time};
+use atoll_runtime::telemetry::Violation;
 
 use crate::partition::engine::{BlockReason, PartitionEngine};
 use crate::partition::message::CommitOrigin;

@@ -11,10 +11,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use atoll_core::format::group::{PartitionProposal, decode_entry, encode_entry};
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::consensus::{LeaderEpoch, MemberId, OpenProposal, ProposalId, ProposalResolution};
-use atoll_core::model::partitions::entry::{Entry, ResyncStep};
-use atoll_runtime::env::entropy::Entropy;
+use atoll_core::model::consensus::{
+    LeaderEpoch, MemberId, OpenProposal, ProposalId, ProposalResolution, RaftIndex,
+};
+use atoll_core::model::partitions::{Entry, ResyncStep};
+use atoll_runtime::env::Entropy;
 use atoll_runtime::env::store::Durability;
 use bytes::Bytes;
 use tokio::sync::{OwnedMutexGuard, oneshot};

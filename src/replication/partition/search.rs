@@ -7,19 +7,16 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_core::format::keys::names::{Listing, NameKey};
-use atoll_core::format::keys::row::KeyRange;
+use atoll_cluster::state::PartitionTable;
 use atoll_core::format::keys::search::{
     OVERSIZED_TERM, condition_range, decode_posting_key, term, term_range,
 };
+use atoll_core::format::keys::{KeyRange, Listing, NameKey};
 use atoll_core::model::ids::{Key, PartitionCount};
 use atoll_core::model::limits;
-use atoll_core::model::objects::search::{
-    Attribute, Comparison, FoundObject, IndexState, Search, SearchPage,
-};
-use atoll_core::model::partitions::partitioning::partition_of;
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::objects::{Attribute, Comparison, FoundObject, IndexState, Search, SearchPage};
+use atoll_core::model::partitions::partition_of;
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{ObjectRowReader, ReadError, StoredRows, scan};
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use atoll_core::model::objects::Comparison::{AtLeast, Equal, Greater, Less, StartsWith};
+use atoll_core::model::objects::SearchCondition;
 use atoll_core::model::objects::object::{ObjectVersion, null_version};
-use atoll_core::model::objects::search::Comparison::{AtLeast, Equal, Greater, Less, StartsWith};
-use atoll_core::model::objects::search::SearchCondition;
 use atoll_core::model::request::Operation;
 
 use super::*;

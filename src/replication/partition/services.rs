@@ -2,21 +2,14 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::health::monitor::HealthMonitor;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::health::HealthMonitor;
+use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::model::consensus::LocalMembership;
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::time::hlc::HybridClock;
-use atoll_runtime::env::clock::ClusterClock;
-use atoll_runtime::env::entropy::Entropy;
+use atoll_core::model::time::HybridClock;
 use atoll_runtime::env::store::Store;
-use atoll_runtime::telemetry::counts::NodeCounters;
-use atoll_runtime::telemetry::tracer::Tracer;
-use atoll_runtime::telemetry::violations::Violations;
+use atoll_runtime::env::{ClusterClock, Entropy};
+use atoll_runtime::telemetry::{NodeCounters, Tracer, Violations};
 use atoll_storage::{Database, NodeChunks};
 
 use crate::partition::catalogs::Catalogs;

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use atoll_core::format::access_key;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::objects::object::ObjectValue;
-use atoll_core::model::partitions::entry::ResyncStep;
+use atoll_core::model::partitions::ResyncStep;
 use atoll_core::model::records::change::{Change, Commit, Delta};
-use atoll_core::model::records::record::RecordId;
-use atoll_core::model::records::rows::bounded::BoundedOperation;
+use atoll_core::model::records::{BoundedOperation, RecordId};
 use atoll_core::model::request::{Operation, Transaction};
 use atoll_runtime::env::store::{ReserveShare, Store, StoreError};
 

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use atoll_core::format::group::LedGroup;
-use atoll_core::model::consensus::raft::RaftNodeId;
-use atoll_core::model::consensus::{MemberId, Members, NodeRole};
+use atoll_core::model::consensus::{MemberId, Members, NodeRole, RaftNodeId};
 use openraft::ChangeMembers;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 
@@ -16,7 +15,7 @@ use crate::raft::stored::IntoStored;
 
 /// Reason that a membership change failed or could not be confirmed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MembershipChangeError {
+pub(crate) enum MembershipChangeError {
     /// This node is not the leader, or lost leadership. The change may still have taken effect.
     #[error("this node no longer leads the Raft group")]
     NotLeader,
@@ -34,7 +33,7 @@ impl Group {
     ///
     /// # Errors
     /// Returns [`MembershipChangeError`] if the change cannot be confirmed.
-    pub async fn add_learners(
+    pub(crate) async fn add_learners(
         &self,
         members: impl IntoIterator<Item = MemberId> + Send,
     ) -> Result<(), MembershipChangeError> {
@@ -50,7 +49,7 @@ impl Group {
     /// # Errors
     /// Returns [`MembershipChangeError`] if the change cannot be confirmed. It may have been partially
     /// applied.
-    pub async fn set_voters(&self, voters: &BTreeSet<MemberId>) -> Result<(), MembershipChangeError> {
+    pub(crate) async fn set_voters(&self, voters: &BTreeSet<MemberId>) -> Result<(), MembershipChangeError> {
         let voters = voters.iter().copied().map(RaftNodeId::from);
         self.change(ChangeMembers::ReplaceAllVoters(voters.collect()))
             .await
@@ -60,7 +59,10 @@ impl Group {
     ///
     /// # Errors
     /// Returns [`MembershipChangeError`] if the change cannot be confirmed.
-    pub async fn remove_learners(&self, members: &BTreeSet<MemberId>) -> Result<(), MembershipChangeError> {
+    pub(crate) async fn remove_learners(
+        &self,
+        members: &BTreeSet<MemberId>,
+    ) -> Result<(), MembershipChangeError> {
         let nodes = members.iter().copied().map(RaftNodeId::from);
         self.change(ChangeMembers::RemoveNodes(nodes.collect())).await
     }
@@ -69,7 +71,7 @@ impl Group {
     ///
     /// # Errors
     /// Returns [`MembershipChangeError`] if the change cannot be confirmed.
-    pub async fn set_roles(&self, roles: Members) -> Result<(), MembershipChangeError> {
+    pub(crate) async fn set_roles(&self, roles: Members) -> Result<(), MembershipChangeError> {
         let nodes = roles
             .into_iter()
             .map(|(member, role)| (RaftNodeId::from(member), role));
@@ -78,7 +80,7 @@ impl Group {
 
     /// Returns the group's membership, or `None` if this node is not the leader. The leader may
     /// have been deposed, so check its lease afterward.
-    pub async fn leader_view(&self) -> Option<LedGroup> {
+    pub(crate) async fn leader_view(&self) -> Option<LedGroup> {
         let state = self.raft.with_raft_state(|state| {
             let members = &state.membership_state;
             let committed = Arc::clone(members.committed());

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use atoll_core::model::consensus::MemberId;
-use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::consensus::{MemberId, RaftIndex};
 
 /// The highest commit index sent to one member, and the highest that the member has acknowledged.
 /// Both are stored as counts of committed entries (the index plus one).

@@ -3,8 +3,7 @@
 use atoll_core::format::codec::DecodeError;
 use atoll_core::format::group::ProposalBatch;
 use atoll_core::format::raft::{StoredApplied, StoredEntry, StoredPayload, encode_applied};
-use atoll_core::model::consensus::LeaderEpoch;
-use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::consensus::{LeaderEpoch, RaftIndex};
 use bytes::Bytes;
 
 /// An encoded [`StoredApplied`] and the index of its last entry. Ordered by index, and cheap to

@@ -13,12 +13,11 @@ use atoll_core::format::raft::{
     StoredApplied, StoredDrop, StoredLogId, StoredVote, encode_drop, encode_vote,
 };
 use atoll_core::format::snapshot::SnapshotId;
-use atoll_core::model::consensus::raft::{RaftIndex, Term};
-use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId, NodeRole};
+use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId, NodeRole, RaftIndex, Term};
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
+use atoll_runtime::env::SystemEntropy;
 use atoll_runtime::env::blocking::BlockingWork;
-use atoll_runtime::env::entropy::SystemEntropy;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_storage::MemoryStore;
 use bytes::Bytes;
@@ -121,7 +120,7 @@ impl VotePolicy for StubEnvironment {
         true
     }
 
-    fn required_log(&self, _: GroupId) -> Option<atoll_core::model::consensus::recovery::LogPosition> {
+    fn required_log(&self, _: GroupId) -> Option<atoll_core::model::consensus::LogPosition> {
         None
     }
 

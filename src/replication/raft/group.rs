@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use atoll_core::format::group::{Appended, CommittedUpto, GroupRequest, GroupResponse, PartitionProposal};
 use atoll_core::format::raft::{StoredEntry, StoredLogId, StoredVote};
-use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId};
-use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId};
+use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId, RaftIndex, RaftNodeId};
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
+use atoll_runtime::env::Entropy;
 use atoll_runtime::env::blocking::BlockingWork;
-use atoll_runtime::env::entropy::Entropy;
 use atoll_runtime::env::store::{Committer, Store};
 use atoll_storage::partition::{read_checkpoint, read_drop};
 use futures_util::FutureExt as _;
@@ -42,7 +41,7 @@ const HEARTBEAT_INTERVAL_MS: u64 = 24 * 60 * 60 * 1000;
 ///
 /// The timeouts in [`atoll_core::model::consensus::votes`] are longer and normally take precedence, but
 /// a leadership transfer has to wait for this timeout.
-pub const VOTE_TIMEOUT_MS: u64 = 400;
+pub(crate) const VOTE_TIMEOUT_MS: u64 = 400;
 /// Maximum number of entries per append request. The byte size is limited separately.
 const APPEND_ENTRIES_MAX: u64 = 256;
 /// Number of entries of any size by which a healthy follower can trail under load.
@@ -54,7 +53,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct GroupParts {
     pub group: GroupId,
     /// This node's member ID.
-    pub local_id: MemberId,
+    pub(crate) local_id: MemberId,
     /// Membership to use if the group has no stored state. Must be identical on all initial
     /// members. Empty if this node is to be added by the leader, for example after dropping its
     /// replica.
@@ -75,7 +74,7 @@ pub struct GroupParts {
     pub policy: Arc<dyn VotePolicy>,
     /// Number of entries retained before the checkpoint, per partition in the group. The log is
     /// purged when it reaches twice this length.
-    pub retained_entries: u64,
+    pub(crate) retained_entries: u64,
 }
 
 impl GroupParts {
@@ -262,13 +261,13 @@ impl Group {
     /// Removes and returns the partition's proposal if it has not been submitted to the log. Works
     /// even after the group has stopped.
     #[must_use]
-    pub fn withdraw(&self, partition: PartitionId) -> Option<PartitionProposal> {
+    pub(crate) fn withdraw(&self, partition: PartitionId) -> Option<PartitionProposal> {
         self.proposer.withdraw(partition)
     }
 
     /// Returns the index of the last entry that was dispatched to the partitions.
     #[must_use]
-    pub fn dispatched_index(&self) -> RaftIndex {
+    pub(crate) fn dispatched_index(&self) -> RaftIndex {
         *self.dispatched.borrow()
     }
 
@@ -277,7 +276,7 @@ impl Group {
     ///
     /// # Errors
     /// Returns [`GroupRpcError`] if the group stops first.
-    pub async fn wait_dispatched(
+    pub(crate) async fn wait_dispatched(
         &self,
         partition: PartitionId,
         index: RaftIndex,
@@ -294,7 +293,7 @@ impl Group {
     ///
     /// # Errors
     /// Returns [`GroupRpcError`] if this node is not the leader or no quorum responds.
-    pub async fn read_index(&self) -> Result<RaftIndex, GroupRpcError> {
+    pub(crate) async fn read_index(&self) -> Result<RaftIndex, GroupRpcError> {
         let raft = self.raft.clone();
         let round = self.read_rounds.join(async move {
             let read = raft.get_read_log_id().await;
@@ -307,19 +306,19 @@ impl Group {
     /// Returns the highest commit index sent to other members. They may have applied that entry and
     /// exposed it to clients before this member has.
     #[must_use]
-    pub fn announced_commit_index(&self) -> RaftIndex {
+    pub(crate) fn announced_commit_index(&self) -> RaftIndex {
         self.commit_tracker.last()
     }
 
     /// Returns whether this node leads the group under a heavy write load.
     #[must_use]
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.proposer.is_busy()
     }
 
     /// Returns whether the leader has replicated all but the last few entries to `member`.
     #[must_use]
-    pub fn is_caught_up(&self, member: MemberId) -> bool {
+    pub(crate) fn is_caught_up(&self, member: MemberId) -> bool {
         let last = self.raft.data_metrics().borrow().last_log;
         let last = last.map_or(0, |id| id.index);
         // Allow a lag of one append request, which is limited by count and by size.
@@ -335,7 +334,7 @@ impl Group {
 
     /// Returns whether the leader has confirmation that `member` has all entries through `index`.
     #[must_use]
-    pub fn has_replicated(&self, member: MemberId, index: RaftIndex) -> bool {
+    pub(crate) fn has_replicated(&self, member: MemberId, index: RaftIndex) -> bool {
         let metrics = self.raft.data_metrics().borrow().clone();
         let replication = metrics.replication.unwrap_or_default();
         let last = replication.get(&RaftNodeId::from(member)).copied().flatten();
@@ -345,23 +344,23 @@ impl Group {
     /// Returns the members that may have missed the latest commit index. Openraft only resends it
     /// with the next entry, which may never come.
     #[must_use]
-    pub fn members_missing_commit(&self) -> BTreeSet<MemberId> {
+    pub(crate) fn members_missing_commit(&self) -> BTreeSet<MemberId> {
         self.commit_tracker.unacknowledged()
     }
 
     /// Records that `member` accepted a commit index sent with [`GroupNetwork::notify_commit`].
-    pub fn on_commit_notice_accepted(&self, member: MemberId, upto: RaftIndex) {
+    pub(crate) fn on_commit_notice_accepted(&self, member: MemberId, upto: RaftIndex) {
         self.commit_tracker.record_accepted(member, Some(upto.0));
     }
 
     /// Records that `member` may be missing committed entries, so that the leader probes its log.
-    pub fn mark_member_behind(&self, member: MemberId) {
+    pub(crate) fn mark_member_behind(&self, member: MemberId) {
         self.commit_tracker.record_rejected(member);
     }
 
     /// Handles a commit index notification from the leader and returns whether it was accepted. It
     /// is accepted only if this member has the entry at that index and has seen no newer leader.
-    pub async fn handle_commit_notice(&self, committed: CommittedUpto) -> bool {
+    pub(crate) async fn handle_commit_notice(&self, committed: CommittedUpto) -> bool {
         let upto = Some(committed.upto);
         let request = GroupRequest::Append {
             group: self.id,
@@ -382,7 +381,7 @@ impl Group {
     /// member resumes from its checkpoint and receives no new commit index until the leader
     /// appends another entry.
     #[must_use]
-    pub fn applied_if_behind_log(&self) -> Option<RaftIndex> {
+    pub(crate) fn applied_if_behind_log(&self) -> Option<RaftIndex> {
         let metrics = self.raft.data_metrics().borrow().clone();
         let applied = metrics.last_applied.map_or(0, |id| id.index);
         let last = metrics.last_log.map_or(0, |id| id.index);
@@ -390,7 +389,7 @@ impl Group {
     }
 
     /// Resends the commit index to all members if this node is the leader.
-    pub async fn resend_commit_index(&self) {
+    pub(crate) async fn resend_commit_index(&self) {
         // Fails only if the group has stopped.
         let _ = self.raft.trigger().heartbeat().await;
     }
@@ -440,7 +439,7 @@ impl Group {
     ///
     /// A leader that no longer holds any leases uses this to force a new election. It cannot start
     /// the election directly, because openraft does not allow a leader to campaign.
-    pub async fn step_down(&self, next: MemberId) -> bool {
+    pub(crate) async fn step_down(&self, next: MemberId) -> bool {
         let term = self.status().term;
         let vote = OpenraftVote::new(term + 1, RaftNodeId::from(next));
         // Use a synthetic log ID above every local entry, so that the log comparison always passes.
@@ -456,7 +455,7 @@ impl Group {
     ///
     /// # Errors
     /// Returns [`GroupRpcError`] if the request fails or is not a Raft RPC.
-    pub async fn handle_request(&self, request: GroupRequest) -> Result<GroupResponse, GroupRpcError> {
+    pub(crate) async fn handle_request(&self, request: GroupRequest) -> Result<GroupResponse, GroupRpcError> {
         match request {
             GroupRequest::Append {
                 vote,

@@ -33,10 +33,9 @@ use atoll_core::format::raft::{
     encode_entry, encode_log_id, encode_timestamp, encode_vote,
 };
 use atoll_core::inject_bug;
-use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
-use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId, NodeRole};
+use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId, NodeRole, RaftIndex, RaftNodeId, Term};
 use atoll_core::model::limits;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::store::{Committer, Durability, Family, Store, StoreError, WriteSet};
 use openraft::storage::{LogFlushed, RaftLogStorage};
@@ -62,7 +61,7 @@ enum ReadError {
 
 /// Reads a group's entries.
 #[derive(Clone)]
-pub struct GroupLogReader {
+pub(crate) struct GroupLogReader {
     group: GroupId,
     store: Arc<dyn Store>,
     blocking: BlockingWork,
@@ -209,7 +208,7 @@ impl RaftLogReader<GroupTypes> for GroupLogReader {
 }
 
 /// A group's log, vote and purge marker.
-pub struct GroupLog {
+pub(crate) struct GroupLog {
     reader: GroupLogReader,
     committer: Arc<dyn Committer>,
     /// The local member ID and the policy to notify of votes.
@@ -222,7 +221,7 @@ pub struct GroupLog {
 impl GroupLog {
     /// Opens the stored log of `group`.
     #[must_use]
-    pub fn new(
+    pub(crate) fn new(
         group: GroupId,
         store: Arc<dyn Store>,
         committer: Arc<dyn Committer>,
@@ -250,7 +249,7 @@ impl GroupLog {
 
     /// Reports every vote to `policy`.
     #[must_use]
-    pub fn with_policy(self, local_id: MemberId, policy: Arc<dyn VotePolicy>) -> Self {
+    pub(crate) fn with_policy(self, local_id: MemberId, policy: Arc<dyn VotePolicy>) -> Self {
         let policy = Some((local_id, policy));
         Self { policy, ..self }
     }

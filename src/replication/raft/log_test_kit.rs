@@ -3,8 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use atoll_core::model::consensus::GroupId;
-use atoll_core::model::consensus::raft::RaftNodeId;
+use atoll_core::model::consensus::{GroupId, RaftNodeId};
 use atoll_core::model::ids::{Incarnation, PartitionId};
 use atoll_runtime::env::blocking::BlockingWork;
 use atoll_runtime::env::store::{Committer, Store};

@@ -4,8 +4,7 @@
 use std::sync::{Arc, Weak};
 
 use atoll_core::format::raft::StoredApplied;
-use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId};
-use atoll_core::model::consensus::{GroupId, NodeRole};
+use atoll_core::model::consensus::{GroupId, NodeRole, RaftIndex, RaftNodeId};
 use atoll_runtime::env::store::Store;
 use atoll_storage::partition::read_checkpoint;
 use openraft::storage::RaftStateMachine;

@@ -39,10 +39,11 @@ mod state_machine_test_kit;
 #[cfg(test)]
 mod suite_test;
 
-pub use changes::MembershipChangeError;
+pub(crate) use changes::MembershipChangeError;
 pub use committed::{AppliedRecord, CommittedEntry};
-pub use group::{Group, GroupFailure, GroupParts, VOTE_TIMEOUT_MS};
-pub use log::{GroupLog, GroupLogReader};
+pub(crate) use group::VOTE_TIMEOUT_MS;
+pub use group::{Group, GroupFailure, GroupParts};
+pub(crate) use log::{GroupLog, GroupLogReader};
 pub use ports::{GroupMachine, GroupNetwork, GroupRpcError, RaftApplyError, VoteOutcome, VotePolicy};
 pub use runtime::GroupRuntime;
 pub use status::{RaftStatus, StatusWatch};

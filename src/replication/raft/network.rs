@@ -6,8 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::format::group::{Appended, CommittedUpto, GroupRequest, GroupResponse};
-use atoll_core::model::consensus::raft::RaftNodeId;
-use atoll_core::model::consensus::{GroupId, MemberId, NodeRole};
+use atoll_core::model::consensus::{GroupId, MemberId, NodeRole, RaftNodeId};
 use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{

@@ -6,8 +6,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use atoll_core::model::consensus::NodeRole;
-use atoll_core::model::consensus::raft::RaftNodeId;
+use atoll_core::model::consensus::{NodeRole, RaftNodeId};
 use atoll_storage::MemoryStore;
 use bytes::Bytes;
 use openraft::error::{RPCError, RaftError, RemoteError, ReplicationClosed, StreamingError, Unreachable};

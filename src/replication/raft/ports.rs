@@ -5,12 +5,10 @@ use std::time::Duration;
 use atoll_core::format::group::{CommittedUpto, GroupRequest, GroupResponse};
 use atoll_core::format::raft::{StoredApplied, StoredVote};
 use atoll_core::format::snapshot::SnapshotId;
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::consensus::recovery::LogPosition;
-use atoll_core::model::consensus::{GroupId, LeaderEpoch, MemberId};
+use atoll_core::model::consensus::{GroupId, LeaderEpoch, LogPosition, MemberId, RaftIndex};
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use atoll_runtime::env::error_chain;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -61,7 +59,7 @@ pub trait GroupNetwork: Send + Sync + 'static {
 pub struct RaftApplyError(pub String);
 
 impl RaftApplyError {
-    pub fn caused_by(error: impl std::error::Error) -> Self {
+    pub(crate) fn caused_by(error: impl std::error::Error) -> Self {
         Self(error_chain(&error))
     }
 }

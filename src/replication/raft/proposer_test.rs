@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::consensus::RaftIndex;
 use atoll_core::model::samples::member;
 
 use super::*;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::consensus::RaftIndex;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;

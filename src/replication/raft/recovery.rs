@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use atoll_core::format::group::PartitionPosition;
 use atoll_core::format::raft::{StoredLogId, StoredVote};
 use atoll_core::inject_bug;
-use atoll_core::model::consensus::LeaderEpoch;
-use atoll_core::model::consensus::raft::{RaftNodeId, Term};
-use atoll_core::model::consensus::recovery::{LogPosition, ReplicaReport, are_on_different_branches};
+use atoll_core::model::consensus::{
+    LeaderEpoch, LogPosition, RaftNodeId, ReplicaReport, Term, are_on_different_branches,
+};
 use atoll_storage::partition::{
     ReadError, SnapshotError, highest_log_id, read_applied, read_checkpoint, read_position,
 };
@@ -79,7 +79,7 @@ impl Group {
     ///
     /// Returns false if the group has stopped, or if openraft rejects the vote because a leader was
     /// active within [`VOTE_TIMEOUT_MS`](super::VOTE_TIMEOUT_MS). The call can then be retried.
-    pub async fn raise_vote(&self, (term, candidate): (Term, RaftNodeId)) -> bool {
+    pub(crate) async fn raise_vote(&self, (term, candidate): (Term, RaftNodeId)) -> bool {
         if rank(&self.raft.server_metrics().borrow().vote) >= (term, candidate) {
             return true;
         }

@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use atoll_core::model::consensus::raft::RaftIndex;
-use atoll_core::model::consensus::{GroupId, MemberId};
+use atoll_core::model::consensus::{GroupId, MemberId, RaftIndex};
 use atoll_core::model::limits;
 use atoll_storage::partition::read_checkpoint;
 use openraft::LogIdOptionExt as _;
@@ -127,7 +126,7 @@ impl RaftLogRetention {
 impl Group {
     /// Makes [`Self::compact_log`] purge the entries through `index`, regardless of the size of the
     /// log. The request is lost when the group restarts.
-    pub fn request_purge(&self, index: RaftIndex) {
+    pub(crate) fn request_purge(&self, index: RaftIndex) {
         self.retention
             .erased_before
             .fetch_max(index.0 + 1, Ordering::Relaxed);
@@ -136,7 +135,7 @@ impl Group {
     /// Stores the checkpoint, and purges the log if it is too long, or too large relative to
     /// `data_bytes`, the size of the group's partitions. Must be called once per second. After a
     /// failure, the next call retries. Cancel safe.
-    pub async fn compact_log(&self, data_bytes: u64) {
+    pub(crate) async fn compact_log(&self, data_bytes: u64) {
         if let Err(error) = self.machine.checkpoint().await {
             // Purging through the previous checkpoint can still free space on a full disk.
             tracing::debug!(group = %self.id, %error, "failed to store a Raft checkpoint");
@@ -191,8 +190,7 @@ impl Group {
 #[cfg(test)]
 mod tests {
     use atoll_core::format::keys::raft::RaftEntryKey;
-    use atoll_core::model::consensus::REGION_GROUP;
-    use atoll_core::model::consensus::raft::RaftIndex;
+    use atoll_core::model::consensus::{REGION_GROUP, RaftIndex};
     use atoll_core::model::samples::member;
     use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
     use atoll_storage::MemoryStore;

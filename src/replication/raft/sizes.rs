@@ -6,8 +6,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use atoll_core::format::keys::raft::RaftEntryKey;
-use atoll_core::model::consensus::GroupId;
-use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::consensus::{GroupId, RaftIndex};
 use atoll_runtime::env::store::{Family, Store};
 use atoll_storage::partition::{ReadError, scan};
 use parking_lot::Mutex;

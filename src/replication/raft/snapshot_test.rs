@@ -3,7 +3,7 @@
 use atoll_core::format::group::{GroupRequest, GroupResponse, GroupSnapshot, PartitionPosition};
 use atoll_core::format::keys::raft;
 use atoll_core::format::raft::{StoredApplied, StoredMembers, StoredVote, encode_applied};
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::consensus::NodeRole;
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use atoll_storage::MemoryStore;

@@ -5,8 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use atoll_core::format::keys::raft;
 use atoll_core::format::raft::{StoredApplied, decode_applied, encode_applied};
-use atoll_core::model::consensus::raft::RaftNodeId;
-use atoll_core::model::consensus::{GroupId, NodeRole};
+use atoll_core::model::consensus::{GroupId, NodeRole, RaftNodeId};
 use atoll_runtime::env::store::{Committer, Durability, Family, Store, WriteSet};
 use bytes::Bytes;
 use openraft::storage::RaftStateMachine;

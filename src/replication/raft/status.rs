@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use atoll_core::model::consensus::raft::RaftNodeId;
-use atoll_core::model::consensus::{GroupMembers, LeaderEpoch, Members, NodeRole, Voters};
+use atoll_core::model::consensus::{GroupMembers, LeaderEpoch, Members, NodeRole, RaftNodeId, Voters};
 use openraft::metrics::RaftServerMetrics;
 use openraft::{Membership, ServerState};
 use tokio::sync::watch;

@@ -1,7 +1,7 @@
 //! Conversions between openraft's types and the on-disk types in [`atoll_core::format::raft`].
 
 use atoll_core::format::raft::{StoredEntry, StoredLogId, StoredMembers, StoredPayload, StoredVote};
-use atoll_core::model::consensus::raft::{RaftIndex, Term};
+use atoll_core::model::consensus::{RaftIndex, Term};
 use openraft::{CommittedLeaderId, EntryPayload};
 
 use super::types::{EncodedProposal, LogId, OpenraftEntry, OpenraftMembership, OpenraftVote};
@@ -125,8 +125,7 @@ impl IntoOpenraft for StoredEntry {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use atoll_core::model::consensus::NodeRole;
-    use atoll_core::model::consensus::raft::RaftNodeId;
+    use atoll_core::model::consensus::{NodeRole, RaftNodeId};
     use atoll_core::model::ids::Incarnation;
     use bytes::Bytes;
 

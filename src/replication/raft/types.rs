@@ -1,7 +1,6 @@
 //! Openraft type configuration and aliases.
 
-use atoll_core::model::consensus::raft::RaftNodeId;
-use atoll_core::model::consensus::{LeaderEpoch, NodeRole};
+use atoll_core::model::consensus::{LeaderEpoch, NodeRole, RaftNodeId};
 use bytes::Bytes;
 
 /// Openraft type configuration for a region's Raft groups.

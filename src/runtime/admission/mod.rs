@@ -1,24 +1,25 @@
 //! Admission control. Limits the number of in-flight requests and the memory held by their bodies
 //! and responses, and rejects new requests during shutdown.
 
-pub mod pools;
-pub mod reservation;
-pub mod scratch;
+mod pools;
+mod reservation;
+mod scratch;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::RequestError;
+use atoll_core::model::time::Tick;
 use bytes::Bytes;
 use strum::VariantArray as _;
 
-use crate::admission::pools::{Budget, Permit, PoolShare, Queue, ShareKind};
-use crate::admission::reservation::Reservation;
-use crate::telemetry::counts::Counter;
-use crate::telemetry::tracer::WriteTrace;
+use crate::telemetry::{Counter, WriteTrace};
 use crate::wait::ChangeNotifier;
+
+pub use pools::{Budget, Permit, PoolShare, Queue, ShareKind};
+pub use reservation::Reservation;
+pub use scratch::Scratch;
 
 /// Reason why admission control rejected a request or its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::VariantArray, strum::IntoStaticStr)]

@@ -7,9 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::Tick;
+use atoll_core::model::{RequestError, limits};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The name and size of a [`Budget`] or [`Queue`].
@@ -250,7 +249,7 @@ impl PoolShare {
     }
 
     /// Returns the amount of a budget that is in use.
-    pub fn used(&self, budget: Budget) -> usize {
+    pub(crate) fn used(&self, budget: Budget) -> usize {
         self.budgets[budget as usize].load(Ordering::Relaxed)
     }
 
@@ -259,7 +258,7 @@ impl PoolShare {
     }
 
     /// Returns the number of permits of a queue that are in use.
-    pub fn permits_used(&self, queue: Queue) -> usize {
+    pub(crate) fn permits_used(&self, queue: Queue) -> usize {
         self.kind.of(queue.definition().capacity) - self.queues[queue as usize].available_permits()
     }
 

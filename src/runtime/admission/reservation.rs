@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use bytes::Bytes;
 
 use crate::admission::pools::{Budget, PoolShare};

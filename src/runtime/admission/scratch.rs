@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
+use atoll_core::model::{RequestError, limits};
 
 use crate::admission::pools::Budget;
 use crate::admission::{Admission, AdmissionState, Admissions, NotAdmitted, RequestSlot};

@@ -3,7 +3,7 @@
 
 use std::any::Any;
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 
 /// Amount added to the Unix nice value of background threads. Under CPU contention, a background
 /// thread gets about a third of the CPU time of a normal thread. Clients take priority, but a fully

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_core::format::chunks::ChunkSize;
-use atoll_core::model::objects::chunk::{Chunk, ChunkOwner};
+use atoll_core::format::ChunkSize;
 use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::objects::{Chunk, ChunkOwner};
 use bytes::Bytes;
 use parking_lot::Mutex;
 

@@ -8,11 +8,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_core::inject_bug;
 use atoll_core::model::health::{clock_offset_ms, median_ms};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::time::steady_time::{
-    STEP_MAX, SteadyTime, SteadyTimeCheckpoint, Support, is_far_future,
+use atoll_core::model::time::{
+    STEP_MAX, SteadyTime, SteadyTimeCheckpoint, Support, Tick, WallTime, is_far_future,
 };
-use atoll_core::model::time::tick::Tick;
 use parking_lot::Mutex;
 
 /// A physical clock. Wall time may jump in either direction, so only the hybrid logical clock may

@@ -6,8 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use atoll_core::model::cluster::placement::{CopyId, GLOBAL};
-use atoll_core::model::objects::chunk::{Chunk, ChunkId};
-use atoll_core::model::objects::pack::{Extent, PackId};
+use atoll_core::model::objects::{Chunk, ChunkId, Extent, PackId};
 use atoll_core::model::services::ownership::Tenure;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
@@ -161,7 +160,7 @@ impl ColdTier {
     }
 
     /// Returns the directory of the catalog with the given
-    /// [ID](atoll_core::model::objects::pack::CatalogTotals::id).
+    /// [ID](atoll_core::model::objects::CatalogTotals::id).
     #[must_use]
     pub fn catalog_directory(&self, catalog: PackId) -> String {
         format!("{}/{catalog}", self.directory)

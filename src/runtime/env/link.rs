@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::health::Condition;
 use atoll_core::model::ids::{ClusterName, NodeId, RegionId};
 use bytes::Bytes;

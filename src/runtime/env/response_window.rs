@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use atoll_core::format::messages::Message;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::format::Message;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::limits;
 use bytes::Bytes;
 

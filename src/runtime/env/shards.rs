@@ -6,9 +6,7 @@
 use std::ops::Range;
 
 use async_trait::async_trait;
-use atoll_core::model::objects::pack::{PackDescription, ShardId, ShardState};
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::objects::storage_report::DiskReport;
+use atoll_core::model::objects::{DiskReport, PackDescription, ShardId, ShardState, Tier};
 use bytes::Bytes;
 
 use crate::env::store::StoreError;
@@ -82,7 +80,7 @@ pub trait ShardStore: Send + Sync + 'static {
     /// Fails if a file cannot be deleted.
     async fn remove(&self, id: ShardId) -> Result<(), ShardError>;
 
-    /// Lists the shards of the packs in a [bucket](atoll_core::model::objects::pack::PackId::bucket), including
+    /// Lists the shards of the packs in a [bucket](atoll_core::model::objects::PackId::bucket), including
     /// incomplete shards.
     ///
     /// # Errors

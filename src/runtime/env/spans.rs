@@ -1,7 +1,7 @@
 //! Port for exporting trace spans. Sinks must be fast and infallible.
 
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::trace::{SpanId, TraceContext};
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{SpanId, TraceContext};
 
 /// Relationship of a span to its parent and children.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,13 +6,13 @@
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::env::error_chain;
 pub use crate::env::write_set::{ReserveShare, Update, WriteSet};
-use atoll_core::format::keys::row::KeyRange;
+use atoll_core::format::keys::KeyRange;
 
 /// A column family. The names are persisted: never rename one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

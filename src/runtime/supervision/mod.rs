@@ -33,7 +33,7 @@ mod thread;
 mod worker;
 
 pub use activity::Activity;
-pub use atoll_core::model::time::backoff::Backoff;
+pub use atoll_core::model::time::Backoff;
 #[cfg(any(test, feature = "testing"))]
 pub use faults::INJECTED_PANIC;
 pub use instance::{Address, Directive, Phase, Supervised};

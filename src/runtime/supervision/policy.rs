@@ -4,7 +4,7 @@ use std::any::Any;
 use std::fmt::Display;
 use std::time::Duration;
 
-use atoll_core::model::time::backoff::Backoff;
+use atoll_core::model::time::Backoff;
 
 /// An error of an activity. Counts against the node's health unless created by [`external`].
 pub type Failure = ractor::ActorProcessingErr;

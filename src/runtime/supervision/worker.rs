@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::time::Duration;
 
-use atoll_core::model::time::backoff::Backoff;
+use atoll_core::model::time::Backoff;
 use futures_util::future::BoxFuture;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::ids::{BackupName, SinkName};
-use atoll_core::model::objects::lifecycle::ExpiredKind;
-use atoll_core::model::records::merge::MergeFailure;
+use atoll_core::model::objects::ExpiredKind;
+use atoll_core::model::records::MergeFailure;
 use atoll_core::model::records::rows::ConflictOutcome;
 use parking_lot::Mutex;
 use strum::VariantArray as _;

@@ -3,23 +3,20 @@
 //! A write has a request span, with child spans for the partition wait and the commit. Each remote
 //! region adds an apply span under the commit span. The trace context for apply spans is kept in
 //! memory, outside the log, and is sent ahead of the batch that contains the commit
-//! ([`Message::Traced`](atoll_core::format::messages::Message::Traced)). Tracing therefore never changes
+//! ([`Message::Traced`](atoll_core::format::Message::Traced)). Tracing therefore never changes
 //! rows or log entries, and pending traces are lost if the node fails.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
-use atoll_core::model::limits;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::trace::{SpanId, TraceContext, TraceId};
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{SpanId, TraceContext, TraceId, limits};
 use parking_lot::Mutex;
 
-use crate::env::clock::Clock;
-use crate::env::entropy::Entropy;
-use crate::env::spans::{FinishedSpan, SpanKind, SpanSink, SpanValue};
+use crate::env::{Clock, Entropy, FinishedSpan, SpanKind, SpanSink, SpanValue};
 
 const MILLION: u64 = 1_000_000;
 

@@ -3,8 +3,7 @@
 use atoll_core::model::ids::{Incarnation, ReplicaId};
 
 use super::*;
-use crate::env::clock::SystemClock;
-use crate::env::entropy::SeededEntropy;
+use crate::env::{SeededEntropy, SystemClock};
 
 #[derive(Default)]
 struct RecordingSink(Mutex<Vec<FinishedSpan>>);

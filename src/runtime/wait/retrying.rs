@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_core::model::limits;
-use atoll_core::model::time::backoff::Backoff;
+use atoll_core::model::time::Backoff;
 use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout};
 

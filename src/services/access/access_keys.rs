@@ -6,36 +6,28 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use atoll_auth::revocation::SignedRevocations;
-use atoll_auth::{AuthKey, new_key_id, new_secret};
-use atoll_cluster::health::conditions::Conditions;
-use atoll_cluster::metadata::access::AccessCatalog;
-use atoll_cluster::metadata::authorizer::Authorizer;
+use atoll_auth::{AuthKey, SignedRevocations, new_key_id, new_secret};
+use atoll_cluster::health::Conditions;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::metadata::{AccessCatalog, Authorizer};
+use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_cluster::tables::iam::{access_key_record, revocations_record};
-use atoll_coordinator::consistency::sessions::Sessions;
-use atoll_coordinator::iam::IamRecords;
-use atoll_coordinator::request::replicas::Replicas;
-use atoll_core::model::causality::session::SessionToken;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
+use atoll_coordinator::IamRecords;
+use atoll_coordinator::consistency::Sessions;
+use atoll_coordinator::request::Replicas;
+use atoll_core::model::causality::SessionToken;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{Namespace, RegionId, Tenant};
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_core::model::records::rows::RegisterRow;
-use atoll_core::model::security::access::{
-    AccessKeyId, AccessKeyRecord, Grant, KeySecret, LimitLocked, Revocation, RevocationScope, Role,
-    SessionSelector,
+use atoll_core::model::security::{
+    AccessKeyId, AccessKeyRecord, Grant, KeySecret, LimitLocked, RateLimit, Revocation, RevocationScope,
+    Role, SessionSelector,
 };
-use atoll_core::model::security::rate_limit::RateLimit;
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::admission::Admission;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until, timeout};

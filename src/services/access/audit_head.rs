@@ -5,16 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_auth::audit::AuditLog;
-use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::state::NodeIdentity;
 use atoll_cluster::tables::iam::AUDIT_HEADS;
-use atoll_coordinator::iam::IamRecords;
-use atoll_coordinator::request::replicas::Replicas;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_coordinator::IamRecords;
+use atoll_coordinator::request::Replicas;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_core::model::records::rows::RegisterRow;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use atoll_storage::Database;
 

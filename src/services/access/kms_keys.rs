@@ -3,28 +3,24 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_auth::AuthKey;
-use atoll_auth::envelope::Secret;
-use atoll_cluster::health::conditions::Conditions;
-use atoll_cluster::metadata::access::AccessCatalog;
+use atoll_auth::{AuthKey, Secret};
+use atoll_cluster::health::Conditions;
+use atoll_cluster::metadata::AccessCatalog;
 use atoll_cluster::metadata::kms_keys::{self, StoredKey};
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::tables::settings::kms_record;
-use atoll_coordinator::namespaces::confirmations::Confirmations;
-use atoll_coordinator::namespaces::settings::BEST_EFFORT_TIMEOUT;
-use atoll_coordinator::namespaces::settings_store::{SettingsStore, store_settings};
-use atoll_coordinator::request::executor::Executor;
-use atoll_coordinator::routing::regions::ClusterRegions;
+use atoll_cluster::tables::kms_record;
+use atoll_coordinator::namespaces::{BEST_EFFORT_TIMEOUT, Confirmations, SettingsStore, store_settings};
+use atoll_coordinator::request::Executor;
+use atoll_coordinator::routing::ClusterRegions;
 use atoll_core::format::kms::{self, KmsRecord};
-use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::{KmsKeyName, Namespace, Tenant};
-use atoll_core::model::limits;
 use atoll_core::model::objects::sse::{DEFAULT_KEY, KmsKeyId};
+use atoll_core::model::{Committed, RequestError, limits};
 use atoll_runtime::admission::Admission;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::telemetry::NodeCounters;
 use atoll_storage::Database;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -61,11 +57,11 @@ pub struct KmsKeys {
     pub confirmations: Arc<Confirmations>,
     pub executor: Arc<Executor>,
     /// Held from the check that a name is unused until the key is stored.
-    pub create_lock: Arc<Mutex<()>>,
+    pub(crate) create_lock: Arc<Mutex<()>>,
 }
 
 /// Returns the associated data that binds a sealed secret to its record.
-pub fn identity(tenant: Option<Tenant>, name: KmsKeyName, id: KmsKeyId) -> String {
+pub(crate) fn identity(tenant: Option<Tenant>, name: KmsKeyName, id: KmsKeyId) -> String {
     format!("kms/{}/{name}/{id}", tenant.as_ref().map_or("", Tenant::as_str))
 }
 
@@ -385,7 +381,7 @@ impl KmsKeys {
 
     /// Stores the keys from a backup that this cluster has no record of. A key that was destroyed
     /// in this cluster therefore stays destroyed.
-    pub async fn import(
+    pub(crate) async fn import(
         &self,
         tenant: Option<Tenant>,
         keys: Vec<StoredKey>,

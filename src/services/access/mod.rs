@@ -1,6 +1,10 @@
 //! Access keys, KMS keys, tenant names and audit log heads.
 
-pub mod access_keys;
-pub mod audit_head;
-pub mod kms_keys;
-pub mod tenant_names;
+mod access_keys;
+mod audit_head;
+pub(crate) mod kms_keys;
+mod tenant_names;
+
+pub use access_keys::{AccessKeyAdmin, AccessKeyView, ChangedAccessKey};
+pub use audit_head::AuditHeadPublisher;
+pub use kms_keys::{KmsError, KmsKeys};

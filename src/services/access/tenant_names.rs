@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::metadata::tenant_names::{TENANT_NAMES, TenantName};
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::metadata::{Quotas, TENANT_NAMES, TenantName};
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::Tenant;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_core::model::records::rows::RegisterRow;
 use atoll_runtime::wait::ChangeWaiter;
 use tokio::time::Instant;
@@ -27,7 +25,7 @@ impl AccessKeyAdmin {
     }
 
     /// Invalidates all credentials of a tenant, including any that other regions still issue.
-    pub async fn retire_name(&self, tenant: Tenant) -> Result<(), RequestError> {
+    pub(crate) async fn retire_name(&self, tenant: Tenant) -> Result<(), RequestError> {
         let record = TENANT_NAMES.record(&tenant);
         let row = self.iam.read(record.id()).await?;
         let state = TenantName {

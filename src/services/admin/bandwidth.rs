@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::{Rpc, broadcast, calls, query};
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::model::cluster::bandwidth::{BYTES_PER_MBIT, BandwidthShare, LinkUsage};
+use atoll_cluster::state::{NodeIdentity, PeerRegions};
+use atoll_core::model::cluster::{BYTES_PER_MBIT, BandwidthShare, LinkUsage};
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_replication::multiraft::RaftHandles;
-use atoll_runtime::env::link::{BandwidthCaps, Network};
+use atoll_runtime::env::{BandwidthCaps, Network};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -33,7 +32,7 @@ pub struct BandwidthAllocator {
     pub namespaces: Arc<NamespaceCatalog>,
     /// `None` in a single-node region.
     pub raft: Option<RaftHandles>,
-    pub shares: Arc<Mutex<BTreeMap<RegionId, BandwidthShare>>>,
+    pub(crate) shares: Arc<Mutex<BTreeMap<RegionId, BandwidthShare>>>,
 }
 
 impl BandwidthAllocator {

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 
 /// Status of a node's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,25 +7,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::define_rpcs;
-use atoll_cluster::rpc::calls::ChunkIdPage;
-use atoll_cluster::rpc::{EncodedRpc, Rpc, RpcResult, broadcast, calls, query};
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_coordinator::request::writer::Writer;
-use atoll_core::format::requests::DepartureRequest;
-use atoll_core::model::causality::vector::Dot;
-use atoll_core::model::cluster::region_list::{Epoch, FinalChanges, MemberState, RegionList, RegionVectors};
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::rpc::calls::{self, ChunkIdPage};
+use atoll_cluster::rpc::{EncodedRpc, Rpc, RpcResult, broadcast, query};
+use atoll_cluster::state::{NodeIdentity, PartitionTable, PeerRegions};
+use atoll_coordinator::request::Writer;
+use atoll_core::format::DepartureRequest;
+use atoll_core::model::causality::Dot;
+use atoll_core::model::cluster::{Epoch, FinalChanges, MemberState, RegionList, RegionVectors};
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
-use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_core::model::records::change::EncodedCommit;
-use atoll_objects::chunks::replicator::{ChunkReplicator, ChunkSource};
+use atoll_core::model::{RequestError, limits};
+use atoll_objects::chunks::{ChunkReplicator, ChunkSource};
 use atoll_replication::multiraft::RaftHandles;
-use atoll_runtime::env::chunks::ChunkPage;
-use atoll_runtime::env::link::Priority;
 use atoll_runtime::env::store::Store;
+use atoll_runtime::env::{ChunkPage, Priority};
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::partition::{ReadError, commits_from};
 use atoll_storage::{Database, NodeChunks};
@@ -81,7 +77,7 @@ pub struct DepartureSurvey {
     pub raft: Option<RaftHandles>,
     pub writer: Arc<Writer>,
     pub chunk_replicator: Arc<ChunkReplicator>,
-    pub obstacles: Arc<Obstacles>,
+    pub(crate) obstacles: Arc<Obstacles>,
 }
 
 impl DepartureSurvey {
@@ -182,7 +178,7 @@ impl DepartureSurvey {
 
     /// Returns the next page of the chunks that the reachable nodes of this region store. Every
     /// uploaded chunk is on a majority of its partition's nodes, so a quorum misses none.
-    pub async fn stored_chunks(&self, after: Option<ChunkId>) -> Result<ChunkPage, RequestError> {
+    pub(crate) async fn stored_chunks(&self, after: Option<ChunkId>) -> Result<ChunkPage, RequestError> {
         let queries = broadcast(self.other_nodes(), |node| {
             self.call_node(node, calls::ListChunks(after).encode())
         });
@@ -210,7 +206,7 @@ impl DepartureSurvey {
 
     /// Reduces `chunks` to the chunks that are in use in this region and missing in another voter.
     /// Returns such a voter and the number of chunks that it is missing, if any remain.
-    pub async fn retain_unshipped(
+    pub(crate) async fn retain_unshipped(
         &self,
         list: &RegionList,
         chunks: &mut Vec<ChunkId>,
@@ -286,7 +282,7 @@ impl DepartureSurvey {
     }
 
     /// Checks that every other voter has the changes and the chunks that this region has now.
-    pub async fn check_shipped(&self) -> Result<(), RequestError> {
+    pub(crate) async fn check_shipped(&self) -> Result<(), RequestError> {
         let list = self.peers.list();
         let local = self.drained_vectors(list.epoch()).await?;
         let voters: Vec<RegionId> = list.voters().collect();

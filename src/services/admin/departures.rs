@@ -10,22 +10,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::broadcast;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_coordinator::cluster::membership::RegionListManager;
-use atoll_coordinator::namespaces::handovers::Handovers;
-use atoll_coordinator::request::executor::Executor;
-use atoll_core::model::cluster::region_list::{
+use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
+use atoll_coordinator::cluster::RegionListManager;
+use atoll_coordinator::namespaces::Handovers;
+use atoll_coordinator::request::Executor;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::{
     Epoch, FinalChanges, MemberState, NodeAddress, RegionList, RegionListError, RegionVectors,
 };
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor};
 use atoll_runtime::wait::{Subscription, wait_until_before};
 use futures_util::future::join_all;
@@ -78,7 +74,7 @@ pub struct Departures {
 }
 
 /// For each departure that this node drives, the reason why its current step has not finished.
-pub type Obstacles = Mutex<BTreeMap<RegionId, String>>;
+pub(crate) type Obstacles = Mutex<BTreeMap<RegionId, String>>;
 
 impl Departures {
     /// Starts to decommission `region`, unless that has already happened.

@@ -11,31 +11,24 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use atoll_cluster::metadata::Quotas;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::tables::settings::generation_start_record;
-use atoll_coordinator::consistency::proxied::cleanup::Cleanup;
-use atoll_coordinator::iam::IamRecords;
-use atoll_coordinator::namespaces::bindings::Bindings;
-use atoll_coordinator::namespaces::settings_store::store_settings;
-use atoll_coordinator::request::admitter::Admitter;
-use atoll_coordinator::request::executor::Executor;
-use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_cluster::state::{GroupTable, LocalReplica, PartitionTable, PeerRegions};
+use atoll_cluster::tables::generation_start_record;
+use atoll_coordinator::IamRecords;
+use atoll_coordinator::consistency::Cleanup;
+use atoll_coordinator::namespaces::{Bindings, store_settings};
+use atoll_coordinator::request::{Admitter, Executor};
+use atoll_core::format::keys::{KeyRange, RowKey};
 use atoll_core::format::values;
-use atoll_core::model::cluster::region_list::MemberState;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::ids::{Namespace, PartitionId};
-use atoll_core::model::namespaces::generations::deletion_of;
+use atoll_core::model::namespaces::deletion_of;
 use atoll_core::model::namespaces::usage::Usage;
-use atoll_core::model::partitions::digest::DigestSum;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::records::overlay::RowSource as _;
-use atoll_core::model::records::record::RowId;
+use atoll_core::model::partitions::{DigestSum, SYSTEM_PARTITION};
 use atoll_core::model::records::rows::{DropMarker, Row};
+use atoll_core::model::records::{RowId, RowSource as _};
 use atoll_core::model::request::{Transaction, WriteRequest};
 use atoll_replication::partition::PartitionHandle;
 use atoll_runtime::env::store::{Family, Store};
@@ -60,21 +53,21 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 const THROTTLE: Throttle = Throttle::HALF.at_most(Duration::from_millis(100));
 
 /// Deletes dropped data from the partitions that this node leads.
-pub struct DroppedData {
-    pub database: Database,
-    pub local_replica: Arc<LocalReplica>,
-    pub peers: Arc<PeerRegions>,
-    pub groups: Arc<GroupTable>,
-    pub partitions: Arc<PartitionTable>,
-    pub namespaces: Arc<NamespaceCatalog>,
-    pub quotas: Arc<Quotas>,
+pub(crate) struct DroppedData {
+    pub(crate) database: Database,
+    pub(crate) local_replica: Arc<LocalReplica>,
+    pub(crate) peers: Arc<PeerRegions>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) partitions: Arc<PartitionTable>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) quotas: Arc<Quotas>,
     /// Indexed by partition ID.
-    pub handles: Arc<[PartitionHandle]>,
-    pub admitter: Arc<Admitter>,
-    pub executor: Arc<Executor>,
-    pub bindings: Arc<Bindings>,
-    pub iam: Arc<IamRecords>,
-    pub global_iam: Arc<IamRecords>,
+    pub(crate) handles: Arc<[PartitionHandle]>,
+    pub(crate) admitter: Arc<Admitter>,
+    pub(crate) executor: Arc<Executor>,
+    pub(crate) bindings: Arc<Bindings>,
+    pub(crate) iam: Arc<IamRecords>,
+    pub(crate) global_iam: Arc<IamRecords>,
 }
 
 struct DroppedDataWorker {
@@ -90,7 +83,7 @@ struct DroppedDataWorker {
 }
 
 impl DroppedData {
-    pub fn start(self: Arc<Self>, supervisor: &Supervisor) {
+    pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
         let create = move || DroppedDataWorker {
             data: Arc::clone(&self),
             remaining: BTreeMap::new(),

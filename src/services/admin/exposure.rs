@@ -4,16 +4,14 @@
 use std::time::Duration;
 
 use atoll_cluster::rpc::{Rpc, RpcResult, broadcast, calls};
-use atoll_core::format::keys::exposure::{Unconfirmed, witnesses_key};
-use atoll_core::model::cluster::exposure::ExposureReport;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
+use atoll_core::format::keys::{Unconfirmed, witnesses_key};
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::{ExposureReport, FeatureLevel};
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::partitions::partitioning::partition_of;
-use atoll_core::model::records::overlay::RowSource as _;
-use atoll_core::model::records::record::{RowId, Version};
+use atoll_core::model::partitions::partition_of;
 use atoll_core::model::records::rows::Row;
-use atoll_objects::chunks::replicator::{ChunkReplicator, ChunkSource};
+use atoll_core::model::records::{RowId, RowSource as _, Version};
+use atoll_objects::chunks::{ChunkReplicator, ChunkSource};
 use atoll_runtime::env::store::{Durability, Family, WriteSet, commit};
 use atoll_storage::partition::StoredRows;
 use tokio::time::timeout;
@@ -22,7 +20,7 @@ use tokio::time::timeout;
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Adds the reports of the region's other reachable nodes to `report`.
-pub async fn survey(replicator: &ChunkReplicator, mut report: ExposureReport) -> ExposureReport {
+pub(crate) async fn survey(replicator: &ChunkReplicator, mut report: ExposureReport) -> ExposureReport {
     let is_supported = replicator.peers.levels.active() >= FeatureLevel::V3;
     let Some(raft) = replicator.raft.as_ref().filter(|_| is_supported) else {
         return report;

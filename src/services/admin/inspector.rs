@@ -2,21 +2,20 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::health::status::{RequestTotalsFn, StatusReporter, StatusView};
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_coordinator::cluster::digest::region_digest;
-use atoll_coordinator::request::execution::system_query;
-use atoll_coordinator::request::executor::Executor;
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
-use atoll_core::model::cluster::exposure::ExposureReport;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::health::{RequestTotalsFn, StatusReporter, StatusView};
+use atoll_cluster::state::NodeIdentity;
+use atoll_coordinator::cluster::region_digest;
+use atoll_coordinator::request::{Executor, system_query};
+use atoll_core::format::keys::ConflictLogKey;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::ExposureReport;
 use atoll_core::model::ids::{Namespace, RegionId};
 use atoll_core::model::request::Query;
 use atoll_core::model::results::{ConflictPage, ConflictView, DigestView};
-use atoll_objects::chunks::replicator::ChunkReplicator;
+use atoll_objects::chunks::ChunkReplicator;
 use atoll_replication::partition::conflict_log;
 use atoll_runtime::admission::Admission;
-use atoll_runtime::env::link::CredentialsFn;
+use atoll_runtime::env::CredentialsFn;
 
 use crate::admin::exposure;
 
@@ -26,7 +25,7 @@ pub struct Inspector {
     pub status: Arc<StatusReporter>,
     /// Returns this node's certificate and trusted CAs.
     pub credentials: CredentialsFn,
-    pub request_totals: RequestTotalsFn,
+    pub(crate) request_totals: RequestTotalsFn,
     pub executor: Arc<Executor>,
     pub chunk_replicator: Arc<ChunkReplicator>,
 }

@@ -1,17 +1,30 @@
 //! Operator commands and jobs for nodes, regions, placements and upgrades.
 
-pub mod bandwidth;
-pub mod configuration;
-pub mod departure_survey;
-pub mod departures;
-pub mod dropped_data;
-pub mod durability;
-pub mod encryption;
+mod bandwidth;
+mod configuration;
+pub(crate) mod departure_survey;
+mod departures;
+pub(crate) mod dropped_data;
+pub(crate) mod durability;
+mod encryption;
 pub mod exposure;
-pub mod inspector;
-pub mod node_admin;
-pub mod placement_admin;
-pub mod region_admin;
-pub mod replication_admin;
-pub mod upgrades;
-pub mod usage;
+mod inspector;
+mod node_admin;
+mod placement_admin;
+mod region_admin;
+mod replication_admin;
+mod upgrades;
+pub(crate) mod usage;
+
+pub use bandwidth::BandwidthAllocator;
+pub use configuration::{ConfigProvider, ConfigurationView, FixedConfiguration, ReloadMode};
+pub use departure_survey::DepartureSurvey;
+pub use departures::Departures;
+pub use durability::Inventory;
+pub use encryption::{EncryptionAdmin, EncryptionView, RewrapMode};
+pub use inspector::Inspector;
+pub use node_admin::{NodeAdmin, OtherRegions, QuorumRecoveryMode};
+pub use placement_admin::PlacementAdmin;
+pub use region_admin::{RegionAdmin, RegionView};
+pub use replication_admin::ReplicationAdmin;
+pub use upgrades::{NodeLevel, UpgradeSurvey, Upgrades};

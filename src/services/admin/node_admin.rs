@@ -3,19 +3,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_cluster::metadata::scope::EngineScope;
-use atoll_cluster::state::counterparts::Counterparts;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::metadata::EngineScope;
+use atoll_cluster::state::{Counterparts, LocalReplica, NodeIdentity, PeerRegions};
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::consensus::lost_quorum::{RecoverError, RecoveryPlan};
-use atoll_core::model::consensus::{ChangeNodeError, NodeChange};
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::consensus::{ChangeNodeError, NodeChange, RecoverError, RecoveryPlan};
 use atoll_core::model::ids::{NodeId, RegionId};
 use atoll_objects::erasure_coding::PackReader;
-use atoll_replication::multiraft::RaftHandles;
-use atoll_replication::multiraft::nodes_view::{NodeState, NodesView, RegionNodeView};
+use atoll_replication::multiraft::{NodeState, NodesView, RaftHandles, RegionNodeView};
 use futures_util::future::join_all;
 
 use crate::admin::configuration::{ConfigProvider, ConfigurationView, ReloadMode};

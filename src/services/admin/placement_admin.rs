@@ -8,21 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::rpc::broadcast;
-use atoll_cluster::rpc::placements::{PlacementListeners, query_readiness};
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_coordinator::cluster::membership::RegionListManager;
-use atoll_coordinator::consistency::global_quorum::GlobalQuorum;
-use atoll_coordinator::request::replicas::Replicas;
+use atoll_cluster::rpc::{PlacementListeners, broadcast, query_readiness};
+use atoll_cluster::state::{NodeIdentity, PeerRegions};
+use atoll_coordinator::cluster::RegionListManager;
+use atoll_coordinator::consistency::GlobalQuorum;
+use atoll_coordinator::request::Replicas;
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::{
     PlacementError, PlacementId, PlacementName, PlacementRecord, Transit,
 };
-use atoll_core::model::cluster::region_list::{MemberState, RegionList, RegionListError};
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::cluster::{MemberState, RegionList, RegionListError};
 use atoll_core::model::ids::{PartitionCount, RegionId};
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
 use atoll_runtime::wait::{RetryPolicy, wait_until_before};
 use tokio::time::{Instant, timeout_at};
 
@@ -39,8 +36,8 @@ pub struct PlacementAdmin {
     pub peers: Arc<PeerRegions>,
     pub namespaces: Arc<NamespaceCatalog>,
     pub membership: Arc<RegionListManager>,
-    pub global_quorum: Arc<GlobalQuorum>,
-    pub placement_listeners: Arc<PlacementListeners>,
+    pub(crate) global_quorum: Arc<GlobalQuorum>,
+    pub(crate) placement_listeners: Arc<PlacementListeners>,
 }
 
 impl PlacementAdmin {

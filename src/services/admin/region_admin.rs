@@ -3,20 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
 use atoll_cluster::state::peer_region::PeerRegion;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_cluster::state::region_table::RegionTable;
-use atoll_coordinator::cluster::membership::RegionListManager;
-use atoll_core::model::cluster::region_list::{
-    Epoch, MemberState, NodeAddress, RegionEntry, RegionList, Secondary,
+use atoll_cluster::state::{
+    GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions, RegionTable,
 };
-use atoll_core::model::errors::RequestError;
+use atoll_coordinator::cluster::RegionListManager;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::{Epoch, MemberState, NodeAddress, RegionEntry, RegionList, Secondary};
 use atoll_core::model::ids::{Incarnation, NodeId, RegionId};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use atoll_runtime::wait::Subscription;
 use futures_util::future::join_all;
@@ -117,7 +112,7 @@ impl RegionAdmin {
     }
 
     /// Returns `given`, or else the nodes that this node's `regions.toml` lists for a new region.
-    pub fn nodes_for(
+    pub(crate) fn nodes_for(
         &self,
         region: RegionId,
         given: Option<Vec<NodeAddress>>,

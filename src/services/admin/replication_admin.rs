@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::health::scrub::ScrubState;
-use atoll_cluster::metadata::link_caps::LinkCaps;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::pauses::PauseTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_coordinator::iam::IamRecords;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::health::ScrubState;
+use atoll_cluster::metadata::LinkCaps;
+use atoll_cluster::state::{NodeIdentity, PauseTable, PeerRegions};
+use atoll_coordinator::IamRecords;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::partitions::repair::ScrubProgress;
 

@@ -6,12 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::metadata::Quotas;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::quotas::Quotas;
-use atoll_coordinator::request::execution::system_query;
-use atoll_coordinator::request::executor::Executor;
-use atoll_coordinator::request::replicas::Replicas;
-use atoll_core::model::partitions::partition_set::PartitionScope;
+use atoll_coordinator::request::{Executor, Replicas, system_query};
+use atoll_core::model::partitions::PartitionScope;
 use atoll_core::model::request::Query;
 use atoll_core::model::results::QueryResult;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
@@ -20,15 +18,15 @@ use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Refreshes the region-wide usage while any namespace has a quota.
-pub struct UsageRefresher {
-    pub namespaces: Arc<NamespaceCatalog>,
-    pub quotas: Arc<Quotas>,
-    pub replicas: Arc<Replicas>,
-    pub executor: Arc<Executor>,
+pub(crate) struct UsageRefresher {
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) quotas: Arc<Quotas>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) executor: Arc<Executor>,
 }
 
 impl UsageRefresher {
-    pub fn start(self: Arc<Self>, supervisor: &Supervisor) {
+    pub(crate) fn start(self: Arc<Self>, supervisor: &Supervisor) {
         let schedule = Schedule::every(REFRESH_INTERVAL);
         supervisor.spawn_periodic(Spec::new("usage"), schedule, self, Self::refresh);
     }

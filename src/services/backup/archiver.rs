@@ -8,26 +8,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::fetch_rows::FetchRowsError;
+use atoll_cluster::rpc::FetchRowsError;
 use atoll_core::config::{BackupConfig, BackupLocation};
 use atoll_core::format::consumer::ConsumerId;
-use atoll_core::format::log_requests::{LogFilter, LogRequest};
 use atoll_core::format::snapshot::{ChunkContent, SnapshotId, decode_chunk};
-use atoll_core::format::{codec, values};
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::errors::RequestError;
+use atoll_core::format::{LogFilter, LogRequest, codec, values};
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
 use atoll_core::model::partitions::repair::RowSelection;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
+use atoll_core::model::records::RecordType;
 use atoll_core::model::records::change::Delta;
-use atoll_core::model::records::record::RecordType;
 use atoll_core::model::records::rows::Row;
 use atoll_core::model::services::backup::{BatchId, BatchKind, Timeline, bases_at};
-use atoll_core::model::services::backup_state::Checkpoint;
-use atoll_core::model::services::feed::{Cursor, Position};
-use atoll_core::model::time::hlc::{Hlc, WallTime};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::services::{Checkpoint, Cursor, Position};
+use atoll_core::model::time::{Hlc, WallTime};
+use atoll_runtime::env::Clock as _;
 use atoll_storage::partition::{IncomingRows, PartitionSlot, SnapshotSource};
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -41,7 +38,8 @@ use crate::backup::manifest::{CONFIRMATION_LAG_MAX, Header, Manifest, ManifestWr
 use crate::backup::repair::start_verification;
 use crate::backup::service::BackupService;
 use crate::backup::target::Target;
-use crate::cdc::region_log::{RegionLog, RegionLogEnds};
+use crate::cdc::RegionLog;
+use crate::cdc::region_log::RegionLogEnds;
 use crate::jobs::JobProgressTracker;
 
 /// Number of missing chunks that are retried per round. Each attempt can end in a timeout.

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::conditions::Conditions;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_cluster::health::Conditions;
+use atoll_cluster::state::GroupTable;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::BackupName;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::services::ownership::{Relation, TargetOwner, Tenure, relation};
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::DirectoryFingerprint;
@@ -51,7 +51,7 @@ struct Observations {
 }
 
 /// This node's claim on one target. The leader of the engine's system partition renews it.
-pub struct Claim {
+pub(crate) struct Claim {
     sites: Arc<Sites>,
     groups: Arc<GroupTable>,
     conditions: Arc<Conditions>,

@@ -7,9 +7,8 @@ use std::ops::Range;
 
 use atoll_core::config::{BackupLocation, BackupTarget};
 use atoll_core::model::ids::{ClusterName, RegionId};
-use atoll_core::model::objects::chunk::{Chunk, ChunkId};
-use atoll_core::model::objects::pack::Extent;
-use atoll_runtime::env::cold::{ColdError, ColdStore, parse_records};
+use atoll_core::model::objects::{Chunk, ChunkId, Extent};
+use atoll_runtime::env::{ColdError, ColdStore, parse_records};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;

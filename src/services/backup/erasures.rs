@@ -1,8 +1,8 @@
 //! Finds the erased keys that a restore must not bring back.
 
 use atoll_cluster::tables::iam::ERASURE_RECEIPTS;
-use atoll_core::model::services::redaction::{ErasureId, ErasurePart, ErasureScope};
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::services::{ErasureId, ErasurePart, ErasureScope};
+use atoll_core::model::time::Hlc;
 use atoll_runtime::env::store::Store;
 
 use crate::backup::error::BackupError;

@@ -1,8 +1,8 @@
 //! Errors of backup operations.
 
-use atoll_cluster::rpc::fetch_rows::FetchRowsError;
+use atoll_cluster::rpc::FetchRowsError;
 use atoll_core::format::codec::DecodeError;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_runtime::env::blocking::BlockingTaskError;
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::StoreError;

@@ -5,19 +5,18 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::metadata::scope::EngineScope;
+use atoll_cluster::metadata::EngineScope;
 use atoll_cluster::tables::SystemTable;
-use atoll_coordinator::iam::IamRecords;
-use atoll_core::model::errors::RequestError;
+use atoll_coordinator::IamRecords;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{BackupName, RegionId};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::env::entropy::Entropy;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::{Clock as _, Entropy};
 use serde::{Deserialize, Serialize};
 
 use crate::backup::error::BackupError;
 use crate::backup::restore_request::RestoreRequest;
-use crate::cdc::region_log::RegionLog;
+use crate::cdc::RegionLog;
 use crate::jobs::{
     JobId, JobProgressTracker, JobQueue, JobState, JobStatus, JobStore, MISSING_MAX, QueuedJob,
     RESULT_RETENTION, Report, retry_message,

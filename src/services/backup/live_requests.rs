@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_runtime::wait::RetryPolicy;
 use tokio::time::Instant;
 

@@ -4,13 +4,13 @@
 //! write, and it preserves version IDs, locks, part boundaries and encryption.
 
 use atoll_core::format::manifest;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Key, Namespace, PartitionId};
-use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::{ChunkId, ObjectBytes, ObjectVersion};
-use atoll_core::model::partitions::partitioning::partition_of;
-use atoll_core::model::records::record::RecordType;
-use atoll_core::model::services::feed::{Event, Value};
+use atoll_core::model::partitions::partition_of;
+use atoll_core::model::records::RecordType;
+use atoll_core::model::services::{Event, Value};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 

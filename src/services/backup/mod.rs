@@ -21,6 +21,7 @@
 //!   data is missing. `outdated` rejects the backups of outdated recovery secrets.
 
 mod archiver;
+#[doc(hidden)]
 pub mod batch;
 mod chunks;
 mod claim;
@@ -32,6 +33,7 @@ mod image;
 mod jobs;
 mod live_requests;
 mod lost_objects;
+#[doc(hidden)]
 pub mod manifest;
 mod outdated;
 mod owned_cold;
@@ -51,8 +53,8 @@ mod settings;
 mod sites;
 mod summary;
 mod system_records;
-pub mod target;
-pub mod verify;
+pub(crate) mod target;
+mod verify;
 mod worker;
 
 pub use cold::S3ColdStore;

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use atoll_core::config::{BackupLocation, BackupTarget};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::format_wall_time;
 use object_store::ObjectStoreExt as _;
 
 use crate::backup::error::BackupError;

@@ -3,11 +3,10 @@
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
-use atoll_cluster::health::conditions::Conditions;
-use atoll_core::model::objects::chunk::{Chunk, ChunkId};
-use atoll_core::model::objects::pack::Extent;
+use atoll_cluster::health::Conditions;
+use atoll_core::model::objects::{Chunk, ChunkId, Extent};
 use atoll_core::model::services::ownership::Tenure;
-use atoll_runtime::env::cold::{ColdError, ColdStore};
+use atoll_runtime::env::{ColdError, ColdStore};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;

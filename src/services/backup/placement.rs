@@ -4,16 +4,14 @@
 
 use std::collections::BTreeSet;
 
-use atoll_cluster::metadata::restore::RestoreState;
+use atoll_cluster::metadata::RestoreState;
 use atoll_cluster::tables::{RecordCodec, SystemRecord, record_ids};
-use atoll_core::format::agreement;
-use atoll_core::format::region_list::decode_region_list;
+use atoll_core::format::{agreement, decode_region_list};
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::cluster::placement::{PlacementName, PlacementRecord, Transit};
-use atoll_core::model::cluster::region_list::MemberState;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::namespaces::binding::{Assignment, location_name};
-use atoll_core::model::namespaces::namespace::NamespaceChange;
+use atoll_core::model::namespaces::{Assignment, NamespaceChange, location_name};
 use atoll_core::model::request::{Action, Request};
 use atoll_runtime::env::store::Store;
 use futures_util::TryStreamExt as _;

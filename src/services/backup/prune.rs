@@ -5,7 +5,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use atoll_core::model::services::backup::{BatchId, BatchKind, bases_at, expire};
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::time::{Hlc, WallTime};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::backup::archiver::Archiver;

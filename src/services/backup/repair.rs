@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use atoll_core::model::services::Damage;
 use atoll_core::model::services::backup::{BackupBatch, BatchId, BatchKind};
-use atoll_core::model::services::backup_state::Damage;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use object_store::ObjectStore as _;

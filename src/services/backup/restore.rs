@@ -7,17 +7,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use atoll_cluster::metadata::RestoreState;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::restore::RestoreState;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::objects::bucket::Bucket;
 use atoll_core::model::request::Action;
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
-use atoll_core::model::services::feed::{Event, Selector};
-use atoll_core::model::services::redaction::ErasureScope;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::security::Principal;
+use atoll_core::model::services::{ErasureScope, Event, Selector};
+use atoll_core::model::time::WallTime;
 use atoll_runtime::wait::wait_until;
 
 use crate::backup::chunks::ChunkReader;

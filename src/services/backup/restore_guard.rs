@@ -3,11 +3,11 @@
 
 use std::sync::atomic::Ordering;
 
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::ids::BackupName;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 
 use crate::backup::error::BackupError;
 use crate::backup::manifest::Manifest;

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use atoll_core::model::time::hlc::{Hlc, WallTime};
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::time::{Hlc, WallTime};
+use atoll_runtime::env::format_wall_time;
 use atoll_runtime::wait::RetryPolicy;
 use tokio::time::Instant;
 

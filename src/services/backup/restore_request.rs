@@ -1,9 +1,9 @@
 //! The parameters of a restore, and the rules that follow from them.
 
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::error::BackupError;

@@ -1,11 +1,11 @@
 //! Applies the settings and home regions of restored namespaces, and reports the differences.
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::namespaces::namespace::NamespaceChange;
+use atoll_core::model::namespaces::NamespaceChange;
 use atoll_core::model::objects::bucket::LIFECYCLE;
 use atoll_core::model::request::Action;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 
 use crate::backup::jobs::BackupJobRecord;
 use crate::backup::live_requests::execute;

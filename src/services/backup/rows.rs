@@ -2,17 +2,16 @@
 
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::format::log_requests::{LogPage, LogRequest};
-use atoll_core::format::values;
+use atoll_core::format::keys::RowKey;
+use atoll_core::format::{LogPage, LogRequest, values};
 use atoll_core::model::ids::{Namespace, PartitionCount, PartitionId};
 use atoll_core::model::objects::object::{NULL_VERSION, ObjectBytes};
-use atoll_core::model::partitions::partitioning::partition_of;
-use atoll_core::model::records::record::{RecordId, RecordType, RowId};
+use atoll_core::model::partitions::partition_of;
 use atoll_core::model::records::rows::ObjectSummary;
+use atoll_core::model::records::{RecordId, RecordType, RowId};
 use atoll_core::model::results::ObjectView;
-use atoll_core::model::services::feed::{Event, Selector, Value};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::services::{Event, Selector, Value};
+use atoll_core::model::time::WallTime;
 use atoll_replication::partition::events;
 use atoll_replication::partition::reading::LiveRowReader;
 use atoll_runtime::env::store::Family;

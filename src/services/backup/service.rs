@@ -5,36 +5,31 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use atoll_cluster::health::conditions::Conditions;
-use atoll_cluster::metadata::access::AccessCatalog;
+use atoll_cluster::health::Conditions;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::scope::EngineScope;
-use atoll_cluster::rpc::fetch_rows::RowFetcher;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_coordinator::cluster::membership::RegionListManager;
-use atoll_coordinator::iam::IamRecords;
-use atoll_coordinator::namespaces::protection::UnprotectedPlacement;
-use atoll_coordinator::request::admitter::Admitter;
-use atoll_coordinator::request::executor::Executor;
-use atoll_coordinator::routing::placements::PlacementRouter;
+use atoll_cluster::metadata::{AccessCatalog, EngineScope};
+use atoll_cluster::rpc::RowFetcher;
+use atoll_cluster::state::{GroupTable, NodeIdentity, PeerRegions};
+use atoll_coordinator::IamRecords;
+use atoll_coordinator::cluster::RegionListManager;
+use atoll_coordinator::namespaces::UnprotectedPlacement;
+use atoll_coordinator::request::{Admitter, Executor};
+use atoll_coordinator::routing::PlacementRouter;
 use atoll_core::config::BackupConfig;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::cluster::region_list::MemberState;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{BackupName, RegionId};
-use atoll_core::model::namespaces::binding::location_name;
+use atoll_core::model::namespaces::location_name;
 use atoll_objects::Objects;
 use atoll_replication::multiraft::RaftHandles;
-use atoll_runtime::env::clock::ClusterClock;
-use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::env::{ClusterClock, Entropy};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::telemetry::NodeCounters;
 use atoll_storage::Database;
 
-use crate::access::kms_keys::KmsKeys;
-use crate::admin::placement_admin::PlacementAdmin;
+use crate::access::KmsKeys;
+use crate::admin::PlacementAdmin;
 use crate::backup::archiver::Archiver;
 use crate::backup::claim::{Claim, Purpose};
 use crate::backup::error::BackupError;
@@ -49,9 +44,9 @@ use crate::backup::sites::Sites;
 use crate::backup::target::Target;
 use crate::backup::verify::verify;
 use crate::backup::worker::ArchiveWorker;
-use crate::cdc::region_log::RegionLog;
+use crate::cdc::RegionLog;
 use crate::jobs::{JobProgressTracker, LeaderWorker, OnLeader, is_region_leader};
-use crate::merge_handlers::registry::MergeHandlers;
+use crate::merge_handlers::MergeHandlers;
 
 /// Interval between checks for jobs and for leadership.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -73,13 +68,13 @@ pub struct BackupService {
     pub scope: EngineScope,
     pub placements: Arc<PlacementRouter>,
     /// The stores whose erasures a restore must respect.
-    pub erasure_databases: Vec<Database>,
+    pub(crate) erasure_databases: Vec<Database>,
     pub global_iam: Arc<IamRecords>,
     pub placement_admin: Arc<PlacementAdmin>,
     /// Directory for staged batches and restore images.
     pub scratch: PathBuf,
     pub disk_reserve_bytes: u64,
-    pub global_bucket_names: bool,
+    pub(crate) global_bucket_names: bool,
     pub namespaces: Arc<NamespaceCatalog>,
     pub access: Arc<AccessCatalog>,
     pub counters: Arc<NodeCounters>,
@@ -89,7 +84,7 @@ pub struct BackupService {
     pub merge_handlers: Arc<MergeHandlers>,
     pub kms_keys: Arc<KmsKeys>,
     pub objects: Objects,
-    pub fetcher: RowFetcher,
+    pub(crate) fetcher: RowFetcher,
     pub conditions: Arc<Conditions>,
     pub sites: Arc<Sites>,
     /// `None` in a placement's engine, and in a region without a cold store.

@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration};
 use atoll_core::model::namespaces::usage::Quota;
+use atoll_core::model::namespaces::{NamespaceChange, NamespaceConfiguration};
 use atoll_core::model::objects::bucket::{
     ACL, Bucket, BucketChange, LIFECYCLE, NOTIFICATION, OBJECT_LOCK, POLICY, Versioning,
 };

@@ -6,13 +6,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use atoll_cluster::tables::SystemTable;
-use atoll_coordinator::iam::IamRecords;
+use atoll_coordinator::IamRecords;
 use atoll_core::config::NodeConfig;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::cluster::region_list::MemberState;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::{FeatureLevel, MemberState};
 use atoll_core::model::services::ownership::{Mark, Site, SiteId, Tenure};
-use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::env::Entropy;
 use atoll_runtime::supervision::{Activity, Failure, Schedule, Spec, Supervisor, external};
 use atoll_storage::DirectoryFingerprint;
 use futures_util::future::join_all;
@@ -20,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::backup::claim::Claim;
-use crate::cdc::region_log::RegionLog;
+use crate::cdc::RegionLog;
 
 pub(super) const SITES: SystemTable<SiteId, Site> =
     SystemTable::new("site:", |id: &SiteId| format!("{:016x}", id.0));

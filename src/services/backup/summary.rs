@@ -4,7 +4,7 @@ use atoll_client::admin::backups::{
     Backup, BackupJobKind, BackupJobState, Backups, JobProgress, RestorableRange,
 };
 use atoll_core::config::BackupConfig;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_runtime::env::format_wall_time;
 use futures_util::future::join_all;
 
 use crate::backup::{BackupError, JobKind, Manifest, Target};

@@ -3,23 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_auth::AuthKey;
-use atoll_cluster::metadata::dns_drains::DNS_DRAINS;
-use atoll_cluster::metadata::kms_keys;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::retention_caps::{RETENTION_CAPS, RetentionCaps};
-use atoll_cluster::metadata::tenant_names::{TENANT_NAMES, TenantName};
+use atoll_cluster::metadata::{
+    DNS_DRAINS, RETENTION_CAPS, RetentionCaps, TENANT_NAMES, TenantName, kms_keys,
+};
 use atoll_cluster::tables::iam::{AUDIT_HEADS, SINK_PROGRESS, access_key_record};
-use atoll_cluster::tables::record_ids;
-use atoll_cluster::tables::settings::merge_handler_record;
+use atoll_cluster::tables::{merge_handler_record, record_ids};
 use atoll_coordinator::consistency::proxied::record::DEPENDENCIES;
 use atoll_core::format::{access_key, merge_handler, namespace};
 use atoll_core::model::ids::{HandlerName, Namespace, Tenant};
-use atoll_core::model::namespaces::generations::Generations;
-use atoll_core::model::namespaces::namespace::NamespaceChange;
+use atoll_core::model::namespaces::{Generations, NamespaceChange};
+use atoll_core::model::records::MergeHandler;
 use atoll_core::model::records::change::ConflictPolicy;
-use atoll_core::model::records::merge::MergeHandler;
-use atoll_core::model::services::feed::{Event, Selector, Value};
 use atoll_core::model::services::restore::transactions;
+use atoll_core::model::services::{Event, Selector, Value};
 use futures_util::TryStreamExt as _;
 
 use crate::access::kms_keys::identity;

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::services::backup::{BackupBatch, BatchKind, bases_at};
 
 use crate::backup::batch::{self, BatchReader, Blob, INDEX, LocalBatchCopy, merkle_root, pack_name};

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::GroupTable;
 use atoll_core::config::BackupConfig;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::services::backup::BatchKind;
-use atoll_core::model::time::hlc::Hlc;
-use atoll_runtime::env::clock::{Clock as _, format_wall_time};
+use atoll_core::model::time::Hlc;
+use atoll_runtime::env::{Clock as _, format_wall_time};
 use atoll_runtime::supervision::{Activity, Failure, Next, external};
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::telemetry::NodeCounters;
 use atoll_runtime::wait::RetryPolicy;
 use indicatif::HumanBytes;
 use tokio::time::Instant;

@@ -6,25 +6,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::rpc::{Rpc, broadcast, calls};
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::partition_table::{PartitionTable, PartitionView};
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_coordinator::request::replicas::Replicas;
-use atoll_core::format::log_requests::{LogEnd, LogPage, LogRequest};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::cluster::region_list::MemberState;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::state::{GroupTable, NodeIdentity, PartitionTable, PartitionView, PeerRegions};
+use atoll_coordinator::request::Replicas;
+use atoll_core::format::{LogEnd, LogPage, LogRequest};
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::{FeatureLevel, MemberState};
 use atoll_core::model::ids::{Namespace, PartitionId};
-use atoll_core::model::partitions::partition_set::{PartitionScope, PartitionSet};
-use atoll_core::model::services::feed::Position;
-use atoll_core::model::time::hlc::Hlc;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::partitions::{PartitionScope, PartitionSet};
+use atoll_core::model::services::Position;
+use atoll_core::model::time::{Hlc, Tick};
 use atoll_replication::multiraft::{CallKind, Router};
 use atoll_replication::partition::events;
 use atoll_replication::partition::reading::LiveRowReader;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
 use atoll_runtime::env::store::Store;
+use atoll_runtime::env::{Clock as _, ClusterClock};
 use atoll_runtime::wait::RetryPolicy;
 use atoll_storage::Database;
 use tokio::time::{Instant, timeout_at};
@@ -44,7 +39,7 @@ pub struct RegionLogEnds {
 }
 
 impl RegionLogEnds {
-    pub fn is_covered_by(&self, position: &Position) -> bool {
+    pub(crate) fn is_covered_by(&self, position: &Position) -> bool {
         position
             .iter()
             .zip(&self.position)
@@ -136,7 +131,7 @@ impl RegionLog {
     }
 
     /// Returns the generation of the local replica, or `None` if the replica cannot be read.
-    pub fn usable_replica(&self, partition: PartitionId) -> Option<u64> {
+    pub(crate) fn usable_replica(&self, partition: PartitionId) -> Option<u64> {
         let is_running = partition.0 < self.identity.partitions.get()
             && self.partitions.read(partition, |view| view.stopped.is_none());
         is_running.then(|| self.groups.replica_generation(partition))?

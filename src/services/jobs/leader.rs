@@ -1,11 +1,11 @@
 //! Periodic workers that are active on one node per region.
 
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_cluster::state::GroupTable;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::supervision::{Activity, Failure, Next, Worker};
 
 /// Returns whether this node runs the region's jobs. Long runs call this between their steps.
-pub fn is_region_leader(groups: &GroupTable) -> bool {
+pub(crate) fn is_region_leader(groups: &GroupTable) -> bool {
     groups.leads(SYSTEM_PARTITION)
 }
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::group_table::GroupTable;
+use atoll_cluster::state::GroupTable;
 use atoll_core::model::ids::PartitionCount;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 

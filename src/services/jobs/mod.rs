@@ -32,10 +32,12 @@ mod queue;
 mod status;
 mod store;
 
-pub use leader::{LeaderWorker, OnLeader, is_region_leader};
+pub(crate) use leader::is_region_leader;
+pub use leader::{LeaderWorker, OnLeader};
 pub use progress::JobProgressTracker;
 pub(crate) use progress::{MISSING_MAX, RowOutcome, retry_message};
 pub(crate) use queue::RESULT_RETENTION;
-pub use queue::{JobQueue, QueuedJob};
-pub use status::{JobId, JobState, JobStatus, Report};
-pub use store::JobStore;
+pub(crate) use queue::{JobQueue, QueuedJob};
+pub(crate) use status::JobStatus;
+pub use status::{JobId, JobState, Report};
+pub(crate) use store::JobStore;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_coordinator::iam::IamRecords;
-use atoll_core::model::errors::RequestError;
+use atoll_coordinator::IamRecords;
+use atoll_core::model::RequestError;
 use tokio::time::sleep;
 
-use crate::cdc::region_log::RegionLog;
+use crate::cdc::RegionLog;
 use crate::jobs::{JobId, JobProgressTracker, JobState, JobStatus, JobStore, is_region_leader};
 
 /// Time for which the result of a job is kept.
@@ -17,7 +17,7 @@ pub(crate) const RESULT_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600)
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The stored record of a job.
-pub trait QueuedJob: Clone + Send + Sync + 'static {
+pub(crate) trait QueuedJob: Clone + Send + Sync + 'static {
     const STORE: JobStore<JobId, Self>;
 
     fn id(&self) -> JobId;
@@ -28,14 +28,14 @@ pub trait QueuedJob: Clone + Send + Sync + 'static {
 }
 
 /// The jobs of one kind in one engine.
-pub struct JobQueue<'a, J> {
+pub(crate) struct JobQueue<'a, J> {
     log: &'a RegionLog,
     iam: &'a IamRecords,
     tables: JobStore<JobId, J>,
 }
 
 impl<'a, J: QueuedJob> JobQueue<'a, J> {
-    pub fn new(log: &'a RegionLog, iam: &'a IamRecords) -> Self {
+    pub(crate) fn new(log: &'a RegionLog, iam: &'a IamRecords) -> Self {
         Self {
             log,
             iam,
@@ -44,7 +44,7 @@ impl<'a, J: QueuedJob> JobQueue<'a, J> {
     }
 
     /// Creates or updates a job. Any state except `Running` finishes the job.
-    pub async fn store(&self, job: &J) -> Result<(), RequestError> {
+    pub(crate) async fn store(&self, job: &J) -> Result<(), RequestError> {
         let expires_at = self.log.clock.latest_time().plus(RESULT_RETENTION);
         let writes = if job.status().state == JobState::Running {
             // A report that races with a cancellation in another region must not outlive the result.
@@ -57,14 +57,14 @@ impl<'a, J: QueuedJob> JobQueue<'a, J> {
     }
 
     /// Returns the unfinished jobs of all regions from the local replica, oldest first.
-    pub fn pending(&self) -> Result<Vec<J>, RequestError> {
+    pub(crate) fn pending(&self) -> Result<Vec<J>, RequestError> {
         let mut jobs = self.tables.pending.all(self.log.local_store())?;
         jobs.retain(|job| self.is_unfinished(job.id()));
         Ok(jobs)
     }
 
     /// Returns the unfinished jobs and the recently finished jobs, oldest first.
-    pub async fn list(&self) -> Result<Vec<J>, RequestError> {
+    pub(crate) async fn list(&self) -> Result<Vec<J>, RequestError> {
         self.log.catch_up_with_system_records().await?;
         let jobs = self.log.database.run(|store| J::STORE.all(store)).await??;
         // A result replaces the pending record of the same job.
@@ -73,14 +73,14 @@ impl<'a, J: QueuedJob> JobQueue<'a, J> {
     }
 
     /// Returns the latest record of a job that this region has committed.
-    pub async fn get(&self, id: JobId) -> Result<Option<J>, RequestError> {
+    pub(crate) async fn get(&self, id: JobId) -> Result<Option<J>, RequestError> {
         self.log.catch_up_with_system_records().await?;
         let pending = self.tables.pending.get(self.log.local_store(), &id)?;
         Ok(self.tables.finished.get(self.log.local_store(), &id)?.or(pending))
     }
 
     /// Cancels a job unless it has finished. The node that runs the job stops within seconds.
-    pub async fn cancel(&self, job: J) -> Result<J, RequestError> {
+    pub(crate) async fn cancel(&self, job: J) -> Result<J, RequestError> {
         let status = job.status();
         if status.state != JobState::Running {
             return Ok(job);
@@ -96,7 +96,7 @@ impl<'a, J: QueuedJob> JobQueue<'a, J> {
 
     /// Runs `operation` and publishes its progress. The caller stores the result. Drops the
     /// operation and returns `None` if the job is canceled or this node loses its leadership.
-    pub async fn run<T>(
+    pub(crate) async fn run<T>(
         &self,
         job: &J,
         progress: &JobProgressTracker,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::time::Duration;
 
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::RequestError;
+use atoll_core::model::time::WallTime;
 use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,7 @@ impl JobId {
         Self(requested_at.as_millis() << Self::RANDOM_BITS | random >> (u64::BITS - Self::RANDOM_BITS))
     }
 
-    pub fn requested_at(self) -> WallTime {
+    pub(crate) fn requested_at(self) -> WallTime {
         WallTime::from_millis(self.0 >> Self::RANDOM_BITS)
     }
 }
@@ -47,11 +47,11 @@ pub enum JobState {
 
 /// The part of a job's record that changes while the job runs.
 #[derive(Debug, Clone)]
-pub struct JobStatus {
-    pub state: JobState,
+pub(crate) struct JobStatus {
+    pub(crate) state: JobState,
     /// The result of a finished job, or the error after which a running job is retried.
-    pub message: String,
-    pub report: Report,
+    pub(crate) message: String,
+    pub(crate) report: Report,
 }
 
 /// The progress of a job.

@@ -4,8 +4,8 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
 
 use atoll_core::model::limits;
-use atoll_core::model::records::merge::MergeFailure::InvalidInput;
-use atoll_core::model::records::merge::{BuiltIn, MergeError};
+use atoll_core::model::records::MergeFailure::InvalidInput;
+use atoll_core::model::records::{BuiltIn, MergeError};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;

@@ -1,9 +1,9 @@
 //! Tests of the built-in handlers and the WebAssembly sandbox.
 
-use atoll_core::model::records::merge::MergeFailure::{
+use atoll_core::model::records::MergeFailure::{
     InvalidInput, InvalidModule, InvalidOutput, OutOfFuel, OutOfMemory, Trap,
 };
-use atoll_core::model::records::merge::MergeHandler;
+use atoll_core::model::records::MergeHandler;
 
 use super::samples::{CART, assemble};
 use super::*;

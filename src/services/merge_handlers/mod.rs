@@ -6,18 +6,20 @@
 mod built_in;
 #[cfg(test)]
 mod merge_test;
-pub mod registry;
+mod registry;
 mod report;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;
 mod wasm;
 
 use atoll_core::model::limits;
-use atoll_core::model::records::merge::{BuiltIn, MergeError, MergeFailure};
+use atoll_core::model::records::{BuiltIn, MergeError, MergeFailure};
 use bytes::Bytes;
 
+pub use registry::MergeHandlers;
 pub use report::{describe_failure, run_samples};
-pub use wasm::{Module, ModuleCache, digest};
+pub(crate) use wasm::ModuleCache;
+pub use wasm::{Module, digest};
 
 /// A handler that is ready to run.
 pub enum Program {
@@ -37,7 +39,7 @@ impl Program {
 }
 
 /// Returns the total size of `values`, or an error if they are too large to merge.
-pub fn input_size(values: &[Bytes]) -> Result<usize, MergeError> {
+pub(crate) fn input_size(values: &[Bytes]) -> Result<usize, MergeError> {
     match values.iter().map(Bytes::len).sum() {
         size @ ..=limits::MERGE_INPUT_BYTES_MAX => Ok(size),
         size => Err(MergeFailure::InvalidInput.because(format!(

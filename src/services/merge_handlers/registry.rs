@@ -5,24 +5,19 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::merge_handlers::{self, StoredHandler};
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::tables::SystemRecord;
-use atoll_cluster::tables::settings::merge_handler_record;
-use atoll_coordinator::namespaces::confirmations::Confirmations;
-use atoll_coordinator::namespaces::settings::BEST_EFFORT_TIMEOUT;
-use atoll_coordinator::namespaces::settings_store::{SettingsStore, store_settings};
-use atoll_coordinator::request::executor::Executor;
+use atoll_cluster::tables::{SystemRecord, merge_handler_record};
+use atoll_coordinator::namespaces::{BEST_EFFORT_TIMEOUT, Confirmations, SettingsStore, store_settings};
+use atoll_coordinator::request::Executor;
 use atoll_core::format::merge_handler::CONTENT_TYPE_PREFIX;
-use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::ids::{HandlerName, Namespace, Tenant};
-use atoll_core::model::limits;
 use atoll_core::model::namespaces::usage::allowance;
-use atoll_core::model::records::merge::{MergeError, MergeFailure, MergeHandler};
+use atoll_core::model::records::{MergeError, MergeFailure, MergeHandler};
 use atoll_core::model::request::Query;
 use atoll_core::model::results::QueryResult;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::Queue;
+use atoll_core::model::{Committed, RequestError, limits};
+use atoll_runtime::admission::{Admission, Queue};
 use atoll_runtime::env::store::Store;
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::telemetry::NodeCounters;
 use atoll_storage::Database;
 use atoll_storage::partition::ReadError;
 use bytes::Bytes;
@@ -43,9 +38,9 @@ pub struct MergeHandlers {
     pub settings_store: Arc<SettingsStore>,
     pub confirmations: Arc<Confirmations>,
     pub executor: Arc<Executor>,
-    pub compiled: Arc<ModuleCache>,
+    pub(crate) compiled: Arc<ModuleCache>,
     /// Held from the check of a tenant's limits until the module is stored.
-    pub upload_lock: Arc<Mutex<()>>,
+    pub(crate) upload_lock: Arc<Mutex<()>>,
 }
 
 impl MergeHandlers {

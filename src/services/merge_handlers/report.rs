@@ -1,7 +1,7 @@
 //! Tests a merge handler on sample values, for the admin API and for local runs of the CLI.
 
 use atoll_client::admin::merge_handlers::{HandlerFailure, HandlerFailureReason, HandlerReport};
-use atoll_core::model::records::merge::MergeError;
+use atoll_core::model::records::MergeError;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use atoll_core::model::ids::Tenant;
 use atoll_core::model::limits;
-use atoll_core::model::records::merge::MergeError;
-use atoll_core::model::records::merge::MergeFailure::{
+use atoll_core::model::records::MergeError;
+use atoll_core::model::records::MergeFailure::{
     InvalidInput, InvalidModule, InvalidOutput, OutOfFuel, OutOfMemory, Trap,
 };
 use bytes::Bytes;
@@ -161,7 +161,7 @@ fn failure(error: &wasmi::Error, fuel: u64) -> MergeError {
 
 /// Compiled modules by tenant and digest, most recently used first.
 #[derive(Debug, Default)]
-pub struct ModuleCache(Mutex<VecDeque<CachedModule>>);
+pub(crate) struct ModuleCache(Mutex<VecDeque<CachedModule>>);
 
 #[derive(Debug)]
 struct CachedModule {
@@ -172,7 +172,7 @@ struct CachedModule {
 }
 
 impl ModuleCache {
-    pub fn get(&self, tenant: Option<Tenant>, digest: &str) -> Option<Module> {
+    pub(crate) fn get(&self, tenant: Option<Tenant>, digest: &str) -> Option<Module> {
         let mut entries = self.0.lock();
         let index = entries
             .iter()
@@ -185,7 +185,7 @@ impl ModuleCache {
 
     /// Compiles a module and caches it. Evicts the least recently used modules that exceed the
     /// tenant's share or the size of the cache.
-    pub fn compile(&self, tenant: Option<Tenant>, bytes: &[u8]) -> Result<Module, MergeError> {
+    pub(crate) fn compile(&self, tenant: Option<Tenant>, bytes: &[u8]) -> Result<Module, MergeError> {
         let digest = digest(bytes);
         let module = Module::compile(bytes)?;
         let mut entries = self.0.lock();

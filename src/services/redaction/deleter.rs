@@ -2,20 +2,19 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_coordinator::request::admitter::Admitter;
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_cluster::state::{GroupTable, NodeIdentity};
+use atoll_coordinator::request::Admitter;
+use atoll_core::format::keys::RowKey;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::records::record::RowId;
+use atoll_core::model::records::RowId;
 use atoll_core::model::records::rows::Row;
 use atoll_core::model::request::{Operation, Precondition, Transaction, WriteRequest};
-use atoll_core::model::services::redaction::{Deletion, ErasurePart, ErasureScope, PendingErasure};
+use atoll_core::model::services::{Deletion, ErasurePart, ErasureScope, PendingErasure};
 use atoll_replication::partition::PartitionHandle;
 use atoll_runtime::env::store::Store;
 use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::telemetry::NodeCounters;
 use atoll_storage::Database;
 use atoll_storage::partition::{erasable_rows, read_position};
 use tokio::sync::Notify;
@@ -24,15 +23,15 @@ use tokio::time::Instant;
 use crate::redaction::records::ErasureRecords;
 
 /// Writes the deletes of the erasures that this region executes.
-pub struct Deleter {
-    pub identity: NodeIdentity,
-    pub database: Database,
-    pub records: Arc<ErasureRecords>,
-    pub groups: Arc<GroupTable>,
-    pub counters: Arc<NodeCounters>,
-    pub admitter: Arc<Admitter>,
+pub(crate) struct Deleter {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) database: Database,
+    pub(crate) records: Arc<ErasureRecords>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) counters: Arc<NodeCounters>,
+    pub(crate) admitter: Arc<Admitter>,
     /// Indexed by partition ID.
-    pub handles: Arc<[PartitionHandle]>,
+    pub(crate) handles: Arc<[PartitionHandle]>,
 }
 
 impl Deleter {

@@ -4,29 +4,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use atoll_cluster::metadata::EngineScope;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::scope::EngineScope;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_coordinator::request::replicas::Replicas;
-use atoll_coordinator::request::writer::Writer;
+use atoll_cluster::state::{GroupTable, NodeIdentity, PeerRegions};
+use atoll_coordinator::request::{Replicas, Writer};
 use atoll_core::model::cluster::placement::PlacementRecord;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Namespace, RegionId, Tenant};
-use atoll_core::model::limits;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::security::access::Grant;
-use atoll_core::model::services::redaction::{
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
+use atoll_core::model::security::Grant;
+use atoll_core::model::services::{
     ErasureId, ErasureJob, ErasureKeys, ErasurePart, ErasureScope, ErasureVectors, NodeProgress,
     PendingErasure, Receipt, RegionErasureState, RegionProgress, RegionStatus, Stage,
 };
-use atoll_core::model::time::hlc::Hlc;
-use atoll_runtime::env::clock::{Clock as _, ClusterClock};
-use atoll_runtime::env::entropy::Entropy;
+use atoll_core::model::time::Hlc;
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::{Clock as _, ClusterClock, Entropy};
 use atoll_runtime::supervision::{Activity, Failure, Next, external};
-use atoll_runtime::telemetry::counts::NodeCounters;
+use atoll_runtime::telemetry::NodeCounters;
 use atoll_storage::{Database, NodeChunks};
 use tokio::sync::Notify;
 
@@ -75,7 +69,7 @@ pub struct ErasureService {
     pub records: Arc<ErasureRecords>,
     pub engine: EngineScope,
     /// The global engine's records, whose erasures a placement repeats.
-    pub global_records: Arc<ErasureRecords>,
+    pub(crate) global_records: Arc<ErasureRecords>,
     pub clock: Arc<ClusterClock>,
     pub entropy: Arc<dyn Entropy>,
     pub groups: Arc<GroupTable>,
@@ -469,7 +463,7 @@ impl LeaderWorker for JobWorker {
 #[cfg(test)]
 mod tests {
     use atoll_core::model::ids::PartitionCount;
-    use atoll_core::model::time::hlc::WallTime;
+    use atoll_core::model::time::WallTime;
 
     use super::*;
 

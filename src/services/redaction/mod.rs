@@ -25,12 +25,13 @@ use tokio::sync::Notify;
 
 use crate::jobs::OnLeader;
 
-pub use deleter::Deleter;
+pub(crate) use deleter::Deleter;
 pub use jobs::{ErasureService, ErasureView};
-pub use purger::ErasurePurger;
+pub(crate) use purger::ErasurePurger;
 pub(crate) use records::ERASURE_JOBS;
 pub use records::ErasureRecords;
-pub use repeater::{Repeater, track_rollbacks};
+pub(crate) use repeater::Repeater;
+pub use repeater::track_rollbacks;
 
 use atoll_runtime::supervision::{Backoff, Schedule, Spec, Supervisor};
 
@@ -45,7 +46,7 @@ const ON_DEMAND: Schedule = Schedule::every(Duration::MAX)
 
 /// Starts the workers. They are separate so that a long compaction delays neither the cutoffs nor
 /// the deletes of later erasures.
-pub fn start(
+pub(crate) fn start(
     erasures: Arc<ErasureService>,
     deleter: Deleter,
     purger: ErasurePurger,

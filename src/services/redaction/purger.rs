@@ -10,34 +10,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_coordinator::request::replicas::Replicas;
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
-use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_cluster::state::{GroupTable, NodeIdentity};
+use atoll_coordinator::request::Replicas;
 use atoll_core::format::keys::staging::Staged;
-use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::format::keys::{ConflictLogKey, KeyRange, RowKey};
+use atoll_core::model::consensus::RaftIndex;
 use atoll_core::model::ids::{LogIndex, Namespace, PartitionId};
-use atoll_core::model::objects::chunk::{ChunkId, ChunkOwner};
-use atoll_core::model::objects::quarantine::{Remainder, Uptime};
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::records::record::RowId;
+use atoll_core::model::objects::{ChunkId, ChunkOwner, Remainder, Uptime};
+use atoll_core::model::partitions::PartitionScope;
+use atoll_core::model::records::RowId;
 use atoll_core::model::records::rows::Row;
-use atoll_core::model::services::redaction::{
+use atoll_core::model::services::{
     ErasureId, ErasureJob, ErasureKeys, ErasurePart, ErasureScope, ErasureVectors, NodeProgress,
     PendingErasure, Stage,
 };
 use atoll_objects::Sweeper;
 use atoll_objects::erasure_coding::{Compactor, ErasureProgress};
-use atoll_replication::maintenance::holds::{
-    ERASURE_DELAY_MS_MAX, REGISTRATION_TIME, RETENTION_DURING_ERASURE,
+use atoll_replication::maintenance::{
+    ERASURE_DELAY_MS_MAX, REGISTRATION_TIME, RETENTION_DURING_ERASURE, Readers, RedactionSelection, Redactor,
 };
-use atoll_replication::maintenance::redaction::{Readers, RedactionSelection, Redactor};
 use atoll_replication::multiraft::LogPurger;
 use atoll_replication::partition::{Maintenance, PartitionHandle, PartitionMessage};
-use atoll_runtime::env::clock::ClusterClock;
-use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::{Durability, Store, commit};
+use atoll_runtime::env::{ClusterClock, error_chain};
 use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
 use atoll_storage::partition::{
     discard_staged_snapshot, erasable_conflicts, erasable_outcomes, has_logged, has_raft_entries, has_staged,
@@ -116,23 +111,23 @@ struct Round {
 }
 
 /// Purges deleted values from one node.
-pub struct ErasurePurger {
-    pub identity: NodeIdentity,
-    pub database: Database,
-    pub records: Arc<ErasureRecords>,
-    pub groups: Arc<GroupTable>,
-    pub namespaces: Arc<NamespaceCatalog>,
-    pub chunks: Arc<NodeChunks>,
-    pub replicas: Arc<Replicas>,
-    pub clock: Arc<ClusterClock>,
-    pub feed_retention: Duration,
-    pub redactor: Arc<Redactor>,
-    pub sweeper: Arc<Sweeper>,
-    pub compactor: Compactor,
+pub(crate) struct ErasurePurger {
+    pub(crate) identity: NodeIdentity,
+    pub(crate) database: Database,
+    pub(crate) records: Arc<ErasureRecords>,
+    pub(crate) groups: Arc<GroupTable>,
+    pub(crate) namespaces: Arc<NamespaceCatalog>,
+    pub(crate) chunks: Arc<NodeChunks>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) feed_retention: Duration,
+    pub(crate) redactor: Arc<Redactor>,
+    pub(crate) sweeper: Arc<Sweeper>,
+    pub(crate) compactor: Compactor,
     /// Indexed by partition ID.
-    pub handles: Arc<[PartitionHandle]>,
+    pub(crate) handles: Arc<[PartitionHandle]>,
     /// `None` in a single-node region.
-    pub raft_logs: Option<LogPurger>,
+    pub(crate) raft_logs: Option<LogPurger>,
 }
 
 impl ErasurePurger {

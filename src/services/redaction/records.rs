@@ -3,24 +3,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{NodeIdentity, PeerRegions};
 use atoll_cluster::tables::SystemRecord;
 use atoll_cluster::tables::iam::{ERASURE_RECEIPTS, PENDING_ERASURES, erasure_part_record};
-use atoll_coordinator::iam::IamRecords;
-use atoll_core::format::keys::row::RowKey;
+use atoll_coordinator::IamRecords;
+use atoll_core::format::keys::RowKey;
 use atoll_core::format::redaction::StoredPart;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::cluster::region_list::MemberState;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::cluster::{FeatureLevel, MemberState};
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
-use atoll_core::model::records::record::RowId;
+use atoll_core::model::records::RowId;
 use atoll_core::model::records::rows::Row;
-use atoll_core::model::security::access::Grant;
-use atoll_core::model::services::redaction::{
+use atoll_core::model::security::Grant;
+use atoll_core::model::services::{
     ErasureId, ErasureJob, ErasurePart, ErasureScope, PendingErasure, Receipt,
 };
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_replication::multiraft::Router;
 use atoll_runtime::env::store::{Durability, Store, WriteSet, commit};
 use atoll_runtime::supervision::Failure;

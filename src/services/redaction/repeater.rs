@@ -7,17 +7,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::conditions::Conditions;
-use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::health::Conditions;
+use atoll_cluster::state::NodeIdentity;
 use atoll_cluster::tables::iam::{ERASURE_RECEIPTS, PENDING_ERASURES};
 use atoll_coordinator::cluster::rollback_survey::RollbackSurvey;
 use atoll_core::format::keys::meta;
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::health::{Condition, Severity, Subject};
 use atoll_core::model::limits;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::services::redaction::{ErasureId, ErasurePart, ErasureScope, Stage};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::services::{ErasureId, ErasurePart, ErasureScope, Stage};
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 use atoll_runtime::supervision::{Activity, Failure, Next, Throttle, Worker, external};
 use atoll_storage::partition::{ReadError, is_synced, read_state};
@@ -85,12 +85,12 @@ fn undone_erasures(store: &dyn Store) -> Result<Vec<(ErasureId, ErasureScope)>, 
 
 /// Starts a repeat for each receipt that has no marker on this node.
 #[derive(Clone)]
-pub struct Repeater {
-    pub erasures: Arc<ErasureService>,
-    pub survey: Arc<RollbackSurvey>,
-    pub conditions: Arc<Conditions>,
+pub(crate) struct Repeater {
+    pub(crate) erasures: Arc<ErasureService>,
+    pub(crate) survey: Arc<RollbackSurvey>,
+    pub(crate) conditions: Arc<Conditions>,
     /// The version vector of the system partition when every receipt last had a marker.
-    pub checked: VersionVector,
+    pub(crate) checked: VersionVector,
 }
 
 impl Repeater {

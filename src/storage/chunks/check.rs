@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use atoll_core::format::chunks::SegmentNumber;
+use atoll_core::format::SegmentNumber;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_crypto::Cipher;
-use atoll_runtime::env::chunks::ChunkError;
+use atoll_runtime::env::ChunkError;
 use atoll_runtime::env::store::{Store, StoreError};
 use bytes::Bytes;
 
@@ -26,7 +26,7 @@ struct SegmentTally {
 ///
 /// # Errors
 /// Fails if the directory cannot be read, index recovery fails or `visit` fails.
-pub fn check_chunks(
+pub(crate) fn check_chunks(
     disks: Disks,
     store: Arc<dyn Store>,
     cipher: Option<Arc<Cipher>>,

@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use atoll_core::format::chunks::{RecordHeader, SegmentNumber};
 use atoll_core::format::keys::chunks as keys;
+use atoll_core::format::{RecordHeader, SegmentNumber};
 use atoll_runtime::env::store::{Durability, Family, WriteSet};
 use futures_util::FutureExt as _;
 use tempfile::TempDir;

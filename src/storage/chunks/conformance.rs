@@ -8,20 +8,18 @@ use std::time::Duration;
 
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::chunks::{ChunkError, ChunkStore, IsUsed};
-use atoll_runtime::env::clock::Clock;
+use atoll_core::model::time::{Tick, WallTime};
+use atoll_runtime::env::{ChunkError, ChunkStore, Clock, IsUsed};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 /// A manually advanced clock.
 #[derive(Default)]
-pub struct ManualClock(AtomicU64);
+pub(crate) struct ManualClock(AtomicU64);
 
 impl ManualClock {
-    pub fn advance(&self, time: Duration) {
+    pub(crate) fn advance(&self, time: Duration) {
         let millis = u64::try_from(time.as_millis()).unwrap();
         self.0.fetch_add(millis, Ordering::SeqCst);
     }

@@ -9,15 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use atoll_core::format::chunks::{
+use atoll_core::format::codec::DecodeError;
+use atoll_core::format::keys::quarantine::deleted_segment;
+use atoll_core::format::keys::{KeyRange, chunks as keys};
+use atoll_core::format::{
     ChunkLocation, RecordHeader, SegmentNumber, SegmentUsage, decode_owner_bytes, encode_owner_bytes,
 };
-use atoll_core::format::codec::DecodeError;
-use atoll_core::format::keys::chunks as keys;
-use atoll_core::format::keys::quarantine::deleted_segment;
-use atoll_core::format::keys::row::KeyRange;
 use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::ChunkOwner;
+use atoll_core::model::objects::ChunkOwner;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};

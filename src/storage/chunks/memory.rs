@@ -9,16 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_core::format::chunks::ChunkSize;
+use atoll_core::format::ChunkSize;
 use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::{Chunk, ChunkOwner};
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::chunks::{
-    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, IsUsed,
-};
-use atoll_runtime::env::clock::Clock;
+use atoll_core::model::objects::{Chunk, ChunkOwner};
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::StoreError;
+use atoll_runtime::env::{
+    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, Clock, IsUsed,
+};
 use bytes::Bytes;
 use parking_lot::Mutex;
 

@@ -31,17 +31,16 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_core::format::chunks::{ChunkLocation, SegmentNumber};
+use atoll_core::format::{ChunkLocation, SegmentNumber};
 use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::{Chunk, ChunkOwner};
 use atoll_core::model::objects::object::ChunkId;
+use atoll_core::model::objects::{Chunk, ChunkOwner};
 use atoll_crypto::Cipher;
 use atoll_runtime::env::blocking::{ErasedOutput, ErasedWork, erase};
-use atoll_runtime::env::chunks::{
-    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, DiskChanges, IsUsed,
-};
-use atoll_runtime::env::clock::Clock;
 use atoll_runtime::env::store::{Store, StoreError};
+use atoll_runtime::env::{
+    ChunkError, ChunkInfo, ChunkPage, ChunkPin, ChunkPins, ChunkStore, ChunkUsage, Clock, DiskChanges, IsUsed,
+};
 use atoll_runtime::supervision::{ThreadExit, spawn_thread};
 use bytes::Bytes;
 use futures_util::future::join_all;

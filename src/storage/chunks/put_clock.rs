@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::Clock;
+use atoll_core::model::time::{Tick, WallTime};
+use atoll_runtime::env::Clock;
 
 /// A clock that starts at the current wall time and then advances monotonically. Adjusting the
 /// system clock therefore cannot make a recently written chunk appear old.

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use atoll_core::format::chunks::ChunkLocation;
+use atoll_core::format::ChunkLocation;
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
 use atoll_runtime::env::store::StoreError;

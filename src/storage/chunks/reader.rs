@@ -7,11 +7,11 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use atoll_core::format::chunks::{ChunkLocation, SegmentNumber};
+use atoll_core::format::{ChunkLocation, SegmentNumber};
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_runtime::env::chunks::{ChunkError, ChunkPage};
 use atoll_runtime::env::store::StoreError;
+use atoll_runtime::env::{ChunkError, ChunkPage};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::io::Errno;

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use atoll_core::format::chunks::{RecordHeader, SegmentHeader, SegmentNumber};
+use atoll_core::format::{RecordHeader, SegmentHeader, SegmentNumber};
 use atoll_core::model::limits;
 use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{Durability, Store, StoreError};

@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use atoll_core::format::chunks::{RecordHeader, SEALED_OVERHEAD_BYTES, SegmentHeader, SegmentNumber};
+use atoll_core::format::{RecordHeader, SEALED_OVERHEAD_BYTES, SegmentHeader, SegmentNumber};
 use atoll_crypto::Cipher;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;

@@ -11,13 +11,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use atoll_core::format::chunks::{ChunkLocation, ChunkSize, RecordHeader, SegmentHeader, SegmentNumber};
+use atoll_core::format::{ChunkLocation, ChunkSize, RecordHeader, SegmentHeader, SegmentNumber};
 use atoll_core::model::limits;
+use atoll_core::model::objects::Tier;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::chunks::{ChunkPins, IsUsed};
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Durability, Store, StoreError};
+use atoll_runtime::env::{ChunkPins, IsUsed};
 use bytes::Bytes;
 
 use super::index::{Index, IndexBatch};
@@ -304,7 +304,7 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Implements [`ChunkStore::remove`](atoll_runtime::env::chunks::ChunkStore::remove).
+    /// Implements [`ChunkStore::remove`](atoll_runtime::env::ChunkStore::remove).
     pub(super) fn remove(
         &mut self,
         ids: &[ChunkId],

@@ -2,9 +2,8 @@
 
 use std::os::unix::fs::symlink;
 
-use atoll_core::model::objects::chunk::{Chunk, ChunkId, ChunkScope};
-use atoll_runtime::env::chunks::ChunkStore as _;
-use atoll_runtime::env::clock::SystemClock;
+use atoll_core::model::objects::{Chunk, ChunkId, ChunkScope};
+use atoll_runtime::env::{ChunkStore as _, SystemClock};
 use bytes::Bytes;
 use tempfile::TempDir;
 
@@ -13,7 +12,7 @@ use crate::{FileChunks, MemoryStore};
 
 /// Returns the configuration of disks below the data directory. A trailing `-` marks a draining
 /// disk.
-pub fn configured(names: &[&str]) -> Vec<DiskConfig> {
+pub(crate) fn configured(names: &[&str]) -> Vec<DiskConfig> {
     let disks = names.iter().map(|name| DiskConfig {
         path: name.trim_end_matches('-').into(),
         class: if name.starts_with("warm") {
@@ -26,7 +25,7 @@ pub fn configured(names: &[&str]) -> Vec<DiskConfig> {
     disks.collect()
 }
 
-pub fn disks_in(data: &TempDir, names: &[&str]) -> Disks {
+pub(crate) fn disks_in(data: &TempDir, names: &[&str]) -> Disks {
     let disks = Disks::new(data.path(), 0);
     disks.configure(&configured(names)).unwrap();
     disks

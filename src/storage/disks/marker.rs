@@ -461,7 +461,7 @@ impl DiskRegistry {
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::objects::storage_class::Tier;
+    use atoll_core::model::objects::Tier;
 
     use super::*;
 

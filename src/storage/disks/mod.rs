@@ -3,7 +3,7 @@
 //! A node without configured disks uses its data directory. Otherwise the data directory counts as
 //! a draining disk, so any object data in it moves to the configured disks.
 
-pub mod marker;
+pub(crate) mod marker;
 
 #[cfg(test)]
 pub(super) mod disks_test;
@@ -24,9 +24,7 @@ pub use self::marker::{AdoptionMode, DATA_KEY_COPY, DATA_KEY_FILE, DiskError, Di
 use atoll_core::config::DiskConfig;
 use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::limits;
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::objects::storage_report::{DiskReport, DiskState};
-use atoll_core::model::objects::striping::weighted_score;
+use atoll_core::model::objects::{DiskReport, DiskState, Tier, weighted_score};
 use atoll_runtime::env::store::{DiskSpace, ReserveShare, StoreError};
 
 use self::marker::{DiskRegistry, Marker};

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::references::Referrer;
+use atoll_core::format::keys::Referrer;
 use atoll_core::format::manifest;
-use atoll_core::model::objects::chunk::ChunkOwner;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::objects::quarantine::{ChunkRelease, Evidence};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::chunks::{ChunkError, IsUsed};
+use atoll_core::model::objects::{ChunkOwner, ChunkRelease, Evidence};
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Store, StoreError};
+use atoll_runtime::env::{ChunkError, IsUsed};
 
 use super::{NodeChunks, store_error};
 use crate::chunk_demand::DemandReader;
@@ -25,7 +24,7 @@ fn is_packed(store: &dyn Store, chunk: &ChunkId) -> Result<bool, StoreError> {
 impl NodeChunks {
     /// Like [`Self::unreferenced_after`], but omits the chunks in quarantine.
     #[cfg(test)]
-    pub async fn garbage_after(
+    pub(crate) async fn garbage_after(
         &self,
         after: Option<ChunkId>,
         grace: Duration,

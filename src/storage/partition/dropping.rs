@@ -11,20 +11,16 @@
 //! permanently, even if it hosts the partition again. It also keeps its Raft vote. If the leader
 //! that reported the node's removal has a higher vote, the node stores that vote instead.
 
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
-use atoll_core::format::keys::names::NameKey;
 use atoll_core::format::keys::raft::{self, RaftEntryKey};
-use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::keys::staging::Staged;
-use atoll_core::format::keys::{purge, search};
+use atoll_core::format::keys::{ConflictLogKey, NameKey, RowKey, purge, search};
 use atoll_core::format::raft::{
     StoredDrop, StoredLogId, StoredVote, decode_drop, decode_entry, decode_log_id, decode_vote, encode_drop,
     encode_vote,
 };
 use atoll_core::format::snapshot::Section;
 use atoll_core::inject_bug;
-use atoll_core::model::consensus::GroupId;
-use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::consensus::{GroupId, RaftIndex};
 use atoll_core::model::ids::{PartitionCount, PartitionId};
 use atoll_core::model::records::rows::chunks_of;
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use atoll_core::format::keys::meta;
 use atoll_core::format::raft::{StoredEntry, StoredPayload, encode_entry, encode_log_id};
-use atoll_core::model::consensus::raft::{RaftNodeId, Term};
+use atoll_core::model::consensus::{RaftNodeId, Term};
 use atoll_core::model::ids::Incarnation;
 use atoll_core::model::limits;
-use atoll_core::model::partitions::digest::RowHasher;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::partitions::RowHasher;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::StoreError;
 
 use super::*;

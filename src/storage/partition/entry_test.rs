@@ -6,25 +6,21 @@ use std::sync::Arc;
 use atoll_core::format::group::{decode_entry, encode_entry};
 use atoll_core::format::idempotency::encode_tally;
 use atoll_core::format::keys::idempotency::tally;
-use atoll_core::format::keys::references::{ReferenceKey, Referrer};
-use atoll_core::model::ids::ReplicaId;
-use atoll_core::model::ids::{Incarnation, Key, LogIndex, PartitionId, RegionId, SubKey};
+use atoll_core::format::keys::{ReferenceKey, Referrer};
+use atoll_core::model::ids::{Incarnation, Key, LogIndex, PartitionId, RegionId, ReplicaId, SubKey};
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::{
     ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_version, version_id,
 };
+use atoll_core::model::records::Version;
 use atoll_core::model::records::change::{ConflictPolicy, Content};
-use atoll_core::model::records::idempotency::Idempotency;
 use atoll_core::model::records::idempotency::{
-    Fingerprint, IdempotencyKey, IdempotencyScope, IdempotencyTally,
+    Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope, IdempotencyTally,
 };
-use atoll_core::model::records::record::Version;
-use atoll_core::model::replication::retention::LogTruncation;
-use atoll_core::model::replication::retention::TruncationPlanner;
-use atoll_core::model::request::Transaction;
-use atoll_core::model::request::{Operation, Precondition, WriteRequest};
-use atoll_core::model::security::access::AccessKeyId;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::replication::{LogTruncation, TruncationPlanner};
+use atoll_core::model::request::{Operation, Precondition, Transaction, WriteRequest};
+use atoll_core::model::security::AccessKeyId;
+use atoll_core::model::time::Hlc;
 use atoll_runtime::env::store::{Durability, ReserveShare, Store as _, Update};
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -213,7 +209,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
             operation,
             expires_at: None,
             notifications: Vec::new(),
-            lock_time: atoll_core::model::time::hlc::WallTime::default(),
+            lock_time: atoll_core::model::time::WallTime::default(),
         };
         if write.has_entity_tag() {
             write.precondition = condition;

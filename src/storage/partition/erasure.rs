@@ -4,24 +4,22 @@
 use std::ops::ControlFlow;
 
 use atoll_core::format::idempotency::decode_record;
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
 use atoll_core::format::keys::idempotency::OutcomeKey;
 use atoll_core::format::keys::log::LogSeqKey;
 use atoll_core::format::keys::raft::RaftEntryKey;
-use atoll_core::format::keys::row::{KeyRange, RowKey};
 use atoll_core::format::keys::staging::{self, Staged};
+use atoll_core::format::keys::{ConflictLogKey, KeyRange, RowKey};
 use atoll_core::format::values::{decode_conflict_log_entry, decode_row};
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::consensus::GroupId;
-use atoll_core::model::consensus::raft::RaftIndex;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::consensus::{GroupId, RaftIndex};
 use atoll_core::model::ids::{Namespace, PartitionId};
 use atoll_core::model::limits;
-use atoll_core::model::partitions::entry::AgedOutcome;
-use atoll_core::model::records::record::RowId;
+use atoll_core::model::partitions::AgedOutcome;
+use atoll_core::model::records::RowId;
 use atoll_core::model::records::rows::Row;
 use atoll_core::model::request::WriteEffect;
-use atoll_core::model::services::redaction::ErasureScope;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::services::ErasureScope;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 
 use crate::database::continue_if;

@@ -15,25 +15,23 @@ use std::sync::Arc;
 use atoll_core::format::codec::DecodeError;
 use atoll_core::format::idempotency::decode_record;
 use atoll_core::format::keys::idempotency::OutcomeKey;
-use atoll_core::format::keys::raft;
-use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::keys::staging::{self, ChunkKey, Staged};
+use atoll_core::format::keys::{RowKey, raft};
 use atoll_core::format::snapshot::{
     ChunkContent, PendingRowMerge, Section, SnapshotId, SnapshotRecord, SnapshotRecordReader, decode_chunk,
     decode_join, encode_join,
 };
 use atoll_core::format::values;
 use atoll_core::inject_bug;
-use atoll_core::model::causality::lineage::Lineage;
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::{Lineage, VersionVector};
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::partitions::digest::RowHasher;
+use atoll_core::model::partitions::RowHasher;
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_core::model::partitions::repair::{EncodedRows, RowsByHash};
-use atoll_core::model::records::overlay::ApplyError;
+use atoll_core::model::records::ApplyError;
 use atoll_core::model::records::rows::JoinedVectors;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 use bytes::Bytes;
 

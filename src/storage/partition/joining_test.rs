@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use atoll_core::format::keys::meta;
-use atoll_core::model::partitions::entry::ResyncStep;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::partitions::ResyncStep;
+use atoll_core::model::time::WallTime;
 use proptest::prelude::*;
 
 use super::*;
@@ -38,7 +38,7 @@ fn convergent_keys(store: &dyn Store) -> Keys {
     keys
 }
 
-fn vector(store: &dyn Store) -> atoll_core::model::causality::vector::VersionVector {
+fn vector(store: &dyn Store) -> atoll_core::model::causality::VersionVector {
     read_state(store, PARTITION).unwrap().vector
 }
 

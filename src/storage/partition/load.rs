@@ -4,10 +4,10 @@
 use atoll_core::format::keys::log::LogKey;
 use atoll_core::model::ids::{LogIndex, PartitionId};
 use atoll_core::model::namespaces::usage::{NamespaceUsage, Usage};
-use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
 use atoll_core::model::partitions::partition::PartitionState;
+use atoll_core::model::partitions::{DigestTree, RowHasher};
 use atoll_core::model::records::change::EncodedCommit;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError};
 use bytes::Bytes;
 

@@ -4,10 +4,10 @@ use std::ops::{ControlFlow, Range};
 
 use atoll_core::format::keys::log::{LogKey, LogSeqKey, decode_log_index};
 use atoll_core::format::values::{self, CommitHeader};
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::{LogIndex, PartitionId, Seq};
 use atoll_core::model::records::change::Commit;
-use atoll_core::model::replication::retention::LogEntryMeta;
+use atoll_core::model::replication::LogEntryMeta;
 use atoll_runtime::env::store::{Family, Store};
 use bytes::Bytes;
 

@@ -7,12 +7,12 @@ use std::ops::ControlFlow;
 
 use atoll_core::format::keys::log::{LogKey, LogSeqKey, decode_log_index, decode_resolutions};
 use atoll_core::format::values::{self, CommitHeader};
-use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::causality::{Dot, VersionVector};
 use atoll_core::model::ids::{LogIndex, PartitionId, ReplicaId, Seq};
 use atoll_core::model::limits;
 use atoll_core::model::records::change::Commit;
-use atoll_core::model::services::feed::Resolution;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::services::Resolution;
+use atoll_core::model::time::Hlc;
 use atoll_runtime::env::store::{Family, Store};
 
 use crate::partition::rows::{ReadError, read_value, scan};

@@ -5,16 +5,14 @@ use std::sync::Arc;
 
 use atoll_core::format::group::PartitionPosition;
 use atoll_core::format::keys::digest::{DigestKey, decode_sum};
-use atoll_core::format::keys::usage::UsageKey;
-use atoll_core::format::keys::{meta, raft};
+use atoll_core::format::keys::{UsageKey, meta, raft};
 use atoll_core::format::raft::{StoredApplied, decode_applied};
 use atoll_core::format::values;
-use atoll_core::model::causality::lineage::Lineage;
-use atoll_core::model::causality::releases::Releases;
+use atoll_core::model::causality::{Lineage, Releases};
 use atoll_core::model::consensus::GroupId;
 use atoll_core::model::ids::{PartitionCount, PartitionId};
 use atoll_core::model::namespaces::usage::NamespaceUsage;
-use atoll_core::model::partitions::digest::DigestTree;
+use atoll_core::model::partitions::DigestTree;
 use atoll_core::model::partitions::partition::PartitionState;
 use atoll_runtime::env::store::{Family, Store, StoreView, WriteSet};
 
@@ -140,7 +138,7 @@ pub enum InitialSync {
 }
 
 /// Records whether a partition has completed its initial resync.
-pub fn set_synced(set: &mut WriteSet, partition: PartitionId, sync: InitialSync) {
+pub(crate) fn set_synced(set: &mut WriteSet, partition: PartitionId, sync: InitialSync) {
     let flag = meta::encode_synced(sync == InitialSync::Complete);
     set.put(Family::Meta, &meta::synced(partition), &flag);
 }

@@ -7,7 +7,7 @@ mod dropping;
 mod entry;
 mod erasure;
 mod joining;
-pub mod load;
+mod load;
 mod log;
 mod log_tail;
 mod metadata;
@@ -39,9 +39,10 @@ pub use joining::{IncomingRows, check_join_space, join_rows};
 pub use load::{LoadError, LoadedPartition, load};
 pub use log::{LogEntry, commits_from, marks_from, visit_commits};
 pub use log_tail::{LogTail, NextEntry};
+pub(crate) use metadata::set_synced;
 pub use metadata::{
     InitialSync, is_synced, read_applied, read_checkpoint, read_digest, read_position, read_state,
-    set_all_synced, set_synced,
+    set_all_synced,
 };
 pub use object_reader::ObjectRowReader;
 pub use outcomes::{expired_outcomes, outcome_bytes};
@@ -49,7 +50,8 @@ pub use purge_index::{PurgeBatch, PurgeEntries, PurgeScan};
 pub use rows::{ReadError, StoredRows, read_value, scan};
 pub use scrub::{PartitionScrubber, counters_in, rows_changed};
 pub use search_index::{SearchIndex, SearchIndexGoal};
-pub use snapshot_install::{finish_install, finish_installs};
+pub(crate) use snapshot_install::finish_install;
+pub use snapshot_install::finish_installs;
 pub use snapshot_receiver::SnapshotReceiver;
 pub use snapshot_source::{SentChunk, SnapshotSource, SourceError};
 pub use snapshot_stream::{PartitionSlot, SnapshotInconsistency};

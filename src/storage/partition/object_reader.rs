@@ -7,11 +7,9 @@ use atoll_core::model::objects::lock::Lock;
 use atoll_core::model::objects::object::{
     ACL, ObjectValue, acl_sub_key, is_same_version, storage_sub_key, tags_sub_key,
 };
-use atoll_core::model::objects::search::FoundObject;
-use atoll_core::model::objects::storage_class::ObjectStorage;
-use atoll_core::model::records::overlay::{Overlay, RowSource as _};
-use atoll_core::model::records::record::{RecordId, Version};
+use atoll_core::model::objects::{FoundObject, ObjectStorage};
 use atoll_core::model::records::rows::{ObjectSummary, Row, Summary};
+use atoll_core::model::records::{Overlay, RecordId, RowSource as _, Version};
 use atoll_core::model::results::ObjectView;
 
 use crate::partition::rows::{ReadError, StoredRows};

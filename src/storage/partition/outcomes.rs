@@ -12,9 +12,9 @@ use atoll_core::format::keys::idempotency::{OutcomeKey, OutcomeTimeKey, tally};
 use atoll_core::inject_bug;
 use atoll_core::model::ids::{Namespace, PartitionId};
 use atoll_core::model::limits;
-use atoll_core::model::partitions::entry::{AgedOutcome, DecidedOutcome};
+use atoll_core::model::partitions::{AgedOutcome, DecidedOutcome};
 use atoll_core::model::records::idempotency::{self, IdempotencyRecord, IdempotencyScope, IdempotencyTally};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 
 use crate::partition::rows::{ReadError, StoredRows, read_value, scan};

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use atoll_core::model::ids::{Incarnation, Key, ReplicaId};
-use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
 use atoll_core::model::partitions::partition::PartitionState;
+use atoll_core::model::partitions::{DigestTree, RowHasher};
 use atoll_core::model::records::change::ConflictPolicy;
 use atoll_core::model::records::idempotency::{
     Fingerprint, Idempotency, IdempotencyKey, TransactionRejection, WriteResult,
 };
 use atoll_core::model::request::{Operation, Precondition, Transaction, WriteEffect, WriteRequest};
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use atoll_runtime::env::store::Durability;
 
 use super::*;
@@ -131,7 +131,7 @@ fn add(key: &str, amount: i64, fingerprint: u8) -> Transaction {
             operation: Operation::AddCounter { amount },
             expires_at: None,
             notifications: Vec::new(),
-            lock_time: atoll_core::model::time::hlc::WallTime::default(),
+            lock_time: atoll_core::model::time::WallTime::default(),
         }],
         idempotency: Some(Idempotency {
             scope: scope(key),

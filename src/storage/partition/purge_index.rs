@@ -4,14 +4,13 @@
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::purge;
-use atoll_core::format::keys::row::{KeyRange, RowKey};
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::format::keys::{KeyRange, RowKey, purge};
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::records::record::RowId;
+use atoll_core::model::records::RowId;
 use atoll_core::model::records::rows::{PurgeTrigger, Row, TombstoneTally};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Family, Store, WriteSet};
 
 use crate::partition::rows::{ReadError, scan};

@@ -1,17 +1,13 @@
 //! The node-local index of references from rows to chunks, written atomically with the rows. Chunk
 //! maintenance uses it to distinguish live chunks from garbage.
 
-use atoll_core::format::keys::chunks;
-use atoll_core::format::keys::exposure::Unconfirmed;
-use atoll_core::format::keys::references::{ReferenceKey, Referrer};
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::{ReferenceKey, Referrer, RowKey, Unconfirmed, chunks};
 use atoll_core::format::values;
 use atoll_core::inject_bug;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::objects::object::{ChunkId, is_storage_sub_key, owning_version};
-use atoll_core::model::records::overlay::{Overlay, RowSource as _};
-use atoll_core::model::records::record::{RecordType, RowId};
 use atoll_core::model::records::rows::{Row, chunked_versions, chunks_of, manifests_of};
+use atoll_core::model::records::{Overlay, RecordType, RowId, RowSource as _};
 use atoll_runtime::env::store::{Family, WriteSet};
 
 use crate::chunk_references::{PART_MARKER, reference_key};
@@ -19,7 +15,7 @@ use crate::partition::rows::{ReadError, StoredRows};
 
 /// Updates the index for a row that changes from `before` to `after`, and returns the newly
 /// referenced chunks. Applies only to types that [have
-/// chunks](atoll_core::model::records::record::RecordType::has_chunks).
+/// chunks](atoll_core::model::records::RecordType::has_chunks).
 pub(super) fn update_references(
     set: &mut WriteSet,
     partition: PartitionId,

@@ -4,18 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_core::format::keys::digest::{DigestKey, encode_sum};
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::format::keys::usage::UsageKey;
+use atoll_core::format::keys::{NameKey, RowKey, UsageKey};
 use atoll_core::format::values;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::namespaces::usage::{Growth, NamespaceUsage, Usage, UsageChanges};
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::partitions::digest::{DigestSum, DigestTree, DigestUpdate, RowHasher};
 use atoll_core::model::partitions::repair::LeafCorruption;
-use atoll_core::model::records::overlay::OverlayEntry;
-use atoll_core::model::records::record::{RecordId, RowId};
+use atoll_core::model::partitions::{DigestSum, DigestTree, DigestUpdate, RowHasher};
 use atoll_core::model::records::rows::{Row, Summary, TombstoneTally};
+use atoll_core::model::records::{OverlayEntry, RecordId, RowId};
 use atoll_runtime::env::store::{Family, WriteSet};
 
 use crate::partition::purge_index::PurgeEntries;

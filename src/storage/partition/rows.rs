@@ -3,15 +3,12 @@
 use std::ops::ControlFlow;
 
 use atoll_core::format::codec::{DecodeError, UNREADABLE_DATA};
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::row::{KeyRange, RowKey};
+use atoll_core::format::keys::{KeyRange, NameKey, RowKey};
 use atoll_core::format::values;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{PartitionId, SubKey};
-use atoll_core::model::limits;
-use atoll_core::model::records::overlay::RowSource;
-use atoll_core::model::records::record::{RecordId, RowId};
 use atoll_core::model::records::rows::{Row, Summary};
+use atoll_core::model::records::{RecordId, RowId, RowSource};
+use atoll_core::model::{RequestError, limits};
 use atoll_runtime::env::error_chain;
 use atoll_runtime::env::store::{Family, Page, PageBuilder, Store, StoreError, StoreView};
 use bytes::Bytes;

@@ -6,15 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+use atoll_core::format::keys::RowKey;
 use atoll_core::format::keys::digest::{DigestKey, decode_sum};
-use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::values;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::causality::{Dot, VersionVector};
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::partitions::digest::{DigestSum, DigestTree, LeafId, RowHasher};
 use atoll_core::model::partitions::repair::{EncodedRows, LeafCorruption};
-use atoll_core::model::records::overlay::target_row;
-use atoll_core::model::records::record::RecordType;
+use atoll_core::model::partitions::{DigestSum, DigestTree, LeafId, RowHasher};
+use atoll_core::model::records::{RecordType, target_row};
 use atoll_runtime::env::store::{Family, Store, StoreView};
 use bytes::Bytes;
 

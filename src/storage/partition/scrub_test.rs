@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
+use atoll_core::format::Message;
 use atoll_core::format::keys::digest::encode_sum;
-use atoll_core::format::messages::Message;
 use atoll_core::model::ids::Key;
-use atoll_core::model::partitions::digest::DigestUpdate;
-use atoll_core::model::partitions::partitioning::hashed_part;
 use atoll_core::model::partitions::repair::{Repair, RowSelection, known_rows, repair};
+use atoll_core::model::partitions::{DigestUpdate, hashed_part};
 use atoll_core::model::records::rows::Row;
 use atoll_core::model::request::Operation;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Durability, WriteSet};
 
 use super::*;

@@ -6,13 +6,12 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::row::{KeyRange, RowKey};
 use atoll_core::format::keys::search::{self, Terms};
+use atoll_core::format::keys::{KeyRange, RowKey};
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::objects::search::{IndexState, SearchIndexes};
-use atoll_core::model::records::overlay::Overlay;
-use atoll_core::model::records::record::{RecordId, RecordType, RowId};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::objects::{IndexState, SearchIndexes};
+use atoll_core::model::records::{Overlay, RecordId, RecordType, RowId};
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Family, WriteSet};
 
 use crate::partition::object_reader::ObjectRowReader;

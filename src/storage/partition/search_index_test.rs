@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::partitions::digest::RowHasher;
+use atoll_core::model::partitions::RowHasher;
 use atoll_core::model::partitions::repair::{Repair, RowRepair};
 use atoll_runtime::env::store::{Durability, Store};
 use proptest::prelude::*;

@@ -12,9 +12,8 @@
 //! old and new, are located through the rows, so they are deleted before the rows and written after
 //! them.
 
-use atoll_core::format::keys::references::Referrer;
-use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::keys::staging::Staged;
+use atoll_core::format::keys::{Referrer, RowKey};
 use atoll_core::format::snapshot::Section;
 use atoll_core::format::values::decode_row;
 use atoll_core::model::ids::{PartitionCount, PartitionId};
@@ -41,7 +40,7 @@ pub fn finish_installs(store: &dyn Store, count: PartitionCount) -> Result<(), S
 }
 
 /// Completes an interrupted snapshot installation. Returns whether one was in progress.
-pub fn finish_install(store: &dyn Store, partition: PartitionId) -> Result<bool, SnapshotError> {
+pub(crate) fn finish_install(store: &dyn Store, partition: PartitionId) -> Result<bool, SnapshotError> {
     let progress = read_progress(store, partition)?;
     if !progress.is_some_and(|progress| progress.is_installing) {
         return Ok(false);

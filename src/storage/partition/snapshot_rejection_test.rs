@@ -5,7 +5,7 @@ use atoll_core::format::snapshot::{
     Chain, ChunkContent, Section, SnapshotChunk, SnapshotEnd, SnapshotRecord, SnapshotRecordReader,
     decode_chunk, encode_chunk, push_record,
 };
-use atoll_core::model::partitions::digest::DigestSum;
+use atoll_core::model::partitions::DigestSum;
 use atoll_runtime::env::store::Store;
 use bytes::{Bytes, BytesMut};
 

@@ -11,11 +11,8 @@
 use std::collections::BTreeSet;
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
 use atoll_core::format::keys::digest::{DigestKey, decode_sum};
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::format::keys::{raft, staging};
+use atoll_core::format::keys::{ConflictLogKey, NameKey, RowKey, raft, staging};
 use atoll_core::format::raft::{StoredApplied, decode_applied};
 use atoll_core::format::snapshot::{
     Chain, ChunkContent, Section, SnapshotChunk, SnapshotEnd, SnapshotId, decode_progress, encode_chunk,
@@ -23,13 +20,13 @@ use atoll_core::format::snapshot::{
 };
 use atoll_core::format::values::{decode_partition_state, encode_partition_state};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::partitions::digest::{DigestSum, LeafId, RowHasher};
 use atoll_core::model::partitions::repair::RowSelection;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::partitions::{DigestSum, LeafId, RowHasher};
+use atoll_core::model::records::RecordId;
 use atoll_runtime::env::store::{Family, Store, StoreView};
 use bytes::{Bytes, BytesMut};
 

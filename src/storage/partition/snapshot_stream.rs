@@ -7,22 +7,19 @@
 //! conflict log is scanned in full and filtered by partition.
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
 use atoll_core::format::keys::digest::{DigestKey, decode_sum};
 use atoll_core::format::keys::log::{LogKey, LogSeqKey};
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::row::{KeyRange, RowKey};
 use atoll_core::format::keys::staging::{ChunkKey, Staged};
-use atoll_core::format::keys::usage::UsageKey;
-use atoll_core::format::keys::{idempotency, meta, packs, raft};
+use atoll_core::format::keys::{
+    ConflictLogKey, KeyRange, NameKey, RowKey, UsageKey, idempotency, meta, packs, raft,
+};
 use atoll_core::format::raft::decode_applied;
 use atoll_core::format::snapshot::{Section, SnapshotEnd, SnapshotRecord};
 use atoll_core::format::values::{self, decode_partition_state};
 use atoll_core::model::ids::{PartitionCount, PartitionId};
-use atoll_core::model::partitions::digest::{DigestSum, DigestTree, RowHasher};
 use atoll_core::model::partitions::partition::PartitionState;
-use atoll_core::model::partitions::partitioning::{SYSTEM_PARTITION, partition_of};
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::partitions::{DigestSum, DigestTree, RowHasher, SYSTEM_PARTITION, partition_of};
+use atoll_core::model::records::RecordId;
 use atoll_runtime::env::store::Family;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! Tests for snapshot transfer between stores: completeness, isolation and a crash at every write.
 
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::partitions::digest::RowHasher;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::partitions::RowHasher;
+use atoll_core::model::time::WallTime;
 use proptest::prelude::*;
 
 use super::*;

@@ -5,17 +5,12 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::raft;
-use atoll_core::format::keys::references::{ReferenceKey, Referrer};
-use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::keys::staging::{ChunkKey, Staged};
+use atoll_core::format::keys::{ConflictLogKey, NameKey, ReferenceKey, Referrer, RowKey, raft};
 use atoll_core::format::raft::{StoredApplied, StoredLogId, StoredVote, encode_applied, encode_vote};
 use atoll_core::format::snapshot::SnapshotId;
 use atoll_core::format::values::decode_row;
-use atoll_core::model::consensus::GroupId;
-use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
+use atoll_core::model::consensus::{GroupId, RaftIndex, RaftNodeId, Term};
 use atoll_core::model::ids::{
     Incarnation, Key, LogIndex, Namespace, PartitionCount, PartitionId, ReplicaId, SubKey,
 };
@@ -23,23 +18,21 @@ use atoll_core::model::namespaces::usage::{Growth, NamespaceUsage, UsageChanges}
 use atoll_core::model::objects::object::{
     ChunkId, ChunkRef, ObjectBytes, ObjectVersion, null_version, upload_part,
 };
-use atoll_core::model::partitions::digest::{DigestTree, RowHasher};
 use atoll_core::model::partitions::partition::PartitionState;
-use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::partitions::{DigestTree, RowHasher, partition_of};
 use atoll_core::model::records::change::{ConflictPolicy, Content, EncodedCommit};
 use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
-use atoll_core::model::replication::retention::LogTruncation;
+use atoll_core::model::replication::LogTruncation;
 use atoll_core::model::request::{Operation, Precondition, Transaction, WriteRequest};
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::store::{Durability, Family, Store, WriteSet};
 use bytes::Bytes;
 use proptest::prelude::*;
 
 use crate::MemoryStore;
-use crate::partition::InitialSync;
-use crate::partition::SearchIndexGoal;
 use crate::partition::{
-    EntryBuilder, PartitionSlot, SnapshotError, SnapshotReceiver, SnapshotSource, StoredRows, set_synced,
+    EntryBuilder, InitialSync, PartitionSlot, SearchIndexGoal, SnapshotError, SnapshotReceiver,
+    SnapshotSource, StoredRows, set_synced,
 };
 
 pub(super) const PARTITION: PartitionId = PartitionId(3);

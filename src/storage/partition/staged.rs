@@ -7,7 +7,7 @@ use atoll_core::format::snapshot::{
     StoredProgress, decode_chunk, decode_progress,
 };
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::partitions::entry::ResyncStep;
+use atoll_core::model::partitions::ResyncStep;
 use atoll_runtime::env::store::{Family, Store, StoreError, WriteSet};
 
 use crate::partition::InitialSync;

@@ -68,10 +68,10 @@ fn value_context(family: Family, key: &[u8]) -> Vec<u8> {
 
 /// The encoding of one database.
 #[derive(Clone)]
-pub struct Codec {
+pub(crate) struct Codec {
     /// The data directory, for error messages.
-    pub dir: Arc<Path>,
-    pub cipher: Option<Arc<Cipher>>,
+    pub(crate) dir: Arc<Path>,
+    pub(crate) cipher: Option<Arc<Cipher>>,
 }
 
 impl Codec {
@@ -80,12 +80,12 @@ impl Codec {
     }
 
     /// Returns whether RocksDB must sort the keys of `family` with [`Self::compare`].
-    pub fn needs_comparator(&self, family: Family) -> bool {
+    pub(crate) fn needs_comparator(&self, family: Family) -> bool {
         self.key_cipher(family).is_some()
     }
 
     /// Orders two stored keys like their logical keys. Decrypts only if the prefixes do not decide.
-    pub fn compare(&self, family: Family, left: &[u8], right: &[u8]) -> Ordering {
+    pub(crate) fn compare(&self, family: Family, left: &[u8], right: &[u8]) -> Ordering {
         let Some((cipher, _)) = self.key_cipher(family) else {
             return left.cmp(right);
         };
@@ -99,7 +99,7 @@ impl Codec {
         })
     }
 
-    pub fn encode_key<'a>(&self, family: Family, key: &'a [u8]) -> Cow<'a, [u8]> {
+    pub(crate) fn encode_key<'a>(&self, family: Family, key: &'a [u8]) -> Cow<'a, [u8]> {
         let Some((cipher, locate)) = self.key_cipher(family) else {
             return key.into();
         };
@@ -114,7 +114,7 @@ impl Codec {
         stored.into()
     }
 
-    pub fn encode_value<'a>(&self, family: Family, key: &[u8], value: &'a [u8]) -> Cow<'a, [u8]> {
+    pub(crate) fn encode_value<'a>(&self, family: Family, key: &[u8], value: &'a [u8]) -> Cow<'a, [u8]> {
         let Some(cipher) = &self.cipher else {
             return value.into();
         };
@@ -137,7 +137,7 @@ impl Codec {
     }
 
     /// Decodes the result of a point read of the logical key `key`.
-    pub fn decode_read(
+    pub(crate) fn decode_read(
         &self,
         family: Family,
         key: &[u8],
@@ -154,7 +154,7 @@ impl Codec {
     }
 
     /// Visits the decoded entries from the iterator's position onward, until `visit` breaks.
-    pub fn visit_entries(
+    pub(crate) fn visit_entries(
         &self,
         family: Family,
         mut iterator: DBRawIterator<'_>,

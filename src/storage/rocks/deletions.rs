@@ -52,7 +52,7 @@ impl Backlog {
 
 /// Tracks deletions and decides which families to compact.
 #[derive(Debug, Default)]
-pub struct Deletions {
+pub(crate) struct Deletions {
     keys: [Backlog; Family::ALL.len()],
     /// Tracked only for [`Family::Rows`].
     bytes: [Backlog; Family::ALL.len()],
@@ -63,7 +63,7 @@ pub struct Deletions {
 }
 
 impl Deletions {
-    pub fn record(&self, sets: &[WriteSet]) {
+    pub(crate) fn record(&self, sets: &[WriteSet]) {
         for (family, update) in sets.iter().flat_map(WriteSet::iter) {
             let index = family as usize;
             match update {
@@ -87,7 +87,7 @@ impl Deletions {
 
     /// Flushes the families that have many new deletions, and compacts those in which deletions
     /// make up a large share. Does nothing otherwise. `free_bytes` is the free disk space.
-    pub fn compact(&self, db: &DB, free_bytes: u64) -> Result<(), rocksdb::Error> {
+    pub(crate) fn compact(&self, db: &DB, free_bytes: u64) -> Result<(), rocksdb::Error> {
         // Once a mass deletion has ended, flush every family. This covers the last few deletions,
         // and lets RocksDB delete the write-ahead log.
         let has_ended = !self.is_worth_a_flush(Family::Rows) && self.log_rounds.load(Ordering::Relaxed) > 0;
@@ -128,7 +128,7 @@ impl Deletions {
     }
 
     /// Frees the write-ahead log and the space of deleted rows, however small their share is.
-    pub fn compact_full_disk(&self, db: &DB, free_bytes: u64) -> Result<(), rocksdb::Error> {
+    pub(crate) fn compact_full_disk(&self, db: &DB, free_bytes: u64) -> Result<(), rocksdb::Error> {
         for family in Family::ALL {
             db.flush_cf(handle(db, family))?;
         }
@@ -154,7 +154,7 @@ impl Deletions {
     }
 
     /// Returns whether enough rows were deleted for a compaction on a full disk.
-    pub fn can_free_rows(&self, db: &DB, free_bytes: u64) -> bool {
+    pub(crate) fn can_free_rows(&self, db: &DB, free_bytes: u64) -> bool {
         self.freed_bytes(Family::Rows) >= FULL_DISK_FREED_BYTES_MIN
             && self.has_room(db, Family::Rows, free_bytes)
     }
@@ -182,7 +182,7 @@ impl Deletions {
 
 /// Compacts a range of stored keys, or a whole family. A compaction deletes its input only after
 /// writing its output, so a large family is compacted in steps of a quarter of `free_bytes`.
-pub fn compact_within(
+pub(crate) fn compact_within(
     db: &DB,
     family: Family,
     range: Option<(&[u8], &[u8])>,

@@ -51,7 +51,11 @@ pub fn is_encrypted(dir: &Path) -> bool {
 /// # Errors
 /// Returns [`StoreError::WrongKey`] if the database is encrypted and `cipher` is missing or has
 /// another key.
-pub fn prepare(dir: &Path, config: RocksConfig, cipher: Option<&Arc<Cipher>>) -> Result<(), StoreError> {
+pub(crate) fn prepare(
+    dir: &Path,
+    config: RocksConfig,
+    cipher: Option<&Arc<Cipher>>,
+) -> Result<(), StoreError> {
     let paths = Paths::new(dir);
     let finish = || {
         paths

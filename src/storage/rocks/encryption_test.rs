@@ -2,9 +2,9 @@
 
 use std::ops::ControlFlow;
 
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::RowKey;
 use atoll_core::model::ids::{Key, PartitionId};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_runtime::env::store::Store;
 use tempfile::TempDir;
 

@@ -12,7 +12,7 @@ use crate::wal_tail;
 
 /// Converts a RocksDB read error into a store error. Also used for errors from other operations
 /// that need no special handling.
-pub fn from_read(dir: &Path, error: &rocksdb::Error) -> StoreError {
+pub(crate) fn from_read(dir: &Path, error: &rocksdb::Error) -> StoreError {
     let path = dir.to_owned();
     let detail = error.as_ref().to_owned();
     match error.kind() {
@@ -24,7 +24,7 @@ pub fn from_read(dir: &Path, error: &rocksdb::Error) -> StoreError {
 
 /// Converts a RocksDB write error into a store error. The write's outcome is reported as unknown
 /// unless RocksDB rejected the batch before writing to the WAL.
-pub fn from_write(dir: &Path, error: &rocksdb::Error) -> StoreError {
+pub(crate) fn from_write(dir: &Path, error: &rocksdb::Error) -> StoreError {
     match error.kind() {
         // Once a compaction or read has found corruption, RocksDB rejects all writes and reopening
         // does not help.
@@ -38,7 +38,7 @@ pub fn from_write(dir: &Path, error: &rocksdb::Error) -> StoreError {
 
 /// Converts a RocksDB open error into a store error. `database` is the RocksDB directory inside the
 /// data directory `dir`.
-pub fn from_open(dir: &Path, database: &Path, free_bytes: u64, error: &rocksdb::Error) -> StoreError {
+pub(crate) fn from_open(dir: &Path, database: &Path, free_bytes: u64, error: &rocksdb::Error) -> StoreError {
     let text = error.as_ref();
     if is_lock_held(text) {
         return StoreError::Engine {

@@ -12,16 +12,16 @@
 //! Keys and values are opaque to this module, and `codec.rs` encrypts them. Only views have
 //! dedicated threads (`view.rs`).
 
-pub mod codec;
-pub mod deletions;
-pub mod encryption;
-pub mod errors;
-pub mod open;
-pub mod options;
-pub mod shred;
+mod codec;
+mod deletions;
+pub(crate) mod encryption;
+mod errors;
+pub(crate) mod open;
+pub(crate) mod options;
+mod shred;
 #[cfg(any(test, feature = "testing"))]
 pub mod test_kit;
-pub mod view;
+mod view;
 
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use atoll_core::format::keys::row::KeyRange;
+use atoll_core::format::keys::KeyRange;
 use atoll_core::model::limits;
 use atoll_crypto::Cipher;
 use atoll_runtime::env::store::{

@@ -24,7 +24,7 @@ use crate::wal_tail::{self, TruncatedTail, WalTail};
 /// A read-only open replays the write-ahead log in memory instead of failing.
 const FAIL_IF_WAL_EXISTS: bool = false;
 
-pub fn database_dir(dir: &Path) -> PathBuf {
+pub(crate) fn database_dir(dir: &Path) -> PathBuf {
     dir.join("db")
 }
 
@@ -89,7 +89,7 @@ pub struct OpenReport {
 
 /// Opens the database in the data directory, creating it if necessary. Reports a torn WAL tail to
 /// `on_torn_tail` before recovery discards it.
-pub fn open(
+pub(crate) fn open(
     dir: &Path,
     resources: &Resources,
     reserve: &DiskReserve,
@@ -134,7 +134,7 @@ pub fn open(
 
 /// Opens the database without writing to disk, so that reads can continue while a read-write open
 /// is failing.
-pub fn open_read_only(dir: &Path, resources: &Resources) -> Result<DB, rocksdb::Error> {
+pub(crate) fn open_read_only(dir: &Path, resources: &Resources) -> Result<DB, rocksdb::Error> {
     let database = database_dir(dir);
     let options = resources.database();
     let families = resources.families(&DB::list_cf(&options, &database)?);
@@ -178,7 +178,7 @@ fn peek(dir: &Path, cipher: Option<Arc<Cipher>>, family: Family, key: &[u8]) -> 
 
 /// Estimates the bytes that a reopen may write: the WAL contents flushed to tables, plus new log
 /// and manifest files.
-pub fn reopening_bytes(dir: &Path) -> u64 {
+pub(crate) fn reopening_bytes(dir: &Path) -> u64 {
     const NEW_FILES_BYTES: u64 = 4 * 1024 * 1024;
     let entries = fs::read_dir(database_dir(dir))
         .into_iter()
@@ -215,7 +215,7 @@ fn inspect_log(dir: &Path, database: &Path) -> Result<Option<TruncatedTail>, Sto
     }
 }
 
-pub fn handle(db: &DB, family: Family) -> &ColumnFamily {
+pub(crate) fn handle(db: &DB, family: Family) -> &ColumnFamily {
     db.cf_handle(family.name())
         .expect("all families are opened or created with the database")
 }

@@ -83,15 +83,15 @@ impl Default for RocksConfig {
 }
 
 /// The memory pools and the encoding, which are reused when the database is reopened.
-pub struct Resources {
+pub(crate) struct Resources {
     cache: Cache,
-    pub memtables: WriteBufferManager,
+    pub(crate) memtables: WriteBufferManager,
     memtable_bytes: usize,
-    pub codec: Codec,
+    pub(crate) codec: Codec,
 }
 
 impl Resources {
-    pub fn new(config: RocksConfig, codec: Codec) -> Self {
+    pub(crate) fn new(config: RocksConfig, codec: Codec) -> Self {
         Self {
             codec,
             cache: Cache::new_lru_cache(config.block_cache_bytes),
@@ -105,12 +105,12 @@ impl Resources {
         }
     }
 
-    pub fn cache_bytes(&self) -> u64 {
+    pub(crate) fn cache_bytes(&self) -> u64 {
         self.cache.get_usage() as u64
     }
 
     /// Returns the database-wide options.
-    pub fn database(&self) -> Options {
+    pub(crate) fn database(&self) -> Options {
         let mut options = Options::default();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
@@ -156,7 +156,7 @@ impl Resources {
     /// Returns descriptors for all known families and for any unknown families in `existing`. A
     /// directory written by a newer version must open so that the identity check can reject it with
     /// a clear message.
-    pub fn families(&self, existing: &[String]) -> Vec<ColumnFamilyDescriptor> {
+    pub(crate) fn families(&self, existing: &[String]) -> Vec<ColumnFamilyDescriptor> {
         let known: BTreeSet<&str> = Family::ALL.iter().map(|family| family.name()).collect();
         let unknown = existing
             .iter()

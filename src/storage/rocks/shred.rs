@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use atoll_core::format::keys::row::KeyRange;
+use atoll_core::format::keys::KeyRange;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile};
 
@@ -29,14 +29,14 @@ const DELETION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Implements [`Store::shred`] for a database without older snapshots.
-pub struct Shredder<'a> {
-    pub store: &'a dyn Store,
-    pub db: &'a DB,
-    pub codec: &'a Codec,
+pub(crate) struct Shredder<'a> {
+    pub(crate) store: &'a dyn Store,
+    pub(crate) db: &'a DB,
+    pub(crate) codec: &'a Codec,
 }
 
 impl Shredder<'_> {
-    pub fn run(&self, rows: &KeyRange) -> Result<(), StoreError> {
+    pub(crate) fn run(&self, rows: &KeyRange) -> Result<(), StoreError> {
         let errors = self.background_errors()?;
         let logs = self.files(|name| name.ends_with(".log"))?;
         // The write guarantees that the flushes start a new write-ahead log.

@@ -42,13 +42,13 @@ struct OpenView {
 
 /// The open views of a store.
 #[derive(Default)]
-pub struct Views {
+pub(crate) struct Views {
     open: Mutex<Vec<OpenView>>,
 }
 
 impl Views {
     /// Opens a view of the database's current contents.
-    pub fn open(&self, codec: &Codec, db: Arc<DB>) -> Result<Box<dyn StoreView>, StoreError> {
+    pub(crate) fn open(&self, codec: &Codec, db: Arc<DB>) -> Result<Box<dyn StoreView>, StoreError> {
         self.open_with_timeout(codec, db, Duration::from_millis(limits::STORE_VIEW_MS_MAX))
     }
 
@@ -90,7 +90,7 @@ impl Views {
     }
 
     /// Blocks until all views that are open now have closed. Closes them after a grace period.
-    pub fn close_older(&self) {
+    pub(crate) fn close_older(&self) {
         let older = self.open.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let deadline = Instant::now() + CLOSE_GRACE_PERIOD;
         for view in older {
@@ -105,7 +105,7 @@ impl Views {
     }
 
     /// Signals all views to close after their current read.
-    pub fn close_all(&self) {
+    pub(crate) fn close_all(&self) {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         for view in open.iter() {
             // Sending fails if the view is already closed.

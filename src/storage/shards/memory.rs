@@ -8,13 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_core::model::objects::chunk::{Chunk, ChunkId};
-use atoll_core::model::objects::pack::{Extent, PackDescription, ShardId, ShardState};
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::objects::storage_report::{DiskReport, DiskState};
-use atoll_runtime::env::cold::{ColdError, ColdStore, parse_records};
-use atoll_runtime::env::shards::{ShardError, ShardStore};
+use atoll_core::model::objects::{
+    Chunk, ChunkId, DiskReport, DiskState, Extent, PackDescription, ShardId, ShardState, Tier,
+};
 use atoll_runtime::env::store::StoreError;
+use atoll_runtime::env::{ColdError, ColdStore, ShardError, ShardStore, parse_records};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;

@@ -31,16 +31,14 @@ use tokio::time::timeout;
 
 #[cfg(any(test, feature = "testing"))]
 pub use self::memory::{MemoryCold, MemoryShards};
-use atoll_core::format::chunks::SEALED_OVERHEAD_BYTES;
+use atoll_core::format::SEALED_OVERHEAD_BYTES;
 use atoll_core::model::ids::NodeId;
 use atoll_core::model::limits;
-use atoll_core::model::objects::pack::{PackDescription, ShardId, ShardState};
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::objects::storage_report::DiskReport;
+use atoll_core::model::objects::{DiskReport, PackDescription, ShardId, ShardState, Tier};
 use atoll_crypto::Cipher;
 use atoll_runtime::env::blocking::{ErasedOutput, ErasedWork, erase};
-use atoll_runtime::env::shards::{ShardError, ShardStore};
 use atoll_runtime::env::store::{Store, StoreError};
+use atoll_runtime::env::{ShardError, ShardStore};
 
 use crate::disks::{CHECK_TIMEOUT, DataDisk, Disks, SHARD_DIRECTORIES, store_error};
 use crate::pack_catalog::PackCatalog;

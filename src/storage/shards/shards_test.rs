@@ -1,7 +1,6 @@
 //! Tests of both shard stores.
 
-use atoll_core::model::objects::pack::{PackId, Shard, Stripe};
-use atoll_core::model::objects::striping::Scheme;
+use atoll_core::model::objects::{PackId, Scheme, Shard, Stripe};
 use tempfile::TempDir;
 
 use super::*;

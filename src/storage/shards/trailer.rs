@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
 use atoll_core::format::packs::{decode, encode};
-use atoll_core::model::objects::pack::{PackDescription, ShardId};
+use atoll_core::model::objects::{PackDescription, ShardId};
 use atoll_crypto::Cipher;
 
 use super::{block_context, crc64, open_block, seal_block};

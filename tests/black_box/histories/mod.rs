@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 
 use atoll_core::format::values::ConflictLogEntry;
 use atoll_core::model::ids::{Key, RegionId, SubKey};
-use atoll_core::model::records::record::{RecordId, RecordType};
 use atoll_core::model::records::rows::LossReason;
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_simulation::checkers;
 use atoll_simulation::evidence::{self, ClientId, Evidence, FinalRegion, Outcome, Settled};
 use atoll_simulation::rng::Rng;

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::RowKey;
 use atoll_core::format::values::{decode_row, encode_row};
 use atoll_core::model::records::rows::Row;
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};

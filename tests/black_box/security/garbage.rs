@@ -5,11 +5,11 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use atoll_core::format::messages::{Introduction, Message, PROTOCOL_VERSION};
+use atoll_core::format::{Introduction, Message, PROTOCOL_VERSION};
 use atoll_core::model::ids::{Incarnation, PartitionCount};
 use atoll_core::model::limits;
 use atoll_net::certificates::{CertificateDir, NodeCertificates};
-use atoll_net::tls::tls_configs;
+use atoll_net::internals::tls_configs;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection, ConnectionError, Endpoint};
 use rustls::time_provider::DefaultTimeProvider;

@@ -4,9 +4,9 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use atoll_core::format::session::TokenCodec;
-use atoll_core::model::causality::session::SessionToken;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::format::TokenCodec;
+use atoll_core::model::causality::SessionToken;
+use atoll_core::model::time::Hlc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures_util::future::join_all;

@@ -1,12 +1,11 @@
 //! Cursors can be neither read nor forged, and open feeds are charged to their tenant.
 
+use atoll_core::format::TokenCodec;
 use atoll_core::format::consumer::{decode_cursor, encode_cursor};
-use atoll_core::format::session::TokenCodec;
-use atoll_core::model::causality::session::SessionToken;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::causality::{Dot, SessionToken, VersionVector};
 use atoll_core::model::ids::{Incarnation, PartitionId, ReplicaId};
-use atoll_core::model::services::feed::Cursor;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::services::Cursor;
+use atoll_core::model::time::Hlc;
 use data_encoding::BASE64URL_NOPAD;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

@@ -7,39 +7,32 @@ use atoll_core::format::access_key::{self, SignedKey};
 use atoll_core::format::bootstrap::encode_bootstrap;
 use atoll_core::format::group::encode_entry;
 use atoll_core::format::idempotency;
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
 use atoll_core::format::keys::digest::{DigestKey, encode_sum};
 use atoll_core::format::keys::log::{LogKey, LogSeqKey, encode_log_index};
-use atoll_core::format::keys::meta;
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::references::{ReferenceKey, Referrer};
-use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::keys::staging::{ChunkKey, Staged};
-use atoll_core::format::keys::usage::UsageKey;
+use atoll_core::format::keys::{ConflictLogKey, NameKey, ReferenceKey, Referrer, RowKey, UsageKey, meta};
 use atoll_core::format::namespace::{self, StoredHome, StoredSetting};
 use atoll_core::format::snapshot::{
     self, Chain, ChunkContent, Section, SnapshotChunk, SnapshotEnd, SnapshotId,
 };
 use atoll_core::format::values::{self, ConflictLogEntry};
-use atoll_core::model::causality::lineage::Lineage;
+use atoll_core::model::causality::Lineage;
 use atoll_core::model::consensus::{BootstrapRecord, BootstrapState, MemberId};
 use atoll_core::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId};
+use atoll_core::model::objects::StorageClass;
 use atoll_core::model::objects::object::{ChunkId, ObjectValue, null_version};
-use atoll_core::model::objects::storage_class::StorageClass;
-use atoll_core::model::partitions::digest::{DigestSum, LeafId};
-use atoll_core::model::partitions::entry::{Entry, ResyncStep};
 use atoll_core::model::partitions::partition::{PartitionState, Unlogged};
+use atoll_core::model::partitions::{DigestSum, Entry, LeafId, ResyncStep};
+use atoll_core::model::records::RecordType;
 use atoll_core::model::records::idempotency::{
     Fingerprint, IdempotencyKey, IdempotencyRecord, IdempotencyScope,
 };
-use atoll_core::model::records::record::RecordType;
 use atoll_core::model::records::rows::{ListedVersion, LossReason, ObjectSummary, Summary};
-use atoll_core::model::replication::retention::LogTruncation;
+use atoll_core::model::replication::LogTruncation;
 use atoll_core::model::request::{Applied, WriteEffect};
-use atoll_core::model::security::access::{AccessKeyRecord, Grant, KeySecret, Role, SealedSecret};
 use atoll_core::model::security::policy::Policy;
-use atoll_core::model::security::rate_limit::RateLimit;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::security::{AccessKeyRecord, Grant, KeySecret, RateLimit, Role, SealedSecret};
+use atoll_core::model::time::{Hlc, WallTime};
 use atoll_net::certificates::{CertificateAuthority, Validity, create_ca};
 use atoll_storage::Identity;
 use bytes::{Bytes, BytesMut};

@@ -3,18 +3,16 @@
 use std::sync::Arc;
 
 use atoll_core::format::batch::BatchEncoder;
-use atoll_core::format::heartbeat::{Acknowledgement, HeartbeatNumber, NodeHeartbeat};
-use atoll_core::format::messages::{
-    AppliedReport, CallId, CallRequest, CallResponse, Commits, Heartbeat, Introduction, Message,
-    PartitionVector, Ping, ReplicationBatch, Rewind, RewindReason,
+use atoll_core::format::{
+    Acknowledgement, AppliedReport, CallId, CallRequest, CallResponse, Commits, Heartbeat, HeartbeatNumber,
+    Introduction, Message, NodeHeartbeat, PartitionVector, Ping, ReplicationBatch, Rewind, RewindReason,
+    values,
 };
-use atoll_core::format::values;
-use atoll_core::model::cluster::hubs::routes::{Announcement, PeerNode};
-use atoll_core::model::consensus::raft::Term;
-use atoll_core::model::consensus::{BootstrapResponse, BootstrapState, GroupId, SplitLevel};
+use atoll_core::model::cluster::{Announcement, PeerNode};
+use atoll_core::model::consensus::{BootstrapResponse, BootstrapState, GroupId, SplitLevel, Term};
 use atoll_core::model::ids::{Incarnation, PartitionCount, PartitionId};
 use atoll_core::model::replication::leadership::LeadershipClaim;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::time::{Hlc, WallTime};
 use bytes::Bytes;
 
 use super::binary::{bootstrap_record, member};
@@ -183,7 +181,7 @@ fn hub_messages() -> Vec<Message> {
         },
         Message::Placement(atoll_core::model::cluster::placement::PlacementId {
             name: "eu".parse().expect("the name is valid"),
-            created: atoll_core::model::cluster::region_list::Epoch(2),
+            created: atoll_core::model::cluster::Epoch(2),
         }),
         Message::PlacementReady(true),
     ]

@@ -3,35 +3,31 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::log_requests::{LogFilter, LogRequest};
 use atoll_core::format::packs::PackRequest;
-use atoll_core::format::requests::{ChunkRequest, DepartureRequest, PeerRequest, encode_response};
-use atoll_core::model::causality::lineage::Lineage;
-use atoll_core::model::causality::session::{Consistency, SessionToken};
-use atoll_core::model::cluster::paxos::{Ballot, Proposal};
-use atoll_core::model::cluster::region_list::Epoch;
-use atoll_core::model::errors::{Committed, RequestError, Shedding};
+use atoll_core::format::{
+    ChunkRequest, DepartureRequest, LogFilter, LogRequest, PeerRequest, encode_response,
+};
+use atoll_core::model::causality::{Consistency, Lineage, SessionToken};
+use atoll_core::model::cluster::{Ballot, Epoch, Proposal};
 use atoll_core::model::health::RegionState;
 use atoll_core::model::ids::{Key, Namespace, PartitionId, SubKey};
-use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration};
 use atoll_core::model::namespaces::usage::Usage;
+use atoll_core::model::namespaces::{NamespaceChange, NamespaceConfiguration};
 use atoll_core::model::objects::bucket::{
     BucketChange, ObjectListing, ObjectListingKind, ObjectPosition, ObjectQuery, Versioning,
 };
-use atoll_core::model::objects::chunk::ChunkScope;
 use atoll_core::model::objects::lock::LockChange;
 use atoll_core::model::objects::object::{ChunkId, null_version, upload_part};
-use atoll_core::model::objects::pack::{PackChange, PackId};
-use atoll_core::model::objects::search::{Attribute, Comparison, Search, SearchCondition, SearchPage};
-use atoll_core::model::objects::storage_class::StorageClass;
-use atoll_core::model::partitions::digest::DigestSum;
+use atoll_core::model::objects::{
+    Attribute, ChunkScope, Comparison, PackChange, PackId, Search, SearchCondition, SearchPage, StorageClass,
+};
+use atoll_core::model::partitions::DigestSum;
 use atoll_core::model::records::change::ConflictPolicy;
 use atoll_core::model::records::idempotency::{
     Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope, WriteResult,
 };
-use atoll_core::model::records::record::RecordType;
 use atoll_core::model::records::rows::ObjectSummary;
-use atoll_core::model::records::rows::bounded::BoundedOperation;
+use atoll_core::model::records::{BoundedOperation, RecordType};
 use atoll_core::model::request::{
     Action, Applied, BatchRejection, Operation, Origin, PageRequest, Precondition, Query, Request,
     Transaction, WriteEffect, WriteRejection, WriteRequest,
@@ -40,9 +36,9 @@ use atoll_core::model::results::{
     FieldPage, ListedKey, ListedObject, ListingPage, MemberPage, ObjectEntry, ObjectPage, ObjectView,
     PartitionDigest, QueryResult, UploadPartView, UploadView,
 };
-use atoll_core::model::security::access::{AccessKeyId, Principal};
 use atoll_core::model::security::policy::{ConditionKey, Permission, RequestContext};
-use atoll_core::model::trace::{SpanId, TraceContext, TraceId};
+use atoll_core::model::security::{AccessKeyId, Principal};
+use atoll_core::model::{Committed, RequestError, Shedding, SpanId, TraceContext, TraceId};
 use bytes::Bytes;
 
 use super::{Seed, rejected, valid, values as samples};
@@ -56,7 +52,7 @@ fn write(operation: Operation, precondition: Precondition) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
-        lock_time: atoll_core::model::time::hlc::WallTime::default(),
+        lock_time: atoll_core::model::time::WallTime::default(),
     }
 }
 

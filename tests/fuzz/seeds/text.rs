@@ -1,9 +1,9 @@
 //! Seeds for the text targets.
 
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
-use atoll_core::format::session::TokenCodec;
+use atoll_core::format::TokenCodec;
+use atoll_core::format::keys::ConflictLogKey;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::time::{Hlc, WallTime};
 use data_encoding::HEXLOWER;
 
 use super::{Seed, rejected, valid, values as samples};

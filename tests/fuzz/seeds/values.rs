@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::causality::{Dot, VersionVector};
 use atoll_core::model::ids::{Incarnation, Key, Namespace, ReplicaId, SubKey};
 use atoll_core::model::objects::bucket::{Bucket, Versioning};
 use atoll_core::model::objects::object::{
@@ -12,11 +12,9 @@ use atoll_core::model::objects::object::{
 use atoll_core::model::records::change::{
     Change, ChangeMeta, Commit, ConflictPolicy, Content, Delta, Replaces,
 };
-use atoll_core::model::records::record::{RecordId, RecordType, RowId, Version};
-use atoll_core::model::records::rows::bounded::BoundedDelta;
-use atoll_core::model::records::rows::counter::CounterExpiration;
 use atoll_core::model::records::rows::{self, Collection, Row};
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::records::{BoundedDelta, CounterExpiration, RecordId, RecordType, RowId, Version};
+use atoll_core::model::time::{Hlc, WallTime};
 use bytes::Bytes;
 
 pub(crate) fn replica(region: &str, incarnation: u32) -> ReplicaId {

@@ -3,33 +3,30 @@
 
 use atoll_core::format::bootstrap::encode_bootstrap;
 use atoll_core::format::group::encode_entry;
-use atoll_core::format::idempotency;
 use atoll_core::format::keys::idempotency::{OutcomeKey, OutcomeTimeKey};
 use atoll_core::format::keys::raft::RaftEntryKey;
-use atoll_core::format::messages::{LevelReport, Message, Rewind, RewindReason};
 use atoll_core::format::raft::{self, StoredEntry, StoredLogId, StoredMembers, StoredPayload};
 use atoll_core::format::snapshot::SnapshotId;
 use atoll_core::format::values::{self, ConflictLogEntry};
-use atoll_core::model::causality::vector::{Dot, VersionVector};
-use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
-use atoll_core::model::cluster::region_list::{NodeAddress, RegionList};
-use atoll_core::model::consensus::raft::{RaftIndex, RaftNodeId, Term};
+use atoll_core::format::{LevelReport, Message, Rewind, RewindReason, idempotency};
+use atoll_core::model::causality::{Dot, VersionVector};
+use atoll_core::model::cluster::{FeatureLevel, LevelState, NodeAddress, RegionList};
 use atoll_core::model::consensus::{
-    BootstrapRecord, BootstrapResponse, BootstrapState, GroupId, MemberId, NodeRole,
+    BootstrapRecord, BootstrapResponse, BootstrapState, GroupId, MemberId, NodeRole, RaftIndex, RaftNodeId,
+    Term,
 };
 use atoll_core::model::ids::{Incarnation, PartitionId};
 use atoll_core::model::objects::lock::LockRejection;
-use atoll_core::model::partitions::digest::{DigestSum, LeafId};
-use atoll_core::model::partitions::entry::{Entry, ResyncStep};
 use atoll_core::model::partitions::repair::{RowRepair, RowSelection};
+use atoll_core::model::partitions::{DigestSum, Entry, LeafId, ResyncStep};
+use atoll_core::model::records::RecordType;
 use atoll_core::model::records::idempotency::{
     Fingerprint, IdempotencyKey, IdempotencyRecord, IdempotencyScope,
 };
-use atoll_core::model::records::record::RecordType;
 use atoll_core::model::records::rows::{LossReason, Summary};
 use atoll_core::model::request::{Applied, BatchRejection, WriteEffect, WriteRejection};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::trace::{SpanId, TraceContext, TraceId};
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{SpanId, TraceContext, TraceId};
 use bytes::Bytes;
 
 use super::{Seed, numbered, values as samples};

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::mem::ManuallyDrop;
 
 use atoll_core::format::keys::log::LogKey;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::records::change::EncodedCommit;
 use atoll_core::model::request::Operation;

@@ -4,17 +4,14 @@
 use std::fmt::Debug;
 
 use atoll_core::format::codec::DecodeError;
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
 use atoll_core::format::keys::digest::{self, DigestKey};
 use atoll_core::format::keys::idempotency::{OutcomeKey, OutcomeTimeKey};
 use atoll_core::format::keys::log::{self, LogKey, LogSeqKey};
-use atoll_core::format::keys::names::NameKey;
 use atoll_core::format::keys::raft::RaftEntryKey;
-use atoll_core::format::keys::references::ReferenceKey;
-use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::keys::staging::ChunkKey;
-use atoll_core::format::keys::usage::UsageKey;
-use atoll_core::format::keys::{end_of_prefix, meta, search};
+use atoll_core::format::keys::{
+    ConflictLogKey, NameKey, ReferenceKey, RowKey, UsageKey, end_of_prefix, meta, search,
+};
 
 use super::Verdict;
 

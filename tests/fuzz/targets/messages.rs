@@ -1,14 +1,15 @@
 //! Targets for peer frames and the batches and requests that they contain.
 
 use atoll_core::format::batch::{self, BatchEncoder};
-use atoll_core::format::messages::{AppliedReport, Heartbeat, Message, PartitionVector, ReplicationBatch};
-use atoll_core::format::requests::{PeerRequest, decode_response, encode_response};
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::errors::RequestError;
+use atoll_core::format::{
+    AppliedReport, Heartbeat, Message, PartitionVector, PeerRequest, ReplicationBatch, decode_response,
+    encode_response,
+};
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::PartitionCount;
-use atoll_core::model::limits;
 use atoll_core::model::request::{Action, Precondition};
 use atoll_core::model::results::QueryResult;
+use atoll_core::model::{RequestError, limits};
 
 use super::Verdict;
 use crate::judge::input_expands_to;

@@ -6,16 +6,16 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use atoll_core::config::{ClusterConfig, HostPort};
-use atoll_core::format::keys::conflict_log::ConflictLogKey;
-use atoll_core::format::session::TokenCodec;
+use atoll_core::format::TokenCodec;
+use atoll_core::format::keys::ConflictLogKey;
 use atoll_core::model::ids::{ClusterName, Key, Namespace, NodeId, RegionId, SubKey};
 use atoll_core::model::limits;
-use atoll_core::model::records::record::Version;
-use atoll_core::model::security::access::{Grant, Principal, Role};
+use atoll_core::model::records::Version;
 use atoll_core::model::security::policy::{
     AccessRequest, ConditionKey, Permission, Policy, RequestContext, Requester,
 };
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::security::{Grant, Principal, Role};
+use atoll_core::model::time::WallTime;
 use data_encoding::HEXLOWER;
 
 use super::Verdict;

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use atoll_auth::audit::{AuditLog, read_files};
-use atoll_core::config::options::AuditOptions;
+use atoll_core::config::AuditOptions;
 use atoll_core::model::limits;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_node::NodePorts;
 use atoll_node::test_kit::{hooks, ports_on};
 use axum::body::Body;

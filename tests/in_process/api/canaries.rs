@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::reveals::Reveals;
+use atoll_api::internals::Reveals;
 use atoll_core::model::ids::Key;
 use atoll_core::model::objects::object::{ObjectValue, ObjectVersion, null_version};
 use atoll_core::model::records::change::{ConflictPolicy, Delta, Replaces};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_services::merge_handlers::samples::CART;
 use bytes::Bytes;
 use data_encoding::{BASE64, HEXLOWER, HEXLOWER_PERMISSIVE};

@@ -5,15 +5,16 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_api::v1::cluster::status;
 use atoll_cluster::health::overview::{Leaderless, NodeReachability, RegionNodeStatus};
-use atoll_cluster::health::status::{RequestTotals, ResyncStatus, StatusView};
-use atoll_cluster::state::peer_view::{LinkState, PeerView};
+use atoll_cluster::health::{RequestTotals, StatusView};
+use atoll_cluster::internals::ResyncStatus;
+use atoll_cluster::state::{LinkState, PeerView};
 use atoll_core::model::health::RegionState;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::records::change::{ConflictPolicy, Content};
 use atoll_node::NodeHooks;
 use atoll_node::test_kit::{hooks, ports_on};
-use atoll_runtime::env::link::{TlsCredentialStatus, TrustedCa};
-use atoll_services::admin::configuration::FixedConfiguration;
+use atoll_runtime::env::{TlsCredentialStatus, TrustedCa};
+use atoll_services::admin::FixedConfiguration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -40,7 +41,7 @@ fn status_serializes_all_fields() {
         requests: RequestTotals::default(),
         missing_chunks: 2,
         missing_bytes: 2048,
-        purge: atoll_cluster::state::partition_table::PurgeBacklog::default(),
+        purge: atoll_cluster::internals::PurgeBacklog::default(),
         credentials: TlsCredentialStatus {
             expires: UNIX_EPOCH + Duration::from_secs(1 << 60),
             authorities: vec![TrustedCa {

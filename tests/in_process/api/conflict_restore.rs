@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::objects::object::{ChunkId, ChunkRef, ObjectBytes, ObjectVersion};
 use atoll_core::model::records::change::{ConflictPolicy, Delta, Replaces};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::{Action, Operation, Precondition, Transaction, WriteRequest};
 use serde_json::{Value, json};
 

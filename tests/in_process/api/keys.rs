@@ -2,12 +2,12 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use atoll_cluster::metadata::access::AccessRules;
+use atoll_cluster::metadata::AccessRules;
 use atoll_core::format::access_key::{self, SignedKey};
 use atoll_core::model::limits;
 use atoll_core::model::samples::access_key;
-use atoll_core::model::security::access::{Grant, KeySecret, Role};
-use atoll_runtime::telemetry::violations::Violation;
+use atoll_core::model::security::{Grant, KeySecret, Role};
+use atoll_runtime::telemetry::Violation;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::Instant;

@@ -3,17 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::access::AccessRules;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::metadata::AccessRules;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::limits;
 use atoll_core::model::request::{Action, Query, Request};
-use atoll_core::model::security::access::{Principal, Role};
-use atoll_core::model::security::rate_limit::RateLimit;
+use atoll_core::model::security::{Principal, RateLimit, Role};
+use atoll_core::model::{RequestError, limits};
 use atoll_node::NodePorts;
 use atoll_node::test_kit::{hooks, ports_on};
-use atoll_runtime::admission::NotAdmitted;
-use atoll_runtime::admission::pools::{Queue, ShareKind};
+use atoll_runtime::admission::{NotAdmitted, Queue, ShareKind};
 use serde_json::{Value, json};
 
 use crate::api::access::{AuthServer, id_of};

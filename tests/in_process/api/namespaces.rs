@@ -3,17 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::problem::Problem;
+use atoll_api::Problem;
 use atoll_coordinator::request::response::Response;
-use atoll_core::format::requests::{PeerRequest, decode_response};
-use atoll_core::format::session::TokenCodec;
-use atoll_core::model::causality::session::SessionToken;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::namespaces::namespace::NamespaceChange;
+use atoll_core::format::{PeerRequest, TokenCodec, decode_response};
+use atoll_core::model::causality::SessionToken;
+use atoll_core::model::cluster::PeerNode;
+use atoll_core::model::namespaces::NamespaceChange;
 use atoll_core::model::records::change::{ConflictPolicy, Content};
 use atoll_core::model::request::{Action, Request};
-use atoll_core::model::security::access::Principal;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::security::Principal;
+use atoll_core::model::time::Hlc;
 use atoll_node::test_kit::{hooks, ports_on};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use atoll_api::endpoints::{BodyContentType, Parameter, Payload, Schemas};
 use atoll_core::model::limits;
-use atoll_runtime::admission::scratch::Scratch;
+use atoll_runtime::admission::Scratch;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;

@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use atoll_api::server::{Encrypted, OpenEndedResponse};
+use atoll_api::internals::{Encrypted, OpenEndedResponse};
 use atoll_auth::AuthKey;
 use atoll_auth::audit::AuditLog;
-use atoll_cluster::metadata::access::AccessRules;
-use atoll_core::config::options::AuditOptions;
-use atoll_core::model::security::access::Role;
+use atoll_cluster::metadata::AccessRules;
+use atoll_core::config::AuditOptions;
+use atoll_core::model::security::Role;
 use atoll_node::NodePorts;
 use axum::body::Body;
 use axum::http::Request;

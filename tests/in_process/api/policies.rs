@@ -1,9 +1,9 @@
 //! Tests of access key policies through the HTTP API.
 
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::{Action, Request};
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_core::model::security::policy::{ConditionKey, RequestContext};
 use serde_json::{Value, json};
 

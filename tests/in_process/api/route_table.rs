@@ -1,7 +1,7 @@
 //! Enumerates the routes of both APIs, for tests that must cover every endpoint.
 
 use atoll_api::endpoints::Endpoint;
-use atoll_api::reveals::Reveals;
+use atoll_api::internals::Reveals;
 use atoll_api::routes;
 use atoll_api::s3::table::{self, S3Operation};
 use bytes::Bytes;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::v1::auth::throttle::FAILURES_MAX;
+use atoll_api::internals::FAILURES_MAX;
 use atoll_core::model::limits;
 use atoll_node::test_kit::ports_on;
 use serde_json::json;

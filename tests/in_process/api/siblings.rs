@@ -1,6 +1,6 @@
 //! Tests of registers with siblings through the HTTP API.
 
-use atoll_api::v1::data::siblings::parse_context;
+use atoll_api::internals::parse_context;
 use atoll_core::model::limits;
 use atoll_core::model::records::change::{ConflictPolicy, Content};
 use base64::Engine as _;

@@ -1,6 +1,6 @@
 //! Tests that need a real socket: unread request bodies and unparsed paths.
 
-use atoll_api::server::{ConnectionLimits, Server};
+use atoll_api::{ConnectionLimits, Server};
 use atoll_core::model::limits;
 use atoll_runtime::supervision::Supervisor;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

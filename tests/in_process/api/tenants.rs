@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use atoll_core::model::ids::{Key, Namespace, PartitionId};
 use atoll_core::model::limits;
-use atoll_core::model::namespaces::namespace::NamespaceChange;
+use atoll_core::model::namespaces::NamespaceChange;
 use atoll_core::model::namespaces::usage::Usage;
 use atoll_core::model::records::change::{ConflictPolicy, Content, Delta, Replaces};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::{Action, Query, Request};
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_node::test_kit::ports_on;
 use bytes::Bytes;
 use serde_json::{Value, json};

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use atoll_core::format::keys::meta;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_node::test_kit::{hooks, ports_on};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::env::store::{Durability, Family};
 use atoll_runtime::wait::wait_until;
-use atoll_storage::partition::InitialSync;
-use atoll_storage::partition::set_all_synced;
+use atoll_storage::partition::{InitialSync, set_all_synced};
 use futures_util::future::join;
 use tokio::time::{Instant, sleep, timeout};
 

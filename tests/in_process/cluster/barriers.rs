@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
-use atoll_cluster::state::frontier_waiter::{FrontierStatus, FrontierWaiter as _};
+use atoll_cluster::state::{FrontierStatus, FrontierWaiter as _};
 use atoll_core::format::snapshot::SnapshotId;
-use atoll_core::model::causality::frontier::Frontier;
-use atoll_core::model::causality::vector::Dot;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::causality::{Dot, Frontier};
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::partitions::entry::ResyncStep;
+use atoll_core::model::partitions::ResyncStep;
 use atoll_core::model::partitions::repair::RowSelection;
-use atoll_core::model::replication::inbox::Blocked;
+use atoll_core::model::replication::Blocked;
 use atoll_node::NodePorts;
 use atoll_replication::partition::{Maintenance, PartitionMessage};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::env::store::Family;
 use atoll_storage::partition::SnapshotSource;
 use tokio::sync::oneshot;

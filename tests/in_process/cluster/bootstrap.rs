@@ -8,20 +8,16 @@ use std::time::Duration;
 use atoll_core::format::bootstrap::encode_bootstrap;
 use atoll_core::format::keys::{meta, raft};
 use atoll_core::format::raft::{StoredApplied, StoredMembers, encode_applied};
-use atoll_core::model::consensus::raft::RaftNodeId;
 use atoll_core::model::consensus::{
-    BootstrapRecord, BootstrapState, LocalMembership, MemberId, NodeRole, REGION_GROUP,
+    BootstrapRecord, BootstrapState, LocalMembership, MemberId, NodeRole, REGION_GROUP, RaftNodeId,
 };
 use atoll_core::model::ids::{Incarnation, PartitionId};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_node::EngineSeed;
-use atoll_node::bootstrap::{Joined, join_region, prepare_store};
-use atoll_node::ports::NodePorts;
-use atoll_node::start_error::StartError;
+use atoll_node::internals::{Joined, NodePorts, StartError, join_region, prepare_store};
 use atoll_runtime::env::link_conformance::within;
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
-use atoll_storage::partition::InitialSync;
-use atoll_storage::partition::{is_synced, set_all_synced};
+use atoll_storage::partition::{InitialSync, is_synced, set_all_synced};
 
 use crate::harness::{ClusterBuilder, Disk, TestCluster};
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_runtime::env::link::{Connection, DialTarget, LinkError, Network};
+use atoll_runtime::env::{Connection, DialTarget, LinkError, Network};
 
 use crate::cluster::placed_features;
 use crate::harness::objects::content;

@@ -3,11 +3,11 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{Key, PartitionId, ReplicaId};
 use atoll_core::model::records::change::{Change, Commit, Delta, EncodedCommit};
-use atoll_core::model::records::record::{RecordId, RecordType};
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::records::{RecordId, RecordType};
+use atoll_core::model::time::Hlc;
 use atoll_replication::partition::{CommitOrigin, PartitionMessage};
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::state::continuity::Continuity;
+use atoll_cluster::state::Continuity;
 use atoll_core::model::ids::Namespace;
 use futures_util::future::join_all;
 use tokio::time::Instant;

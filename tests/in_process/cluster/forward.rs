@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use atoll_coordinator::routing::regions::RegionRoute;
+use atoll_coordinator::routing::RegionRoute;
 use atoll_core::model::ids::{Key, PartitionId};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::{Action, Request};
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 
 use crate::harness::{TestCluster, until};
 

@@ -1,10 +1,9 @@
 //! Tests clusters whose regions connect through hubs.
 
 use atoll_cluster::rpc::streams::open;
-use atoll_core::format::messages::Message;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::cluster::hubs::routes::PeerNode;
-use atoll_core::model::cluster::region_list::MemberState;
+use atoll_core::format::Message;
+use atoll_core::model::causality::Consistency;
+use atoll_core::model::cluster::{MemberState, PeerNode};
 use atoll_core::model::request::Precondition;
 use atoll_runtime::env::link_conformance::{target, within};
 

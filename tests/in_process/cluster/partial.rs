@@ -5,21 +5,18 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use atoll_coordinator::request::response::Response;
-use atoll_core::format::keys::names::NameKey;
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::format::requests::PeerRequest;
-use atoll_core::model::consensus::REGION_GROUP;
-use atoll_core::model::consensus::votes::LEASE_MS;
-use atoll_core::model::errors::RequestError;
+use atoll_core::format::PeerRequest;
+use atoll_core::format::keys::{NameKey, RowKey};
+use atoll_core::model::RequestError;
+use atoll_core::model::consensus::{LEASE_MS, REGION_GROUP};
 use atoll_core::model::ids::{Key, Namespace, PartitionId};
-use atoll_core::model::partitions::partition_set::PartitionSet;
-use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::partitions::{PartitionSet, partition_of};
+use atoll_core::model::records::RecordType;
 use atoll_core::model::records::change::ConflictPolicy;
-use atoll_core::model::records::record::RecordType;
 use atoll_core::model::request::{
     Action, Operation, PageRequest, Precondition, Query, Request, Transaction, WriteRequest,
 };
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};

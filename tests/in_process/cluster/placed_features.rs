@@ -7,7 +7,7 @@ use atoll_auth::AuthKey;
 use atoll_cluster::tables::{RecordCodec, SystemRecord};
 use atoll_core::config::ObjectsOptions;
 use atoll_core::format::access_key;
-use atoll_core::model::security::access::AccessKeyId;
+use atoll_core::model::security::AccessKeyId;
 use atoll_services::merge_handlers::samples::CART;
 use serde_json::{Value, json};
 

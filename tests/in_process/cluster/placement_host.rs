@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use atoll_cluster::rpc::placements::query_readiness;
+use atoll_cluster::rpc::query_readiness;
 use atoll_net::https::http_client;
 use atoll_net::https::test_certificate::TestCertificate;
-use atoll_runtime::env::link::DialTarget;
+use atoll_runtime::env::DialTarget;
 use atoll_runtime::env::store::StoreError;
-use atoll_services::admin::configuration::ReloadMode;
+use atoll_services::admin::ReloadMode;
 use axum::body::Body;
 use axum::http::Request;
 use serde_json::json;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::env::store::StoreError;
 use serde_json::{Value, json};
 

@@ -3,11 +3,10 @@
 
 use std::time::Duration;
 
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::format::keys::{meta, purge};
+use atoll_core::format::keys::{RowKey, meta, purge};
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::replication::retention::TruncationPlanner;
+use atoll_core::model::replication::TruncationPlanner;
 use atoll_replication::partition::{Maintenance, PartitionMessage};
 use atoll_runtime::env::store::{Family, Store as _};
 use atoll_storage::partition::marks_from;

@@ -4,14 +4,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::row::KeyRange;
-use atoll_core::model::objects::chunk::ChunkId;
-use atoll_core::model::objects::pack::{PackId, ShardId};
-use atoll_core::model::objects::storage_class::Tier;
+use atoll_core::format::keys::KeyRange;
+use atoll_core::model::objects::{ChunkId, PackId, ShardId, Tier};
 use atoll_node::NodePorts;
-use atoll_runtime::env::cold::{ColdStore as _, ColdTier};
-use atoll_runtime::env::shards::ShardStore as _;
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
+use atoll_runtime::env::{ColdStore as _, ColdTier, ShardStore as _};
 use atoll_storage::{MemoryCold, MemoryShards, partition};
 use bytes::Bytes;
 use tokio::time::sleep;

@@ -3,14 +3,14 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::namespaces::namespace::NamespaceChange;
-use atoll_core::model::objects::chunk::ChunkId;
+use atoll_core::model::namespaces::NamespaceChange;
+use atoll_core::model::objects::ChunkId;
 use atoll_core::model::request::{Action, Precondition};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::env::store::{Family, Store as _};
-use atoll_storage::chunk_sweeps::InDoubt;
+use atoll_storage::InDoubt;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::sleep;

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use atoll_core::model::cluster::region_list::{Epoch, MemberState};
+use atoll_core::model::cluster::{Epoch, MemberState};
 use atoll_core::model::ids::RegionId;
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -303,7 +303,7 @@ async fn single_region_grows_and_a_fenced_region_receives_the_list() {
     cluster.stop_node("us-1").await;
     let membership = &cluster[0].coordinator().membership;
     until(async || !membership.is_reachable(&id("us"))).await;
-    let evict = |list: &atoll_core::model::cluster::region_list::RegionList| list.evict(id("us"), id("eu"));
+    let evict = |list: &atoll_core::model::cluster::RegionList| list.evict(id("us"), id("eu"));
     let soon = Instant::now() + Duration::from_millis(300);
     membership.change(soon, evict).await.unwrap_err();
     membership

@@ -5,15 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use atoll_core::format::log_requests::LogEnd;
 use atoll_core::format::packs::PackRequest;
-use atoll_core::format::requests::{ChunkRequest, DepartureRequest, PeerRequest};
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::region_list::Epoch;
-use atoll_core::model::errors::RequestError;
+use atoll_core::format::{ChunkRequest, DepartureRequest, LogEnd, PeerRequest};
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::Epoch;
 use atoll_core::model::ids::PartitionId;
+use atoll_core::model::objects::ShardState;
 use atoll_core::model::objects::object::ChunkId;
-use atoll_core::model::objects::pack::ShardState;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 

@@ -4,10 +4,10 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use atoll_core::format::keys::RowKey;
 use atoll_core::format::keys::digest::{DigestKey, decode_sum, encode_sum};
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::model::partitions::digest::{DigestSum, RowHasher};
-use atoll_core::model::records::record::RecordType;
+use atoll_core::model::partitions::{DigestSum, RowHasher};
+use atoll_core::model::records::RecordType;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, WriteSet};
 
 use crate::harness::{TestCluster, until};

@@ -1,6 +1,6 @@
 //! Tests that a session outlives the region that served it (decision 0107).
 
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::FeatureLevel;
 
 use crate::harness::{ClusterNode, TestCluster, until};
 

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::references::{ReferenceKey, Referrer};
+use atoll_core::format::keys::{ReferenceKey, Referrer};
 use atoll_core::format::manifest;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::objects::object::{ManifestRef, ObjectBytes};
-use atoll_core::model::objects::storage_class::Tier;
+use atoll_core::model::objects::{Chunk, Tier};
 use atoll_core::model::request::Precondition;
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
 use serde_json::Value;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use atoll_core::model::limits;
 use atoll_core::model::records::rows::LossReason;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::future::join_all;

@@ -8,32 +8,26 @@ use atoll_cluster::rpc::query;
 use atoll_cluster::rpc::streams::{next, open};
 use atoll_cluster::rpc::test_kit::introduction;
 use atoll_coordinator::request::response::Response;
-use atoll_core::format::access_key;
 use atoll_core::format::group::GroupRequest;
-use atoll_core::format::heartbeat::NodeHeartbeat;
-use atoll_core::format::messages::{
-    AppliedReport, CallId, CallRequest, Commits, Heartbeat, Introduction, Message, Ping, ReplicationBatch,
-    Rewind,
-};
 use atoll_core::format::raft::StoredVote;
-use atoll_core::format::requests::{PeerRequest, decode_response};
-use atoll_core::model::causality::vector::{Dot, VersionVector};
-use atoll_core::model::consensus::REGION_GROUP;
-use atoll_core::model::consensus::raft::{RaftNodeId, Term};
+use atoll_core::format::{
+    AppliedReport, CallId, CallRequest, Commits, Heartbeat, Introduction, Message, NodeHeartbeat,
+    PeerRequest, Ping, ReplicationBatch, Rewind, access_key, decode_response,
+};
+use atoll_core::model::causality::{Dot, VersionVector};
+use atoll_core::model::consensus::{REGION_GROUP, RaftNodeId, Term};
 use atoll_core::model::ids::{Incarnation, Key, PartitionCount, PartitionId, ReplicaId};
-use atoll_core::model::partitions::partition_set::PartitionSet;
-use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::partitions::{PartitionSet, partition_of};
 use atoll_core::model::records::change::{Commit, EncodedCommit};
 use atoll_core::model::replication::leadership::LeadershipClaim;
 use atoll_core::model::request::{Action, Query, Request};
-use atoll_core::model::security::access::{AccessKeyId, Principal};
-use atoll_core::model::time::hlc::{Hlc, check_time};
+use atoll_core::model::security::{AccessKeyId, Principal};
+use atoll_core::model::time::{Hlc, check_time};
 use atoll_net::QuicNetwork;
 use atoll_replication::test_kit::{commit, dot, vector};
-use atoll_runtime::env::clock::{Clock as _, SystemClock};
-use atoll_runtime::env::link::{Connection, DialTarget, Network as _, Stream};
 use atoll_runtime::env::link_conformance::within;
-use atoll_runtime::telemetry::violations::Violation;
+use atoll_runtime::env::{Clock as _, Connection, DialTarget, Network as _, Stream, SystemClock};
+use atoll_runtime::telemetry::Violation;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 

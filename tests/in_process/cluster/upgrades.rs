@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_core::model::cluster::feature_level::{FeatureLevel, LevelState};
+use atoll_core::model::cluster::{FeatureLevel, LevelState};
 use atoll_node::NodePorts;
 use atoll_runtime::env::store::{Durability, Store as _};
 use parking_lot::Mutex;

@@ -7,18 +7,18 @@ use std::time::SystemTime;
 use atoll_auth::AuthKey;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::ids::{NodeId, RegionId};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_net::certificates::{CertificateDir, Overwrite, Validity};
 use atoll_net::https::http_client;
 use atoll_net::https::test_certificate::TestCertificate;
+use atoll_node::internals::render_workers;
 use atoll_node::metrics::page::MetricsPage;
-use atoll_node::metrics::workers::render_workers;
 use atoll_node::{Node, NodeOptions, test_kit};
 use atoll_runtime::supervision::Kind::{Actor, Task, Thread, Worker};
 use atoll_runtime::supervision::{
     ActivityState, ActivityStatus, FAILING_THRESHOLD, Kind, Registry, STABILIZATION_PERIOD,
 };
-use atoll_runtime::telemetry::tracer::TraceOptions;
+use atoll_runtime::telemetry::TraceOptions;
 use axum::body::Body;
 use axum::http::Request;
 use futures_util::future::join_all;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use atoll_core::model::cluster::placement::CopyId;
 use atoll_node::NodePorts;
 use atoll_node::test_kit::ports_on;
-use atoll_runtime::env::clock::Clock;
+use atoll_runtime::env::Clock;
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
 use atoll_storage::{ChunkMemory, MemoryChunks, MemoryShards, MemoryStore};
 use parking_lot::Mutex;

@@ -34,14 +34,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::state::continuity::Continuity;
+use atoll_cluster::state::Continuity;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_net::test_network::TestNetwork;
 use atoll_node::NodePorts;
+use atoll_runtime::env::SystemClock;
 use atoll_runtime::env::blocking::BlockingWork;
-use atoll_runtime::env::clock::SystemClock;
 use atoll_runtime::env::link_conformance::within;
 use atoll_runtime::supervision::Supervisor;
 use atoll_storage::{CommitterThread, ExpectedIdentity, Identity, NoopCommitObserver, check_or_create};

@@ -5,18 +5,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use atoll_core::config::ObjectsOptions;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::namespaces::namespace::NamespaceChange;
+use atoll_core::model::namespaces::NamespaceChange;
 use atoll_core::model::objects::bucket::{Bucket, BucketChange, ObjectQuery};
 use atoll_core::model::objects::object::ObjectVersion;
 use atoll_core::model::request::{
     Action, Operation, Precondition, Query, Request, Transaction, WriteRequest,
 };
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::security::Principal;
+use atoll_core::model::time::WallTime;
 use atoll_node::NodeCore;
 use atoll_objects::{Stored, UploadDestination, UploadKind};
 use bytes::Bytes;

@@ -5,13 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use atoll_cluster::rpc::placements::EngineReadiness as _;
+use atoll_cluster::rpc::EngineReadiness as _;
 use atoll_core::config::ClusterConfig;
 use atoll_core::model::cluster::placement::CopyId;
 use atoll_core::model::ids::NodeId;
-use atoll_node::placements::PlacementEngine;
+use atoll_node::internals::PlacementEngine;
 use atoll_node::{EngineStorage, NodeHooks, PlacementStorage, StartError};
-use atoll_runtime::env::clock::Clock;
+use atoll_runtime::env::Clock;
 use atoll_runtime::env::store::{Family, Store as _};
 use atoll_storage::{ExpectedIdentity, check_or_create};
 use serde_json::json;

@@ -5,11 +5,11 @@ use std::time::SystemTime;
 
 use atoll_api::s3::S3Port;
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
-use atoll_cluster::metadata::access::AccessRules;
+use atoll_cluster::metadata::AccessRules;
 use atoll_core::config::ClusterConfig;
 use atoll_node::test_kit::{hooks, ports_on, start};
 use atoll_node::{NodeCore, NodePorts};
-use atoll_runtime::env::clock::format_time;
+use atoll_runtime::env::format_time;
 use axum::body::{Body, HttpBody as _};
 use axum::http::Request;
 use data_encoding::HEXLOWER;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use atoll_core::format::keys::row::KeyRange;
+use atoll_core::format::keys::KeyRange;
 use atoll_runtime::env::store::{Durability, Family, Store, StoreError, StoreView, Update, Visit, WriteSet};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};

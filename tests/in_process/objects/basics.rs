@@ -4,19 +4,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::format::keys::references::ReferenceKey;
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::format::manifest;
-use atoll_core::format::requests::{ChunkRequest, PeerRequest};
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::format::keys::{ReferenceKey, RowKey};
+use atoll_core::format::{ChunkRequest, PeerRequest, manifest};
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits::{
     CHUNK_BYTES_MAX, OBJECT_CHUNKS_MAX, OBJECT_INLINE_BYTES_MAX, READ_CHUNKS_MAX,
 };
-use atoll_core::model::objects::chunk::ChunkScope;
+use atoll_core::model::objects::ChunkScope;
 use atoll_core::model::objects::object::{ChunkId, ChunkRef, ObjectBytes, null_version};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::Precondition;
 use atoll_objects::StoreFailure;
 use atoll_runtime::env::store::{Durability, Family, Store as _, StoreError, WriteSet};

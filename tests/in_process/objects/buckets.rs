@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::metadata::authorizer::PolicyBudget;
-use atoll_coordinator::request::executor::Executor;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::metadata::PolicyBudget;
+use atoll_coordinator::request::Executor;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::namespaces::namespace::NamespaceChange;
+use atoll_core::model::namespaces::NamespaceChange;
 use atoll_core::model::objects::bucket::{Bucket, BucketChange, ObjectQuery};
 use atoll_core::model::objects::object::{ObjectVersion, null_version};
 use atoll_core::model::request::{
     Action, Operation, Precondition, Query, Request, Transaction, WriteRequest,
 };
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_core::model::security::policy::{Permission, RequestContext};
 
 use crate::harness::s3_client::{assert_s3_error, send, texts};

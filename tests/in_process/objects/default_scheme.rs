@@ -2,12 +2,10 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::objects::pack::Pack;
-use atoll_core::model::objects::striping::Scheme;
+use atoll_core::model::objects::{Pack, Scheme};
 use atoll_node::NodePorts;
-use atoll_runtime::env::cold::ColdTier;
-use atoll_storage::MemoryCold;
-use atoll_storage::pack_catalog::PackCatalog;
+use atoll_runtime::env::ColdTier;
+use atoll_storage::{MemoryCold, PackCatalog};
 use bytes::Bytes;
 
 use crate::harness::objects::content;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_node::NodePorts;
 use serde_json::Value;
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::limits::{CHUNK_BYTES_MAX, OBJECT_CHUNKS_MAX};
 use atoll_core::model::objects::object::ChunkId;
-use atoll_runtime::env::chunks::IsUsed;
+use atoll_runtime::env::IsUsed;
 
 use crate::cluster::placed_features::{BUCKET_IN_EU, with_auth_key};
 use crate::harness::objects::content;

@@ -1,8 +1,8 @@
 //! Tests of the cluster-wide check for objects whose data is missing.
 
 use atoll_core::format::manifest;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::causality::Consistency;
+use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::{ChunkRef, ManifestRef, ObjectBytes};
 use atoll_core::model::request::Precondition;
 use atoll_objects::Stored;

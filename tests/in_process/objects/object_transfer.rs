@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::limits::CHUNK_BYTES_MAX;
-use atoll_core::model::objects::chunk::Chunk;
+use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::ObjectVersion;
 use atoll_core::model::request::Precondition;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::time::Tick;
 use bytes::Bytes;
 use tokio::time::sleep;
 

@@ -3,12 +3,10 @@
 use std::sync::Arc;
 
 use atoll_core::model::limits::CHUNK_BYTES_MAX;
-use atoll_core::model::objects::pack::Pack;
-use atoll_core::model::objects::storage_class::Tier;
+use atoll_core::model::objects::{Pack, Tier};
 use atoll_node::NodePorts;
-use atoll_runtime::env::cold::ColdTier;
-use atoll_storage::MemoryCold;
-use atoll_storage::pack_catalog::PackCatalog;
+use atoll_runtime::env::ColdTier;
+use atoll_storage::{MemoryCold, PackCatalog};
 use bytes::Bytes;
 
 use crate::harness::objects::content;

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use atoll_core::format::keys::references::ReferenceKey;
-use atoll_core::format::keys::row::RowKey;
+use atoll_core::format::keys::{ReferenceKey, RowKey};
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::objects::lifecycle::ExpiredKind;
+use atoll_core::model::objects::ExpiredKind;
 use atoll_core::model::objects::object::{ChunkId, null_version};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_runtime::env::store::{Durability, Family, Store as _, WriteSet};
 use tokio::time::sleep;
 

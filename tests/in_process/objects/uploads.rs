@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::limits;
-use atoll_core::model::namespaces::namespace::NamespaceChange;
+use atoll_core::model::namespaces::NamespaceChange;
 use atoll_core::model::request::Action;
 use bytes::Bytes;
 use tokio::time::sleep;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use atoll_auth::audit::AuditLog;
-use atoll_core::config::options::AuditOptions;
+use atoll_core::config::AuditOptions;
 use serde_json::{Value, json};
 
 use crate::api::audit::{self, disconnect_during_body};

@@ -4,20 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_auth::AuthKey;
-use atoll_core::format::binding;
-use atoll_core::format::keys::row::RowKey;
-use atoll_core::format::requests::PeerRequest;
-use atoll_core::model::errors::RequestError;
+use atoll_core::format::keys::RowKey;
+use atoll_core::format::{PeerRequest, binding};
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::namespaces::binding::{Assignment, Binding, BindingState};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::namespaces::{Assignment, Binding, BindingState};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_core::model::records::change::Content;
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::{
     Action, Operation, Precondition, Query, Request, Transaction, WriteRequest,
 };
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_runtime::env::store::Family;
 use serde_json::{Value, json};
 use tokio::join;

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use atoll_api::s3::protocol::headers::http_date;
+use atoll_api::internals::http_date;
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
 use atoll_core::model::limits;
 use s3s::dto::{Timestamp, TimestampFormat};

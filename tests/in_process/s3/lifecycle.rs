@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use atoll_api::internals::from_xml;
 use atoll_api::s3::buckets::lifecycle::{parse_rule, rules};
-use atoll_api::s3::protocol::xml::from_xml;
-use atoll_core::model::namespaces::namespace::NamespaceChange;
+use atoll_core::model::namespaces::NamespaceChange;
 use atoll_core::model::objects::bucket::{BucketChange, LIFECYCLE, Versioning};
-use atoll_core::model::objects::lifecycle::{Expiration, ExpirationRule};
+use atoll_core::model::objects::{Expiration, ExpirationRule};
 use atoll_core::model::request::{Action, Request};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::Clock as _;
 use s3s::dto::BucketLifecycleConfiguration;
 
 use crate::harness::objects::expire_all;

@@ -3,9 +3,9 @@
 use atoll_auth::ANONYMOUS_ID;
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::version_id;
-use atoll_core::model::records::record::Version;
-use atoll_core::model::time::hlc::Hlc;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::records::Version;
+use atoll_core::model::time::Hlc;
+use atoll_runtime::env::Clock as _;
 use axum::http::HeaderMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use atoll_runtime::env::clock::format_time;
+use atoll_runtime::env::format_time;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac;

@@ -6,8 +6,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::objects::chunk::Chunk;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::objects::Chunk;
+use atoll_core::model::security::Principal;
 use atoll_node::test_kit::ports_on;
 use atoll_runtime::env::store::Family;
 use axum::body::Body;

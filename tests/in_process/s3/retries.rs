@@ -1,6 +1,6 @@
 //! Tests of SDK retries that arrive after another client has changed the data.
 
-use atoll_api::s3::request::retries::region_of_host;
+use atoll_api::internals::region_of_host;
 use atoll_core::model::ids::RegionId;
 
 use crate::harness::api_client::{Headers, TestResponse};

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_coordinator::consistency::proxied::cleanup::delete_orphans;
 use atoll_coordinator::consistency::proxied::record::{DEPENDENCIES, Dependencies, record_id};
+use atoll_coordinator::internals::delete_orphans;
 use futures_util::future::join_all;
 
 use crate::api::placement_routing::{Fixture, unreadable_body};

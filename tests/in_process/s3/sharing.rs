@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use atoll_api::access::Caller;
-use atoll_api::s3::request::call::{Authorized, Call};
+use atoll_api::internals::{Authorized, Call, Caller};
 use atoll_core::model::ids::Key;
-use atoll_core::model::security::access::{Grant, Principal, Role};
 use atoll_core::model::security::policy::{Permission, RequestContext};
+use atoll_core::model::security::{Grant, Principal, Role};
 use atoll_node::test_kit::ports_on;
 use axum::body::Body;
 use axum::http::Request;

@@ -4,14 +4,13 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use atoll_api::s3::security::guard::TOKEN_HEADER;
+use atoll_api::internals::TOKEN_HEADER;
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
-use atoll_cluster::metadata::access::AccessRules;
-use atoll_core::model::security::access::Role;
-use atoll_core::model::security::rate_limit::RateLimit;
+use atoll_cluster::metadata::AccessRules;
+use atoll_core::model::security::{RateLimit, Role};
 use atoll_node::NodePorts;
 use atoll_node::test_kit::{hooks, ports_on};
-use atoll_runtime::env::clock::format_time;
+use atoll_runtime::env::format_time;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 
 use crate::harness::objects::expire_all;
 use crate::harness::s3_client::{Client, assert_s3_error, texts};

@@ -2,11 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use atoll_api::s3::protocol::headers::NAME_ENCODE_SET;
-use atoll_api::s3::security::guard::TOKEN_HEADER;
-use atoll_core::config::options::AuditOptions;
+use atoll_api::internals::{NAME_ENCODE_SET, TOKEN_HEADER};
+use atoll_core::config::AuditOptions;
 use atoll_core::model::limits;
-use atoll_core::model::security::access::Role;
+use atoll_core::model::security::Role;
 use atoll_node::NodeCore;
 use data_encoding::HEXLOWER;
 use percent_encoding::utf8_percent_encode;

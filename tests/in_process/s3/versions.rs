@@ -3,8 +3,8 @@
 use atoll_core::model::ids::Key;
 use atoll_core::model::objects::object::{ObjectTags, ObjectValue, null_version, tags_sub_key};
 use atoll_core::model::records::change::Delta;
-use atoll_core::model::records::record::{RecordId, RecordType, Version};
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::records::{RecordId, RecordType, Version};
+use atoll_core::model::time::Hlc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use s3s::crypto::{Checksum as _, Sha256};

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use atoll_core::model::ids::Incarnation;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_runtime::env::format_wall_time;
 use serde_json::{Value, json};
 use tempfile::{TempDir, tempdir};
 use tokio::time::sleep;

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::services::backup_state::BackupState;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::services::BackupState;
 use atoll_core::model::services::ownership::Tenure;
 use tempfile::{TempDir, tempdir};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_runtime::env::format_wall_time;
 use axum::body::Body;
 use axum::http::Request;
 use http_body_util::BodyExt as _;

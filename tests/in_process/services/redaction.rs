@@ -5,11 +5,11 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use atoll_core::model::ids::{Key, SubKey};
-use atoll_core::model::records::record::{RecordId, RecordType};
 use atoll_core::model::records::rows::{Delta, Row};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::{Action, Request};
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::{Family, Store as _};
 use serde_json::{Value, json};
 

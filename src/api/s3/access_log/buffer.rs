@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use atoll_core::config::ObjectsOptions;
 use atoll_core::model::ids::Tenant;
-use atoll_runtime::telemetry::counts::{AccessLogCounts, NodeCounters};
+use atoll_runtime::telemetry::{AccessLogCounts, NodeCounters};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;

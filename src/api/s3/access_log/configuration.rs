@@ -5,7 +5,7 @@ use std::sync::Arc;
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::objects::bucket::Bucket;
 use atoll_core::model::security::policy::{LOG_SERVICE, RequestContext};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use axum::http::StatusCode;
 use s3s::dto::{
     BucketLoggingStatus, GetBucketLoggingOutput, LoggingEnabled, PartitionedPrefix, SimplePrefix,

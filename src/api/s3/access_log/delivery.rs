@@ -6,16 +6,16 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::objects::bucket::{Bucket, Versioning};
-use atoll_core::model::objects::notification::{Cause, EventType, Notification};
 use atoll_core::model::objects::object::ObjectVersion;
+use atoll_core::model::objects::{Cause, EventType, Notification};
 use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
-use atoll_core::model::security::access::Principal;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::security::Principal;
+use atoll_core::model::time::WallTime;
 use atoll_objects::{StoreFailure, UploadDestination, UploadKind};
-use atoll_runtime::env::clock::{Clock as _, format_wall_time};
+use atoll_runtime::env::{Clock as _, format_wall_time};
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -38,7 +38,7 @@ const BATCH_AGE_MAX: Duration = Duration::from_secs(2 * 3600);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts the worker that delivers the batches as they become due.
-pub fn start(api: Arc<S3Api>, supervisor: &Supervisor) {
+pub(crate) fn start(api: Arc<S3Api>, supervisor: &Supervisor) {
     let schedule = Schedule::every(IDLE_INTERVAL);
     supervisor.spawn_worker(Spec::new("access-logs"), schedule, move || Deliverer {
         api: Arc::clone(&api),
@@ -46,7 +46,7 @@ pub fn start(api: Arc<S3Api>, supervisor: &Supervisor) {
 }
 
 /// Delivers all buffered records before the engine stops. Gives up at the first failure.
-pub async fn flush(api: &S3Api, deadline: Instant) {
+pub(crate) async fn flush(api: &S3Api, deadline: Instant) {
     let has_records = || api.access_logs.next_due().is_some();
     let flushing = async {
         while has_records() {

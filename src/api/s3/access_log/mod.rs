@@ -7,8 +7,8 @@
 //! of a placed bucket therefore never leave its placement.
 
 mod buffer;
-pub mod configuration;
-pub mod delivery;
+pub(crate) mod configuration;
+pub(crate) mod delivery;
 pub(super) mod record;
 
 pub use buffer::AccessLogBuffer;

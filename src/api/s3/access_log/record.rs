@@ -7,12 +7,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::metadata::authorizer::PolicyBudget;
+use atoll_cluster::metadata::PolicyBudget;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::objects::bucket::{Bucket, LOCATION};
-use atoll_core::model::security::access::{AccessKeyId, Principal};
 use atoll_core::model::security::policy::{AccessRequest, ConditionKey};
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::security::{AccessKeyId, Principal};
+use atoll_runtime::env::format_wall_time;
 use axum::body::{Body, HttpBody as _};
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use atoll_core::model::ids::{Namespace, Tenant};
 use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::Bucket;
-use atoll_core::model::security::access::AccessKeyId;
+use atoll_core::model::security::AccessKeyId;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use s3s::dto::{CORSConfiguration, CORSRule};

@@ -1,12 +1,10 @@
 //! Parses S3 bucket lifecycle rules. Validation and enforcement share this parser, so every
 //! accepted rule is also enforced.
 
-use atoll_core::model::objects::bucket;
-use atoll_core::model::objects::lifecycle::{
-    Day, Expiration, ExpirationRule, NoncurrentExpiration, earliest_expiration,
+use atoll_core::model::objects::{
+    Day, Expiration, ExpirationRule, NoncurrentExpiration, StorageClass, bucket, earliest_expiration,
 };
-use atoll_core::model::objects::storage_class::StorageClass;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use percent_encoding::utf8_percent_encode;
 use s3s::dto::{
     BucketLifecycleConfiguration, ExpirationStatus, LifecycleExpiration, LifecycleRule,
@@ -239,7 +237,7 @@ fn nonnegative<T: TryFrom<i32>>(value: i32, label: &str) -> Result<T, S3Error> {
     T::try_from(value).map_err(|_| invalid_argument(format!("{label} must not be negative")))
 }
 
-pub fn transition(action: &Transition) -> Result<(Expiration, StorageClass), S3Error> {
+pub(crate) fn transition(action: &Transition) -> Result<(Expiration, StorageClass), S3Error> {
     let when = match (&action.date, action.days) {
         (Some(date), None) => Expiration::Date(midnight(date)?),
         (None, Some(days)) => Expiration::Days(nonnegative(days, "'Days' in a Transition action")?),
@@ -267,7 +265,7 @@ fn noncurrent_transition(
 }
 
 /// Validates that a number of days is positive.
-pub fn days(days: Option<i32>, label: &str) -> Result<u32, S3Error> {
+pub(crate) fn days(days: Option<i32>, label: &str) -> Result<u32, S3Error> {
     let days = days.and_then(|days| u32::try_from(days).ok());
     let days = days.filter(|days| *days > 0);
     days.ok_or_else(|| invalid_argument(format!("{label} action must be a positive integer")))
@@ -295,7 +293,7 @@ fn old_versions(rule: &NoncurrentVersionExpiration) -> Result<NoncurrentExpirati
 }
 
 /// Converts a lifecycle date, which S3 requires to be at midnight UTC.
-pub fn midnight(date: &Timestamp) -> Result<WallTime, S3Error> {
+pub(crate) fn midnight(date: &Timestamp) -> Result<WallTime, S3Error> {
     let text = format_time(date, TimestampFormat::EpochSeconds);
     let seconds = text.and_then(|text| text.parse().ok());
     let seconds = seconds

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use atoll_core::model::cluster::MemberState;
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::cluster::region_list::MemberState;
 use atoll_core::model::ids::{Namespace, RegionId, Tenant};
-use atoll_core::model::namespaces::binding::{Location, format_locations, parse_location};
+use atoll_core::model::namespaces::{Location, format_locations, parse_location};
 use atoll_core::model::request::Query;
 use atoll_core::model::results::{BucketSummary, QueryResult};
 use s3s::S3ErrorCode;

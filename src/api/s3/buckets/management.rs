@@ -9,20 +9,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use atoll_auth::ANONYMOUS_ID;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::limits;
-use atoll_core::model::namespaces::binding::{BindingState, Location};
-use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration};
+use atoll_core::model::namespaces::{BindingState, Location, NamespaceChange, NamespaceConfiguration};
 use atoll_core::model::objects::bucket::{
     ACL, Bucket, BucketChange, LOCAL_MISSES, LOCATION, TAGS, Versioning,
 };
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::BucketSummary;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_core::model::security::policy::{self, Permission, RequestContext};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::Clock as _;
 use s3s::dto::{
     Bucket as ListedBucket, BucketVersioningStatus, CreateBucketConfiguration, CreateBucketInput,
     CreateBucketOutput, DeleteBucketOutput, GetBucketLocationOutput, GetBucketVersioningOutput,

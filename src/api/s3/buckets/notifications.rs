@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::{self, Bucket};
-use atoll_core::model::objects::notification::{Cause, EventType, Notification, NotificationRule, RuleKind};
+use atoll_core::model::objects::{Cause, EventType, Notification, NotificationRule, RuleKind};
 use atoll_core::model::request::Operation;
 use axum::http::Method;
 use s3s::S3Response;

@@ -8,12 +8,11 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Key, SubKey};
-use atoll_core::model::limits;
 use atoll_core::model::objects::object::{NULL_VERSION, ObjectVersion, UPLOAD, pair_bytes};
 use atoll_core::model::request::{Operation, Precondition};
 use atoll_core::model::results::{ObjectView, UploadPartView};
+use atoll_core::model::{RequestError, limits};
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, Checksum, CompleteMultipartUploadInput,
     CompleteMultipartUploadOutput, CompletedPart, ETag,
@@ -499,8 +498,8 @@ async fn replay_completion(
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::records::record::Version;
-    use atoll_core::model::time::hlc::Hlc;
+    use atoll_core::model::records::Version;
+    use atoll_core::model::time::Hlc;
 
     use super::*;
 

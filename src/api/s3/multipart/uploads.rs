@@ -12,11 +12,11 @@ use atoll_core::model::ids::{Key, SubKey};
 use atoll_core::model::limits;
 use atoll_core::model::objects::bucket::ObjectQuery;
 use atoll_core::model::objects::object::{CANNED_ACL, ObjectVersion, UPLOAD, upload_id, upload_part};
-use atoll_core::model::records::record::Version;
+use atoll_core::model::records::Version;
 use atoll_core::model::request::{Operation, Precondition};
 use atoll_core::model::results::{UploadPartView, UploadView};
 use atoll_objects::{Sealer, Stored, UploadDestination, UploadKind};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use axum::http::StatusCode;
 use futures_util::future::{join_all, try_join_all};
 use s3s::dto::{

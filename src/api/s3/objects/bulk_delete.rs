@@ -7,7 +7,7 @@ use std::time::Duration;
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::limits;
 use atoll_core::model::request::Precondition;
-use atoll_runtime::admission::pools::{Permit, Queue};
+use atoll_runtime::admission::{Permit, Queue};
 use axum::http::StatusCode;
 use s3s::dto::{
     DeleteObjectsInput, DeleteObjectsOutput, DeletedObject, Error as FailedObject, ObjectIdentifier,

@@ -3,20 +3,19 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use atoll_auth::envelope::Secret;
-use atoll_auth::random;
+use atoll_auth::{Secret, random};
 use atoll_core::format::codec;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{KmsKeyName, Namespace};
 use atoll_core::model::objects::bucket::{self, Bucket};
 use atoll_core::model::objects::object::ObjectVersion;
 use atoll_core::model::objects::sse::{DEFAULT_KEY, Encryption, Envelope, HEADER, Segment, key_name};
 use atoll_core::model::results::UploadPartView;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_core::model::security::policy::ConditionKey;
 use atoll_objects::{Sealer, Stored};
 use atoll_runtime::admission::Admission;
-use atoll_services::access::kms_keys::KmsError;
+use atoll_services::access::KmsError;
 use axum::http::{HeaderMap, StatusCode};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

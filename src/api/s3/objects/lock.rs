@@ -10,8 +10,8 @@ use atoll_core::model::objects::lock::{DAY, DefaultRetention, Lock, LockChange, 
 use atoll_core::model::request::{Operation, Precondition};
 use atoll_core::model::results::ObjectView;
 use atoll_core::model::security::policy::{ConditionKey, Permission};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::format_wall_time;
 use axum::http::{HeaderMap, StatusCode};
 use s3s::dto::{
     self, GetObjectLegalHoldOutput, GetObjectLockConfigurationOutput, GetObjectRetentionOutput,

@@ -2,10 +2,10 @@
 
 use std::ops::Range;
 
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::Key;
 use atoll_core::model::objects::object::{CONTENT_TYPE_DEFAULT, ObjectVersion};
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::results::ObjectView;
 use atoll_services::admin::exposure;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};

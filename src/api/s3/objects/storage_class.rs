@@ -1,7 +1,7 @@
 //! Storage classes in requests and responses, and `RestoreObject` (decision 0093).
 
 use atoll_core::model::objects::object::ObjectVersion;
-use atoll_core::model::objects::storage_class::{CLASS_HEADER, ObjectStorage, RESTORE_HEADER, StorageClass};
+use atoll_core::model::objects::{CLASS_HEADER, ObjectStorage, RESTORE_HEADER, StorageClass};
 use atoll_core::model::request::Operation;
 use axum::http::{HeaderMap, StatusCode};
 use s3s::dto::{RestoreObjectInput, RestoreObjectOutput, RestoreRequest, RestoreStatus};

@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use atoll_core::model::causality::session::SessionToken;
+use atoll_core::model::causality::SessionToken;
 use atoll_core::model::ids::{Key, SubKey};
 use atoll_core::model::objects::bucket::Versioning;
 use atoll_core::model::objects::object::{self, NULL_VERSION, ObjectVersion};
-use atoll_core::model::records::record::Version;
+use atoll_core::model::records::Version;
 use atoll_core::model::request::{Applied, Operation, Precondition, WriteEffect};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_objects::{Sealer, StoreFailure, Stored, UploadDestination};
 use axum::http::{HeaderMap, HeaderValue, header};
 use s3s::dto::{DeleteObjectInput, DeleteObjectOutput, ETag, PutObjectInput, PutObjectOutput, StreamingBlob};

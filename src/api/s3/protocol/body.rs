@@ -7,8 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use atoll_core::model::limits;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::scratch::Scratch;
+use atoll_runtime::admission::{Admission, Scratch};
 use axum::http::{HeaderMap, HeaderValue, header};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};

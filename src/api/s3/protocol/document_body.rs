@@ -1,8 +1,7 @@
 //! Buffers and verifies request bodies that hold XML or JSON, before s3s parses them.
 
 use atoll_core::model::limits;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::scratch::Scratch;
+use atoll_runtime::admission::{Admission, Scratch};
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
 use s3s::S3ErrorCode;

@@ -2,7 +2,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::NameError;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -203,8 +203,8 @@ pub(in crate::s3) fn response(error: S3Error) -> Response<Body> {
 
 #[cfg(test)]
 mod tests {
-    use atoll_cluster::metadata::key_usage::TooManyRequests;
-    use atoll_core::model::errors::Committed;
+    use atoll_cluster::metadata::TooManyRequests;
+    use atoll_core::model::Committed;
 
     use super::*;
 

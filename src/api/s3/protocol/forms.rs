@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use atoll_core::model::limits;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_runtime::admission::Admission;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use atoll_core::model::limits;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use axum::http::header::{self, AsHeaderName, IntoHeaderName};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};

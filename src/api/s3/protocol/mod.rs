@@ -7,6 +7,6 @@ pub(super) mod corrections;
 pub(super) mod document_body;
 pub(super) mod errors;
 pub(super) mod forms;
-pub mod headers;
+pub(crate) mod headers;
 pub(super) mod rewriting;
-pub mod xml;
+pub(crate) mod xml;

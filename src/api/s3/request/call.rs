@@ -4,26 +4,25 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use atoll_auth::temporary::TemporaryKey;
-use atoll_cluster::metadata::authorizer::PolicyBudget;
-use atoll_coordinator::consistency::proxied::member::{BucketAccess, prepare_conditional_write};
-use atoll_core::model::causality::session::{Consistency, SessionToken};
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::metadata::PolicyBudget;
+use atoll_coordinator::consistency::{BucketAccess, prepare_conditional_write};
+use atoll_core::model::causality::{Consistency, SessionToken};
 use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
 use atoll_core::model::objects::lock::LockRejection;
 use atoll_core::model::objects::object::parse_version_id;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::records::record::RecordType;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::records::RecordType;
 use atoll_core::model::request::{
     Action, Applied, Operation, Precondition, Query, Request, Transaction, WriteRejection, WriteRequest,
 };
 use atoll_core::model::results::{ObjectView, QueryResult};
 use atoll_core::model::security::policy::RequestContext;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::trace::TraceContext;
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{RequestError, TraceContext};
 use atoll_objects::{UploadDestination, UploadKind};
 use atoll_runtime::admission::Admission;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use atoll_runtime::wait::{RetryPolicy, wait_until};
 use axum::extract::Request as HttpRequest;
 use axum::http::HeaderValue;

@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use atoll_coordinator::consistency::lookups::is_miss;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_coordinator::consistency::is_miss;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration};
+use atoll_core::model::namespaces::{NamespaceChange, NamespaceConfiguration};
 use atoll_core::model::objects::bucket::{BucketChange, LOCAL_MISSES, ObjectQuery, TAGS};
 use atoll_core::model::request::{Action, Precondition, Query, Request};
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_core::model::security::policy::Permission;
 use atoll_runtime::admission::Admission;
 use axum::http::HeaderMap;

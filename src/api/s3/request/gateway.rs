@@ -19,7 +19,7 @@ use crate::s3::security::{guard, sts};
 pub(in crate::s3) struct Gateway(HeaderMap);
 
 /// Converts a request for `/v1/s3/…` to an unsigned S3 request. Returns other requests unchanged.
-pub fn route(mut request: Request) -> Request {
+pub(crate) fn route(mut request: Request) -> Request {
     let target = request
         .uri()
         .path_and_query()

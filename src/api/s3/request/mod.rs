@@ -1,7 +1,7 @@
 //! The state of one request, and its routing, consistency level and retries.
 
-pub mod call;
+pub(crate) mod call;
 pub(super) mod consistency;
-pub mod gateway;
-pub mod retries;
+pub(crate) mod gateway;
+pub(crate) mod retries;
 pub(super) mod routing;

@@ -7,10 +7,10 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use atoll_coordinator::consistency::retries::{Retry, unknown_outcome};
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::errors::RequestError;
+use atoll_coordinator::consistency::{Retry, unknown_outcome};
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::Consistency;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{Key, Namespace, RegionId, SubKey};
 use atoll_core::model::objects::bucket::{Bucket, ObjectQuery, Versioning};
 use atoll_core::model::objects::object::parse_version_id;

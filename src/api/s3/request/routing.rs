@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use atoll_coordinator::consistency::proxied::member::BucketAccess;
+use atoll_coordinator::consistency::BucketAccess;
 use atoll_coordinator::consistency::proxied::record::Dependencies;
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::Transit;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::namespaces::binding::Location;
+use atoll_core::model::namespaces::Location;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};

@@ -9,17 +9,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use atoll_auth::audit::AuditCall as AuditedCall;
-use atoll_cluster::metadata::key_usage::KeyUsage;
-use atoll_core::model::causality::session::Consistency;
+use atoll_cluster::metadata::KeyUsage;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::objects::bucket::ObjectQuery;
 use atoll_core::model::objects::object::{ObjectVersion, UPLOAD};
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::{ObjectView, QueryResult};
-use atoll_core::model::security::access::{Grant, Principal, Role};
 use atoll_core::model::security::policy::{self, ConditionKey, Permission, Policy, RequestContext};
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::scratch::Scratch;
+use atoll_core::model::security::{Grant, Principal, Role};
+use atoll_runtime::admission::{Admission, Scratch};
 use futures_util::future::BoxFuture;
 use s3s::S3ErrorCode;
 use s3s::access::{S3Access, S3AccessContext};
@@ -27,7 +26,6 @@ use s3s::access::{S3Access, S3AccessContext};
 use crate::access::{self, Caller};
 use crate::audit::AuditReason;
 use crate::credentials::{CallerIdentity, Verified};
-use crate::parsing;
 use crate::peer_http::RelayedBy;
 use crate::problem::Code;
 use crate::s3::objects::{lock, tags};
@@ -41,7 +39,7 @@ use crate::s3::security::permissions::{
     AccessAttempt, RequestedOperation, set_upload_values, supports_versions,
 };
 use crate::s3::table;
-use crate::server;
+use crate::{parsing, server};
 
 /// Operations that can be authorized only after more of the request is parsed. Their handlers call
 /// [`Call::bucket_for`].

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use atoll_auth::temporary::{self, CredentialTokenError, TemporaryKey};
 use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET};
-use atoll_core::model::security::access::AccessKeyId;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::security::AccessKeyId;
+use atoll_runtime::env::Clock as _;
 use axum::http::StatusCode;
 use futures_util::future::BoxFuture;
 use s3s::S3ErrorCode;

@@ -25,7 +25,7 @@ const COMPACT_TIME_BYTES: usize = "20261222T074500".len();
 /// any algorithm name, which could contain a decoy `SignedHeaders`.
 const ALGORITHM: &str = "AWS4-HMAC-SHA256 ";
 /// Maximum lifetime of a presigned URL: one week, as in S3.
-pub const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
+pub(crate) const PRESIGNED_SECONDS_MAX: u32 = 7 * 24 * 60 * 60;
 /// Header with the signing time.
 pub(in crate::s3) const DATE_HEADER: &str = "x-amz-date";
 /// Header or form field with the session token of temporary credentials.

@@ -4,6 +4,6 @@ pub(super) mod access;
 pub(super) mod acl;
 pub(super) mod audit;
 pub(super) mod auth;
-pub mod guard;
+pub(crate) mod guard;
 pub(super) mod permissions;
 pub(super) mod sts;

@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 
 use atoll_core::model::ids::Namespace;
+use atoll_core::model::objects::CLASS_HEADER;
 use atoll_core::model::objects::object::{CANNED_ACL, ObjectVersion};
-use atoll_core::model::objects::storage_class::CLASS_HEADER;
 use atoll_core::model::security::policy::{ConditionKey, Permission, RequestContext};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use s3s::dto::CopySource;
@@ -209,7 +209,7 @@ pub(in crate::s3) fn set_upload_values(context: &mut RequestContext, upload: &Ob
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::security::access::Role;
+    use atoll_core::model::security::Role;
     use axum::http::Request;
 
     use super::*;

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use atoll_auth::audit::AuditCall as AuditedCall;
 use atoll_auth::oidc::OidcError;
-use atoll_auth::session::{Parent, SessionOrigin};
 use atoll_auth::temporary::TemporaryKey;
+use atoll_auth::{Parent, SessionOrigin};
 use atoll_core::model::limits;
-use atoll_core::model::security::access::Principal;
+use atoll_core::model::security::Principal;
 use atoll_core::model::security::policy::Policy;
 use atoll_runtime::admission::Admissions;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_runtime::env::format_wall_time;
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header};
 use bytes::Bytes;
 use data_encoding::HEXLOWER;

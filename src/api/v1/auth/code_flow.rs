@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use atoll_auth::oidc::{CodeFlow, OidcError, Refresh, SignedIn, code_challenge};
-use atoll_auth::session::{SessionOrigin, Ticket};
+use atoll_auth::{SessionOrigin, Ticket};
 use atoll_client::admin::auth::{TokenRequest, Tokens};
 use atoll_core::model::ids::ProviderName;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::format_wall_time;
 use axum::body::Body;
 use axum::http::{Response, header};
 use axum::response::{IntoResponse as _, Redirect};

@@ -1,17 +1,16 @@
 //! `/v1/auth`: sign-in, sessions and presigned links. Nodes store only revocations (decision 0121).
 
-pub mod code_flow;
+pub(crate) mod code_flow;
 mod presign;
 mod request;
 mod revoke;
 mod sessions;
-pub mod throttle;
+pub(crate) mod throttle;
 
 use atoll_client::admin::auth::{KeySignIn, RevokeRequest, SessionInfo, SignInOptions, TokenRequest, Tokens};
 use atoll_core::model::limits::TOKEN_BODY_BYTES_MAX;
-use atoll_core::model::security::access::Role;
-use atoll_runtime::admission::Admissions;
-use atoll_runtime::admission::scratch::Scratch;
+use atoll_core::model::security::Role;
+use atoll_runtime::admission::{Admissions, Scratch};
 use axum::http::request::Parts;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -29,7 +28,7 @@ use request::AuthRequest;
 
 pub type AuthFn = for<'a> fn(&'a AuthRequest<'a>) -> BoxFuture<'a, HttpResult>;
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/auth/providers",
@@ -146,7 +145,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
 ];
 
 /// Reads the body and runs the handler.
-pub async fn handle(
+pub(crate) async fn handle(
     api: &NativeApi,
     (endpoint, handler): (&Endpoint, AuthFn),
     parts: &Parts,

@@ -2,13 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use atoll_auth::session::{Parent, SessionOrigin};
 use atoll_auth::temporary::{Credentials, LINK_SESSION, TemporaryKey};
-use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET, sigv4};
+use atoll_auth::{ANONYMOUS_ID, ANONYMOUS_SECRET, Parent, SessionOrigin, sigv4};
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{AccessKeyId, Principal};
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::security::{AccessKeyId, Principal};
+use atoll_runtime::env::format_wall_time;
 use axum::http::header;
 use serde::{Deserialize, Serialize};
 use url::{Position, Url};

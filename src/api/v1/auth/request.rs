@@ -2,16 +2,14 @@
 
 use std::net::IpAddr;
 
-use atoll_auth::AuthKey;
 use atoll_auth::audit::AuditCall;
 use atoll_auth::oidc::{Provider, Refresh, SignedIn};
-use atoll_auth::session::{SessionOrigin, Ticket as _};
+use atoll_auth::{AuthKey, SessionOrigin, Ticket as _};
 use atoll_core::model::limits;
-use atoll_core::model::security::access::SessionOwner;
-use atoll_core::model::security::network::network_of;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::Clock as _;
-use atoll_services::access::access_keys::AccessKeyAdmin;
+use atoll_core::model::security::{SessionOwner, network_of};
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::Clock as _;
+use atoll_services::access::AccessKeyAdmin;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use bytes::Bytes;

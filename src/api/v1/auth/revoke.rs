@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use atoll_auth::AuthKey;
 use atoll_auth::oidc::Refresh;
-use atoll_auth::session::{Parent, Session, SessionOrigin, Ticket as _};
 use atoll_auth::temporary::{self, TemporaryKey};
+use atoll_auth::{AuthKey, Parent, Session, SessionOrigin, Ticket as _};
 use atoll_client::admin::auth::{REVOCATION_SCOPE_HEADER, RevocationCoverage, RevokeRequest};
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{
+use atoll_core::model::security::{
     AccessKeyId, Principal, Revocation, RevocationScope, Role, SessionOwner, SessionSelector, UserId,
 };
 use axum::http::{HeaderMap, HeaderValue, header};

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use atoll_auth::oidc::{Refresh, SignedIn};
-use atoll_auth::session::{Parent, Session, SessionOrigin};
+use atoll_auth::{Parent, Session, SessionOrigin};
 use atoll_client::admin::auth::{CallerKind, KeySignIn, SessionInfo, SignInOptions, SignInProvider};
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{Principal, Resource, Role};
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::security::{Principal, Resource, Role};
+use atoll_runtime::env::format_wall_time;
 use axum::http::{HeaderMap, header};
 use axum::response::IntoResponse as _;
 

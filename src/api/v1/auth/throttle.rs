@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use atoll_core::model::security::rate_limit::take_token;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::security::take_token;
+use atoll_core::model::time::Tick;
 use parking_lot::Mutex;
 
 /// Number of failures allowed in a burst. Leaves room for typing errors behind a shared address.
@@ -19,7 +19,7 @@ const ADDRESSES_MAX: usize = 1024;
 
 /// One token bucket per address, stored as the time at which the bucket is full again.
 #[derive(Debug, Default)]
-pub struct SignInThrottle(Mutex<BTreeMap<Option<IpAddr>, u64>>);
+pub(crate) struct SignInThrottle(Mutex<BTreeMap<Option<IpAddr>, u64>>);
 
 impl SignInThrottle {
     /// Charges an attempt in advance, so that concurrent and abandoned attempts count. Returns the

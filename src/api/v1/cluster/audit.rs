@@ -6,13 +6,13 @@ use std::sync::Arc;
 use atoll_auth::audit::{AuditCursor, AuditLine};
 use atoll_auth::token;
 use atoll_client::admin::audit::{AuditEntries, AuditHeads};
-use atoll_cluster::metadata::access::AccessCatalog;
-use atoll_core::model::errors::RequestError;
+use atoll_cluster::metadata::AccessCatalog;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::security::access::{AccessKeyId, Grant};
-use atoll_runtime::admission::pools::Queue;
+use atoll_core::model::security::{AccessKeyId, Grant};
+use atoll_runtime::admission::Queue;
 use atoll_runtime::env::blocking::BlockingWork;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_runtime::env::format_wall_time;
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -26,7 +26,7 @@ use crate::reveals::{Reveals, Viewer};
 use crate::state::ClusterApi;
 use crate::{responses, routes};
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/audit",

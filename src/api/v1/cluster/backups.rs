@@ -6,10 +6,10 @@ use atoll_client::admin::backups::{
     BackupJob, BackupJobKind, BackupJobs, Backups, ColdStoreOwner, JobProgress, RestoreStatus,
 };
 use atoll_core::config::BackupConfig;
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::Transit;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Namespace;
-use atoll_runtime::env::clock::{Clock as _, format_wall_time};
+use atoll_runtime::env::{Clock as _, format_wall_time};
 use atoll_services::backup::{
     BackupJobRecord, JobKind, RestorePoint, RestoreRequest, RestoreScope, describe_backups,
 };
@@ -29,7 +29,7 @@ const fn flag(name: &'static str, description: &'static str) -> Parameter {
     Choice(name, description, &["true", "false"])
 }
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/backups",

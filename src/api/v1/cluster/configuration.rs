@@ -1,8 +1,8 @@
 //! Endpoints that inspect this node's configuration and reload it without a restart.
 
 use atoll_client::admin::configuration::Configuration;
-use atoll_runtime::env::clock::format_time;
-use atoll_services::admin::configuration::{ConfigurationView, ReloadMode};
+use atoll_runtime::env::format_time;
+use atoll_services::admin::{ConfigurationView, ReloadMode};
 use axum::http::StatusCode;
 
 use crate::endpoints::Parameter::Text;
@@ -14,7 +14,7 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/config",

@@ -5,17 +5,17 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::metadata::authorizer::PolicyBudget;
+use atoll_cluster::metadata::PolicyBudget;
 use atoll_core::format::values::decode_lost_object;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Namespace, SubKey};
 use atoll_core::model::objects::bucket::{Bucket, Versioning};
-use atoll_core::model::objects::notification::{Cause, EventType, Notification};
 use atoll_core::model::objects::object::{
     ObjectTags, ObjectValue, ObjectVersion, owning_version, tags_sub_key,
 };
+use atoll_core::model::objects::{Cause, EventType, Notification};
 use atoll_core::model::records::change::Content;
-use atoll_core::model::records::record::{RecordId, RecordType};
+use atoll_core::model::records::{RecordId, RecordType};
 use atoll_core::model::request::{Action, Operation, Precondition, Request, Transaction, WriteRequest};
 use atoll_core::model::results::ConflictView;
 use atoll_objects::{Stored, UploadDestination, UploadKind};
@@ -32,7 +32,7 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Post,
     "/v1/cluster/conflicts/restore",
     "Writes a losing version again, so that it replaces the current version in all regions.",

@@ -1,15 +1,15 @@
 //! The conflict log endpoint. Lists the versions that lost conflict resolution, with their values.
 
 use atoll_client::admin::conflicts::{Conflict, Conflicts};
-use atoll_cluster::metadata::scope::EngineScope;
+use atoll_cluster::metadata::EngineScope;
 use atoll_core::format::values::decode_lost_object;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::limits;
 use atoll_core::model::objects::object::ObjectValue;
-use atoll_core::model::records::record::RecordType;
+use atoll_core::model::records::RecordType;
 use atoll_core::model::results::ConflictView;
-use atoll_core::model::security::access::Grant;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::security::Grant;
+use atoll_runtime::env::format_wall_time;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
@@ -22,7 +22,7 @@ use crate::responses;
 use crate::reveals::{Reveals, Viewer};
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Get,
     "/v1/cluster/conflicts",
     "Lists this region's conflict log.",

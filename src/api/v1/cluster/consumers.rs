@@ -1,8 +1,8 @@
 //! Endpoints that list and delete the durable log consumers of the whole cluster.
 
 use atoll_client::admin::consumers::{Consumer, Consumers, LogConsumerState};
-use atoll_cluster::metadata::consumers::ConsumerStatus;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_cluster::metadata::ConsumerStatus;
+use atoll_runtime::env::format_wall_time;
 
 use crate::endpoints::Verb::{Delete, Get};
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, json};
@@ -12,7 +12,7 @@ use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::{path, responses};
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/consumers",
@@ -33,7 +33,7 @@ pub const ENDPOINTS: &[Endpoint] = &[
     .responses(204, "The consumer was deleted", BodyContentType::Empty),
 ];
 
-pub fn describe_consumers(statuses: Vec<ConsumerStatus>) -> Consumers {
+pub(crate) fn describe_consumers(statuses: Vec<ConsumerStatus>) -> Consumers {
     let consumers = statuses.into_iter().map(|status| Consumer {
         name: status.id.to_string(),
         state: if status.is_invalidated {

@@ -16,7 +16,7 @@ use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::{path, responses};
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/regions/{region}",
@@ -182,7 +182,9 @@ async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     if is_forced {
         Box::pin(api.placements.check_eviction(region)).await?;
     } else if !http.query.flag("abandon_objects")? {
-        api.departures.check_eviction(region, successor, is_forced).await?;
+        api.departures
+            .check_eviction(region, successor, is_forced)
+            .await?;
         api.node_admin
             .surveyor
             .guard_abandonment(Some(region), "--abandon-objects")

@@ -17,7 +17,7 @@ use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::v1::cluster::remote_region;
 
-pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Get,
     "/v1/cluster/digest",
     "Returns the digest and version vector of every partition in this region or another region.",

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use atoll_client::admin::dns::{DnsRegion, DnsStatus, NameServer, ProbedRegion};
 use atoll_client::node::{NodeClient, Request, RequestPath};
-use atoll_core::config::dns::NameServerConfig;
+use atoll_core::config::NameServerConfig;
 use atoll_core::model::ids::RegionId;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use futures_util::future::join_all;
 
 use crate::endpoints::Verb::{Get, Post};
@@ -20,7 +20,7 @@ use crate::{path, responses};
 /// Shorter than the console's refresh interval, so that requests to a lost server do not overlap.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/dns",
@@ -100,10 +100,13 @@ async fn report(server: &NameServerConfig) -> NameServer {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum TrafficChange { Drain, Resume }
+enum TrafficChange {
+    Drain,
+    Resume,
+}
 
 async fn change_traffic(api: &ClusterApi, http: &HttpRequest<'_>, change: TrafficChange) -> HttpResult {
-let drained = change == TrafficChange::Drain;
+    let drained = change == TrafficChange::Drain;
     let region = path::region(http.params[0])?;
     let regions = routed_regions(api);
     let drains = &api.namespaces.dns_drains;

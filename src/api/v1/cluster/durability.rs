@@ -6,10 +6,10 @@ use atoll_client::admin::durability::{
     DataKind, DataRedundancy, RedundancyReport, RedundancyState, RegionDurability, SafetyVerdict,
     UnreadableObject,
 };
-use atoll_cluster::health::durability::DurabilityReport;
+use atoll_cluster::health::DurabilityReport;
 use atoll_core::model::durability::{DurabilityState, Intent};
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::records::record::{RecordType, RowId};
+use atoll_core::model::records::{RecordType, RowId};
 
 use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::Get;
@@ -20,7 +20,7 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/durability",

@@ -1,7 +1,7 @@
 //! Endpoints for this node's encryption at rest.
 
 use atoll_client::admin::encryption::NodeEncryption;
-use atoll_services::admin::encryption::RewrapMode;
+use atoll_services::admin::RewrapMode;
 
 use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Get, Post};
@@ -12,7 +12,7 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/encryption",

@@ -1,13 +1,10 @@
 //! Endpoints that start an erasure and report its progress.
 
 use atoll_client::admin::erasures::{Erasure, ErasureRegion, ErasureStage, ErasureState, Erasures};
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::Key;
-use atoll_core::model::limits;
-use atoll_core::model::services::redaction::{
-    ErasureId, ErasureIdError, ErasureKeys, ErasureScope, RegionErasureState,
-};
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::services::{ErasureId, ErasureIdError, ErasureKeys, ErasureScope, RegionErasureState};
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::env::format_wall_time;
 use atoll_services::redaction::ErasureView;
 use axum::http::StatusCode;
 
@@ -20,7 +17,7 @@ use crate::responses;
 use crate::reveals::{Reveals, Viewer};
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/erasures",

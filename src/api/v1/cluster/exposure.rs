@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use atoll_client::admin::exposure::{Exposure, PendingData};
 use atoll_cluster::rpc::calls;
-use atoll_core::model::cluster::exposure::{ExposureReport, TransferBacklog};
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::cluster::{ExposureReport, FeatureLevel, TransferBacklog};
 use atoll_core::model::ids::RegionId;
 
 use crate::http_request::HttpRequest;

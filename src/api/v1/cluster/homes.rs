@@ -7,7 +7,7 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Post,
     "/v1/cluster/homes/resume",
     "Serves strong requests after a restart without waiting for unreachable nodes and regions. \

@@ -6,12 +6,11 @@ use std::time::Duration;
 use atoll_client::admin::keys::{AccessKey, AccessKeys, ChangedKey, KeyPolicy, UnconfirmedRegion};
 use atoll_core::model::ids::{Namespace, Tenant};
 use atoll_core::model::limits;
-use atoll_core::model::security::access::{AccessKeyId, Grant, Principal, Role};
 use atoll_core::model::security::policy::Policy;
-use atoll_core::model::security::rate_limit::RateLimit;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::{Clock as _, format_wall_time};
-use atoll_services::access::access_keys::{AccessKeyView, ChangedAccessKey};
+use atoll_core::model::security::{AccessKeyId, Grant, Principal, RateLimit, Role};
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::{Clock as _, format_wall_time};
+use atoll_services::access::{AccessKeyView, ChangedAccessKey};
 use axum::body::Body;
 use axum::http::{HeaderMap, Response, StatusCode};
 use serde_json::value::RawValue;
@@ -43,7 +42,7 @@ const BURST: Parameter = Number(
     "Maximum number of requests in a burst. Defaults to `rate`",
 );
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/keys",

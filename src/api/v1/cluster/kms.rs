@@ -3,7 +3,7 @@
 use atoll_client::admin::kms::{KmsKey, KmsKeyList, KmsKeyState, KmsResealed};
 use atoll_cluster::metadata::kms_keys::StoredKey;
 use atoll_core::model::ids::Tenant;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_runtime::env::format_wall_time;
 
 use crate::endpoints::Verb::{Delete, Get, Post, Put};
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
@@ -19,7 +19,7 @@ const TENANT: &[Parameter] = &[Parameter::Text(
     "The tenant that owns the KMS keys. Only for cluster admins. Defaults to the caller's tenant, if any",
 )];
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/kms/keys",

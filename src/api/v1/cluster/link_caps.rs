@@ -1,6 +1,6 @@
 //! Endpoints that cap the bandwidth of the link to another region.
 
-use atoll_core::model::cluster::bandwidth::CAP_MBIT_MAX;
+use atoll_core::model::cluster::CAP_MBIT_MAX;
 
 use crate::endpoints::Parameter::Number;
 use crate::endpoints::Verb::{Delete, Post};
@@ -11,7 +11,7 @@ use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::{path, responses};
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/links/{region}/cap",

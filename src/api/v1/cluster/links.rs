@@ -8,7 +8,7 @@ use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::{path, responses};
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/links/{region}/pause",

@@ -3,7 +3,7 @@
 use atoll_client::admin::merge_handlers::{HandlerList, HandlerModule, HandlerReport, HandlerSamples};
 use atoll_core::model::ids::{HandlerName, Tenant};
 use atoll_core::model::limits;
-use atoll_core::model::records::merge::{BuiltIn, MergeHandler};
+use atoll_core::model::records::{BuiltIn, MergeHandler};
 use atoll_services::merge_handlers::{self, Program};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -24,7 +24,7 @@ const TENANT: &[Parameter] = &[Parameter::Text(
     "The tenant that owns the handlers. Only for cluster admins. Defaults to the caller's tenant, if any",
 )];
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/handlers",

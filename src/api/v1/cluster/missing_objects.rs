@@ -15,7 +15,7 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Get,
     "/v1/cluster/missing-objects",
     "Checks a page of this region's object versions, and lists the versions whose data is on \

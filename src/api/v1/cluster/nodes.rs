@@ -2,7 +2,7 @@
 
 use atoll_client::admin::nodes::{Nodes, RegionGroup, RegionNode};
 use atoll_core::model::consensus::NodeChange;
-use atoll_replication::multiraft::nodes_view::{NodesView, RegionGroupView, RegionNodeView};
+use atoll_replication::multiraft::{NodesView, RegionGroupView, RegionNodeView};
 
 use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::{Get, Post};
@@ -15,7 +15,7 @@ use crate::{path, responses};
 
 pub(super) const FORCE: Parameter = Text("force", "If `true`, proceeds even if that endangers data");
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/nodes",

@@ -5,10 +5,10 @@ use std::time::Duration;
 use atoll_client::admin::placements::{
     Placement, PlacementDefinition, PlacementRegion, Placements, TransitMode,
 };
-use atoll_cluster::metadata::restore::RestoreState;
+use atoll_cluster::metadata::RestoreState;
 use atoll_core::model::cluster::placement::{self, Transit};
-use atoll_core::model::errors::{Committed, RequestError};
 use atoll_core::model::ids::{PartitionCount, RegionId};
+use atoll_core::model::{Committed, RequestError};
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ const BODY_BYTES_MAX: usize = 8 * 1024;
 /// Default time for a new placement to open its stores and elect its leaders.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(25);
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/placements",
@@ -180,7 +180,8 @@ async fn open(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         .await?;
     let admission = api.admitter.admit_unlimited()?;
     let members = placement.linked().collect();
-    let confirmed = api.confirmations
+    let confirmed = api
+        .confirmations
         .confirm_in_regions(members, deadline(api, http)?, &admission)
         .await;
     confirmed.map_err(|missing| RequestError::TimedOut {

@@ -1,8 +1,8 @@
 //! The endpoints that rebuild the pack catalog and purge quarantined data.
 
 use atoll_client::admin::quarantine::{Quarantine, QuarantinedData, QuarantinedKind};
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::objects::quarantine::{QuarantineAction, QuarantineReport};
+use atoll_core::model::RequestError;
+use atoll_core::model::objects::{QuarantineAction, QuarantineReport};
 use axum::http::StatusCode;
 
 use crate::endpoints::Parameter::Text;
@@ -14,7 +14,7 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/storage/rebuild",

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_client::admin::recovery::{RecoveredGroup, Recovery};
-use atoll_core::model::consensus::lost_quorum::{GroupRecovery, RecoveryPlan};
+use atoll_core::model::consensus::{GroupRecovery, RecoveryPlan};
 use atoll_core::model::ids::NodeId;
-use atoll_services::admin::node_admin::{OtherRegions, QuorumRecoveryMode};
+use atoll_services::admin::{OtherRegions, QuorumRecoveryMode};
 
 use crate::endpoints::Parameter::Text;
 use crate::endpoints::Verb::Post;
@@ -17,7 +17,7 @@ use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::v1::cluster::nodes::FORCE;
 
-pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Post,
     "/v1/cluster/nodes/recover",
     "Rebuilds the Raft groups of this region that have permanently lost their quorum, and \

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use atoll_client::admin::regions::{Region, RegionMembership, RegionRole, Regions};
 use atoll_core::config::HostPort;
-use atoll_core::model::cluster::region_list::{MemberState, NodeAddress};
-use atoll_services::admin::region_admin::RegionView;
+use atoll_core::model::cluster::{MemberState, NodeAddress};
+use atoll_services::admin::RegionView;
 use axum::http::StatusCode;
 use tokio::time::Instant;
 
@@ -26,7 +26,7 @@ const NODES: Parameter = Text(
      the nodes in this node's regions.toml",
 );
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/regions",

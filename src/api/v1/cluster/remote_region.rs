@@ -4,7 +4,7 @@
 //! not directly reachable, for example through a tunnel or from outside a container network.
 
 use atoll_cluster::rpc::Rpc;
-use atoll_coordinator::routing::regions::RegionRoute;
+use atoll_coordinator::routing::RegionRoute;
 use atoll_core::model::ids::RegionId;
 
 use crate::endpoints::Parameter;

@@ -1,7 +1,7 @@
 //! Endpoints that make a region a primary or a secondary.
 
 use atoll_client::admin::regions::Regions;
-use atoll_core::model::cluster::region_list::{Secondary, TAKEOVER_AFTER_MS};
+use atoll_core::model::cluster::{Secondary, TAKEOVER_AFTER_MS};
 use atoll_core::model::ids::RegionId;
 
 use super::regions;
@@ -14,7 +14,7 @@ use crate::problem::{HttpResult, Problem};
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Post,
         "/v1/cluster/regions/{region}/promote",
@@ -94,13 +94,19 @@ pub(super) fn for_new_region(
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum RegionRoleChange { Demote, Promote }
+enum RegionRoleChange {
+    Demote,
+    Promote,
+}
 
 async fn set_role(api: &ClusterApi, http: &HttpRequest<'_>, change: RegionRoleChange) -> HttpResult {
     let region = path::region(http.params[0])?;
     let deadline = regions::deadline(api, http)?;
-    let secondary = match change { RegionRoleChange::Demote => Some(settings(http)?), RegionRoleChange::Promote => None };
-let is_forced = change == RegionRoleChange::Promote && http.query.flag("force")?;
+    let secondary = match change {
+        RegionRoleChange::Demote => Some(settings(http)?),
+        RegionRoleChange::Promote => None,
+    };
+    let is_forced = change == RegionRoleChange::Promote && http.query.flag("force")?;
     api.region_admin
         .set_role(region, secondary, is_forced, deadline)
         .await?;

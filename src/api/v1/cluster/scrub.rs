@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use atoll_client::admin::scrub::{CorruptPartition, DivergentPartition, Scrub, UnreadablePartition};
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::partitions::repair::ScrubProgress;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_runtime::env::format_wall_time;
 use axum::http::StatusCode;
 
 use crate::endpoints::Parameter::Text;
@@ -17,7 +17,7 @@ use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::{path, responses};
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/scrub",

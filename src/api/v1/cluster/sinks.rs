@@ -3,7 +3,7 @@
 use atoll_client::admin::sinks::{DeadLetter, DeadLetters, DeliveryProtocol, Sink, Sinks};
 use atoll_core::config::SinkProtocol;
 use atoll_core::model::ids::SinkName;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_runtime::env::format_wall_time;
 use atoll_services::cdc::sink;
 
 use crate::endpoints::Parameter::Text;
@@ -25,7 +25,7 @@ const SELECTION: &[Parameter] = &[
     ),
 ];
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/sinks",

@@ -4,15 +4,13 @@ use atoll_client::admin::status::{
     CaStatus, DataVolume, LeaderlessStatus, NeighborStatus, NodeStatus, PeerStatus, PlacementHealth,
     PurgeStatus, ResyncedPartitions, ServedRequests,
 };
-use atoll_cluster::health::durability::DurabilityReport;
 use atoll_cluster::health::overview::{self, RegionNodeStatus};
 use atoll_cluster::health::problems::problems;
-use atoll_cluster::health::status::{PlacementStatus, StatusView};
+use atoll_cluster::health::{DurabilityReport, PlacementStatus, StatusView};
 use atoll_cluster::rpc::calls;
-use atoll_cluster::state::peer_view::PeerView;
-use atoll_core::model::cluster::exposure::ExposureReport;
-use atoll_runtime::env::clock::format_time;
-use atoll_runtime::env::link::TrustedCa;
+use atoll_cluster::state::PeerView;
+use atoll_core::model::cluster::ExposureReport;
+use atoll_runtime::env::{TrustedCa, format_time};
 
 use crate::endpoints::Verb::Get;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
@@ -23,7 +21,7 @@ use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::v1::cluster::{durability, exposure, remote_region};
 
-pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Get,
     "/v1/cluster/status",
     "Returns the status of this node and its links, or of a node in another region.",

@@ -4,9 +4,7 @@ use atoll_client::admin::storage::{
     Disk, DiskCondition, NodeDisks, RegionStorage, StorageTier, StripeCount, TierBytes,
 };
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::objects::quarantine::QuarantineAction;
-use atoll_core::model::objects::storage_class::Tier;
-use atoll_core::model::objects::storage_report::{StorageReport, StorageTally};
+use atoll_core::model::objects::{QuarantineAction, StorageReport, StorageTally, Tier};
 
 use crate::endpoints::Verb::Get;
 use crate::endpoints::{Endpoint, EngineChoice, Handler, json};
@@ -16,7 +14,7 @@ use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 use crate::v1::cluster::quarantine;
 
-pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Get,
     "/v1/cluster/storage",
     "Returns this region's object storage: usage by tier, the redundancy of stripes, and disks.",

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use atoll_client::admin::tenants::Tenants;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::Tenant;
 
 use crate::endpoints::Verb::Get;
@@ -14,7 +14,7 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Get,
     "/v1/cluster/tenants",
     "Lists the tenants that have data, settings, a valid access key or a sign-on rule. Tenant \

@@ -1,7 +1,7 @@
 //! Endpoints for monitoring and finalizing a rolling upgrade.
 
 use atoll_client::admin::upgrade::{NodeVersion, Upgrade, UpgradeState};
-use atoll_services::admin::upgrades::{NodeLevel, UpgradeSurvey};
+use atoll_services::admin::{NodeLevel, UpgradeSurvey};
 
 use super::regions;
 use crate::endpoints::Verb::{Get, Post};
@@ -12,7 +12,7 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[
+pub(crate) const ENDPOINTS: &[Endpoint] = &[
     Endpoint::new(
         Get,
         "/v1/cluster/upgrade",

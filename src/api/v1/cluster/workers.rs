@@ -14,7 +14,7 @@ use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::ClusterApi;
 
-pub const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
+pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
     Get,
     "/v1/cluster/workers",
     "Lists this node's background workers with their state, progress and last error.",

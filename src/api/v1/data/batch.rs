@@ -7,10 +7,10 @@
 
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::limits;
-use atoll_core::model::partitions::partitioning::{are_colocated, hashed_part};
-use atoll_core::model::records::record::RecordType;
+use atoll_core::model::partitions::{are_colocated, hashed_part};
+use atoll_core::model::records::RecordType;
 use atoll_core::model::request::{Applied, Operation, Precondition, Transaction, WriteEffect, WriteRequest};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use axum::body::Body;
 use axum::http::Response;
 use serde::{Deserialize, Serialize};
@@ -127,15 +127,15 @@ impl OperationEffect {
         match (effect, operation) {
             (WriteEffect::Counter { value }, Operation::AddCounter { .. } | Operation::Bounded(_)) => {
                 result.value = Some(*value);
-result.value_text = text_if_large(*value);
+                result.value_text = text_if_large(*value);
             }
             (WriteEffect::Parts { added, removed }, Operation::UpdateSet { .. }) => {
                 result.added = Some(*added);
-result.removed = Some(*removed);
+                result.removed = Some(*removed);
             }
             (WriteEffect::Parts { added, removed }, _) => {
                 result.set = Some(*added);
-result.removed = Some(*removed);
+                result.removed = Some(*removed);
             }
             (
                 WriteEffect::Written

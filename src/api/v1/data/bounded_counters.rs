@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits::REQUEST_BODY_BYTES_MAX;
-use atoll_core::model::records::record::RecordType::BoundedCounter;
-use atoll_core::model::records::rows::bounded::BoundedOperation;
+use atoll_core::model::records::BoundedOperation;
+use atoll_core::model::records::RecordType::BoundedCounter;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::QueryResult;
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,9 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Get,
         KEY,
         "Reads a bounded counter.",
-        Handler::Read(BoundedCounter, |read, result| render(read, result, BoundedDetail::Value)),
+        Handler::Read(BoundedCounter, |read, result| {
+            render(read, result, BoundedDetail::Value)
+        }),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -69,7 +71,9 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Get,
         "/v1/data/{namespace}/bounded_counters/{key}/rights",
         "Reads a bounded counter with the rights of each region.",
-        Handler::Read(BoundedCounter, |read, result| render(read, result, BoundedDetail::Rights)),
+        Handler::Read(BoundedCounter, |read, result| {
+            render(read, result, BoundedDetail::Rights)
+        }),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -156,10 +160,13 @@ fn reclaim(input: &OperationInput<'_>) -> Result<Operation, Problem> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum BoundedDetail { Value, Rights }
+enum BoundedDetail {
+    Value,
+    Rights,
+}
 
 fn render(read: &ReadContext<'_>, result: QueryResult, detail: BoundedDetail) -> HttpResult {
-let has_rights = detail == BoundedDetail::Rights;
+    let has_rights = detail == BoundedDetail::Rights;
     let row = result.into_bounded()?;
     let ledger = row.ledger().ok_or_else(|| read.not_found())?;
     let response = responses::json(&BoundedValue {

@@ -6,14 +6,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use atoll_client::admin::consumers::Consumers;
 use atoll_core::format::consumer::{ConsumerId, PARSED_BYTES_PER_CHARACTER};
 use atoll_core::model::ids::{ConsumerName, Namespace};
-use atoll_core::model::records::record::RecordType;
+use atoll_core::model::records::RecordType;
 use atoll_core::model::security::policy::Permission;
-use atoll_core::model::services::feed::Selector;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::pools::Budget;
-use atoll_runtime::admission::reservation::Reservation;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::services::Selector;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::admission::{Admission, Budget, Reservation};
+use atoll_runtime::env::Clock as _;
 use atoll_services::cdc::feed::{Feed, FeedStart};
 use axum::http::HeaderName;
 use serde::{Deserialize, Serialize};
@@ -137,7 +135,7 @@ struct StoredCursor {
 }
 
 /// Parses an RFC 3339 time in UTC that is not later than `now`.
-pub fn parse_past_time(text: &str, now: WallTime) -> Result<WallTime, String> {
+pub(crate) fn parse_past_time(text: &str, now: WallTime) -> Result<WallTime, String> {
     let time = humantime::parse_rfc3339(text)
         .ok()
         .and_then(|time| time.duration_since(UNIX_EPOCH).ok());

@@ -1,7 +1,7 @@
 //! Counter endpoints. Every region can add to a counter, and concurrent additions are never lost.
 
 use atoll_core::model::limits;
-use atoll_core::model::records::record::RecordType::Counter;
+use atoll_core::model::records::RecordType::Counter;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::QueryResult;
 use serde::{Deserialize, Serialize};

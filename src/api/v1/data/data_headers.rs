@@ -5,12 +5,11 @@
 
 use std::time::Duration;
 
-use atoll_coordinator::consistency::sessions::Sessions;
-use atoll_core::model::causality::session::{Consistency, SessionToken};
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::limits;
+use atoll_coordinator::consistency::Sessions;
+use atoll_core::model::causality::{Consistency, SessionToken};
+use atoll_core::model::records::Version;
 use atoll_core::model::records::idempotency::IdempotencyKey;
-use atoll_core::model::records::record::Version;
+use atoll_core::model::{RequestError, limits};
 use axum::http::HeaderName;
 
 use crate::headers::{conflicting_values, display_name, elements, merge_session, text};
@@ -23,21 +22,21 @@ use crate::v1::data::siblings;
 /// Parsed headers of a data request. Most requests have few headers, so they are parsed in one
 /// pass.
 #[derive(Debug, Default)]
-pub struct DataHeaders {
+pub(crate) struct DataHeaders {
     /// Requested consistency level. `None` uses the namespace default.
-    pub level: Option<Consistency>,
+    pub(crate) level: Option<Consistency>,
     /// Requested timeout. `None` uses the configured default.
-    pub timeout: Option<Duration>,
-    pub staleness_max: Option<Duration>,
-    pub idempotency_key: Option<IdempotencyKey>,
-    pub session: SessionToken,
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) staleness_max: Option<Duration>,
+    pub(crate) idempotency_key: Option<IdempotencyKey>,
+    pub(crate) session: SessionToken,
     /// Whether the request may be forwarded to a region that has caught up with the session.
-    pub may_forward: bool,
-    pub conditions: ReadConditions,
+    pub(crate) may_forward: bool,
+    pub(crate) conditions: ReadConditions,
     /// The versions of a register that the client has read.
-    pub context: Option<Vec<Version>>,
+    pub(crate) context: Option<Vec<Version>>,
     /// Low-priority requests are shed first when the region is degraded.
-    pub is_low_priority: Option<bool>,
+    pub(crate) is_low_priority: Option<bool>,
 }
 
 impl DataHeaders {
@@ -45,7 +44,7 @@ impl DataHeaders {
     ///
     /// # Errors
     /// 400 for an invalid header. The message describes the valid values.
-    pub fn parse(sessions: &Sessions, http: &HttpRequest<'_>) -> Result<Self, Problem> {
+    pub(crate) fn parse(sessions: &Sessions, http: &HttpRequest<'_>) -> Result<Self, Problem> {
         let mut parsed = Self::default();
         for (name, value) in http.headers {
             match name.as_str() {
@@ -122,7 +121,7 @@ impl DataHeaders {
     ///
     /// # Errors
     /// 503 `overloaded` with `Retry-After`. The request has no effect.
-    pub fn check_priority(&self, api: &DataApi) -> Result<(), Problem> {
+    pub(crate) fn check_priority(&self, api: &DataApi) -> Result<(), Problem> {
         if self.is_low_priority != Some(true) {
             return Ok(());
         }

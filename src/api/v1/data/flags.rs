@@ -1,7 +1,7 @@
 //! Flag endpoints. A flag is a boolean CRDT in which an enable wins over a concurrent disable.
 
 use atoll_core::model::limits;
-use atoll_core::model::records::record::RecordType::Flag;
+use atoll_core::model::records::RecordType::Flag;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::QueryResult;
 use serde::{Deserialize, Serialize};

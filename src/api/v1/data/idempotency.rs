@@ -3,14 +3,13 @@
 
 use std::borrow::Cow;
 
-use atoll_coordinator::consistency::retries::Retry;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_coordinator::consistency::Retry;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::RegionId;
 use atoll_core::model::limits;
 use atoll_core::model::records::idempotency::{Fingerprint, Idempotency, IdempotencyKey, IdempotencyScope};
 use atoll_core::model::request::Request;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::scratch::Scratch;
+use atoll_runtime::admission::{Admission, Scratch};
 use axum::http::HeaderValue;
 use tokio::time::Instant;
 

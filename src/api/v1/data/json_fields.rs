@@ -17,10 +17,10 @@ use crate::problem::Problem;
 
 /// The fields of a JSON object in input order. Duplicate names are rejected.
 #[derive(Debug, Default)]
-pub struct JsonFields<'a>(Vec<(String, &'a RawValue)>);
+pub(crate) struct JsonFields<'a>(Vec<(String, &'a RawValue)>);
 
 impl<'a> JsonFields<'a> {
-    pub fn fields(&self) -> &[(String, &'a RawValue)] {
+    pub(crate) fn fields(&self) -> &[(String, &'a RawValue)] {
         &self.0
     }
 }
@@ -62,7 +62,7 @@ impl<'de> Visitor<'de> for FieldsVisitor {
 /// # Errors
 /// Returns 413 if the value is too large, or 400 with a line and column if it is not interoperable
 /// JSON (RFC 7493) or is nested too deeply.
-pub fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<Bytes, Problem> {
+pub(crate) fn value_text(body: &Bytes, field: &str, value: &RawValue) -> Result<Bytes, Problem> {
     let text = body.slice_ref(value.get().as_bytes());
     // The limit is inclusive.
     if text.len() > limits::VALUE_BYTES_MAX {

@@ -3,7 +3,7 @@
 
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::limits;
-use atoll_core::model::records::record::RecordType::Map;
+use atoll_core::model::records::RecordType::Map;
 use atoll_core::model::records::rows::Collection;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::{FieldPage, QueryResult};

@@ -2,14 +2,14 @@
 
 use atoll_client::admin::merge_handlers::HandlerFailure;
 use atoll_coordinator::request::response::Response;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::records::change::{ConflictPolicy, Content};
 use atoll_core::model::records::rows::{RegisterRow, Row};
 use atoll_core::model::request::Request;
 use atoll_core::model::results::QueryResult;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::admission::Admission;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_runtime::env::Clock as _;
 use atoll_services::merge_handlers::describe_failure;
 use axum::http::HeaderValue;
 use bytes::Bytes;

@@ -6,15 +6,15 @@
 
 mod batch;
 mod bounded_counters;
-pub mod changes;
+pub(crate) mod changes;
 mod counters;
-pub mod data_headers;
+pub(crate) mod data_headers;
 mod event_stream;
 mod flags;
 mod idempotency;
 mod json_fields;
-pub mod maps;
-pub mod merging;
+pub(crate) mod maps;
+mod merging;
 mod namespaces;
 mod operation_input;
 mod placed;
@@ -25,12 +25,11 @@ mod response;
 mod search;
 mod search_syntax;
 mod sets;
-pub mod siblings;
+pub(crate) mod siblings;
 mod write_only;
 
 use atoll_core::model::request::Precondition;
-use atoll_runtime::admission::Admission;
-use atoll_runtime::admission::scratch::Scratch;
+use atoll_runtime::admission::{Admission, Scratch};
 use axum::http::{HeaderValue, header};
 use bytes::Bytes;
 
@@ -43,10 +42,11 @@ use crate::{parsing, responses};
 use write_only::WriteOnly;
 
 pub use operation_input::BuildOperation;
-pub use response::{RenderRead, token_header};
+pub use response::RenderRead;
+pub(crate) use response::token_header;
 
 /// All data endpoints, with the most frequently used first.
-pub static ENDPOINTS: [&[Endpoint]; 10] = [
+pub(crate) static ENDPOINTS: [&[Endpoint]; 10] = [
     registers::ENDPOINTS,
     counters::ENDPOINTS,
     sets::ENDPOINTS,
@@ -68,7 +68,7 @@ const CACHE_REVALIDATE: HeaderValue = HeaderValue::from_static("no-cache, no-tra
 
 /// Handles a data request. The request holds its admission control permit while it is received and
 /// executed, and while the response is sent.
-pub async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut RequestBody) -> HttpResult {
+pub(crate) async fn handle(api: &DataApi, http: &HttpRequest<'_>, body: &mut RequestBody) -> HttpResult {
     let admission = api.admitter.admit(0, http.caller.usage.as_ref())?;
     let mut response = match http.endpoint.handler {
         Handler::Namespaces(_, handle) | Handler::Feeds(_, handle) => {

@@ -10,37 +10,31 @@ use std::time::Duration;
 use atoll_client::admin::namespaces::{
     NamespaceNames, NamespaceSettings, NamespaceSettingsChange, NamespaceUse, QuotaUse,
 };
-use atoll_cluster::metadata::authorizer::PolicyBudget;
-use atoll_cluster::metadata::retention_caps::RetentionCaps;
+use atoll_cluster::metadata::{PolicyBudget, RetentionCaps};
 use atoll_core::format::namespace;
-use atoll_core::model::causality::session::{Consistency, SessionToken};
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::causality::{Consistency, SessionToken};
 use atoll_core::model::ids::{Namespace, RegionId};
-use atoll_core::model::limits;
-use atoll_core::model::namespaces::binding::location_name;
-use atoll_core::model::namespaces::namespace::{NamespaceChange, NamespaceConfiguration};
 use atoll_core::model::namespaces::usage::{Quota, Usage};
+use atoll_core::model::namespaces::{NamespaceChange, NamespaceConfiguration, location_name};
 use atoll_core::model::objects::bucket::BucketChange;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
+use atoll_core::model::records::MergeHandler;
 use atoll_core::model::records::change::ConflictPolicy;
-use atoll_core::model::records::merge::MergeHandler;
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::results::QueryResult;
+use atoll_core::model::security::RateLimit;
 use atoll_core::model::security::policy::{AccessRequest, Permission};
-use atoll_core::model::security::rate_limit::RateLimit;
+use atoll_core::model::{RequestError, limits};
 use axum::body::Body;
 use axum::http::{HeaderValue, Response};
 use axum::response::IntoResponse as _;
 use tokio::time::timeout;
 
-use crate::body;
 use crate::endpoints::Verb::{Delete, Get, Put};
 use crate::endpoints::{BodyContentType, Endpoint, EngineChoice, Handler, Parameter, json};
 use crate::headers::{ATOLL_CONSISTENCY, ATOLL_SESSION, ATOLL_UNREACHABLE};
 use crate::http_request::HttpRequest;
 use crate::problem::{HttpResult, Problem};
-use crate::responses;
 use crate::reveals::Reveals;
 use crate::state::DataApi;
 use crate::v1::data::data_headers::DataHeaders;
@@ -48,6 +42,7 @@ use crate::v1::data::idempotency::request_idempotency;
 use crate::v1::data::placed::{self, NamespaceInventory};
 use crate::v1::data::request::start_session;
 use crate::v1::data::response::token_header;
+use crate::{body, responses};
 
 /// Maximum time to wait for usage statistics when reading a namespace's configuration. The
 /// statistics may have to come from nodes that are unreachable.

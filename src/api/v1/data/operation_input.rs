@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::limits;
-use atoll_core::model::records::record::Version;
+use atoll_core::model::records::Version;
 use atoll_core::model::request::Operation;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use serde::Deserialize;
 use serde::de::value::MapDeserializer;
 use serde_json::value::RawValue;
@@ -46,7 +46,7 @@ impl<'a> OperationInput<'a> {
     ///
     /// # Errors
     /// Returns 400 if a batch entry has type-specific fields.
-    pub fn ensure_no_fields(&self) -> Result<(), Problem> {
+    pub(crate) fn ensure_no_fields(&self) -> Result<(), Problem> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
         struct Nothing {}

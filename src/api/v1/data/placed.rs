@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::ids::{Namespace, Tenant};
-use atoll_core::model::namespaces::binding::{Assignment, Location, parse_location};
 use atoll_core::model::namespaces::usage::{NamespaceUsage, Usage};
+use atoll_core::model::namespaces::{Assignment, Location, parse_location};
 use atoll_core::model::request::{Query, Request};
 use atoll_core::model::results::{NamespaceSummary, QueryResult};
 use atoll_runtime::admission::Admission;

@@ -16,11 +16,11 @@ use crate::problem::{Code, HttpResult, Problem};
 
 /// The preconditions of a read, in evaluation order.
 #[derive(Debug, Default)]
-pub struct ReadConditions {
+pub(crate) struct ReadConditions {
     /// The `If-Match` condition. Failure results in 412.
-    pub matches: Precondition,
+    pub(crate) matches: Precondition,
     /// The `If-None-Match` condition. Failure results in 304.
-    pub none_matches: Precondition,
+    pub(crate) none_matches: Precondition,
 }
 
 impl ReadConditions {
@@ -29,7 +29,7 @@ impl ReadConditions {
     ///
     /// # Errors
     /// Returns 412 if `If-Match` fails.
-    pub fn evaluate(&self, tag: Option<&str>, rendered: Response<Body>) -> HttpResult {
+    pub(crate) fn evaluate(&self, tag: Option<&str>, rendered: Response<Body>) -> HttpResult {
         if !self.matches.holds(tag) {
             let current = tag.map(str::to_owned);
             return Err(errors::rejected(&WriteRejection::PreconditionFailed { current }));
@@ -59,7 +59,7 @@ impl ReadConditions {
 
     /// Returns whichever of the `If-Match` and `If-None-Match` conditions is set. A write has at
     /// most one of them.
-    pub fn into_precondition(self) -> Precondition {
+    pub(crate) fn into_precondition(self) -> Precondition {
         match self.matches {
             Precondition::None => self.none_matches,
             matches => matches,
@@ -67,7 +67,7 @@ impl ReadConditions {
     }
 
     /// Returns the canonical forms of `If-Match` and `If-None-Match`, in that order.
-    pub fn to_canonical(&self) -> [String; 2] {
+    pub(crate) fn to_canonical(&self) -> [String; 2] {
         [&self.matches, &self.none_matches].map(|condition| match condition {
             Precondition::None => String::new(),
             Precondition::CurrentIs(version) => version.to_string(),
@@ -82,7 +82,7 @@ impl ReadConditions {
 }
 
 /// Formats a tag as an `ETag` header value.
-pub fn entity_tag(tag: &str) -> HeaderValue {
+pub(crate) fn entity_tag(tag: &str) -> HeaderValue {
     HeaderValue::try_from(quoted(tag)).expect("tags are versions, dots or digits, joined by '+'")
 }
 
@@ -91,7 +91,7 @@ pub fn entity_tag(tag: &str) -> HeaderValue {
 /// # Errors
 /// Returns 400 if a tag list is malformed, a write sets both headers, or the resource has no entity
 /// tag. Conditions are never silently ignored.
-pub fn from_request(http: &HttpRequest<'_>) -> Result<ReadConditions, Problem> {
+pub(crate) fn from_request(http: &HttpRequest<'_>) -> Result<ReadConditions, Problem> {
     if let Some(hint) = missing_etag_hint(http.endpoint) {
         return Err(Problem::invalid(format!(
             "the headers If-Match and If-None-Match do not apply here: {hint}"
@@ -137,7 +137,10 @@ fn missing_etag_hint(endpoint: &Endpoint) -> Option<String> {
 ///
 /// # Errors
 /// Returns 400 if a tag list is malformed or both fields are set.
-pub fn from_operation(if_match: Option<&str>, if_none_match: Option<&str>) -> Result<Precondition, Problem> {
+pub(crate) fn from_operation(
+    if_match: Option<&str>,
+    if_none_match: Option<&str>,
+) -> Result<Precondition, Problem> {
     let parse = |name, text: Option<&str>| text.map(|text| tags(name, [Ok(text)])).transpose();
     let conditions = ReadConditions {
         matches: matching(parse("if_match", if_match)?),
@@ -149,7 +152,7 @@ pub fn from_operation(if_match: Option<&str>, if_none_match: Option<&str>) -> Re
 
 /// Adds a hint to a 412 problem if `If-Match` contains a weak tag. Compressing proxies such as
 /// nginx convert strong tags to weak ones.
-pub fn with_weak_tag_hint(problem: Problem, headers: &HeaderMap) -> Problem {
+pub(crate) fn with_weak_tag_hint(problem: Problem, headers: &HeaderMap) -> Problem {
     let is_weak = |value: &HeaderValue| value.as_bytes().windows(2).any(|two| two == b"W/");
     let has_weak = || headers.get_all(header::IF_MATCH).iter().any(is_weak);
     if problem.code() != Code::PreconditionFailed || !has_weak() {
@@ -229,7 +232,7 @@ fn tags<'a>(name: &str, lines: impl IntoIterator<Item = Result<&'a str, Problem>
     }
     match listed.len() {
         0 if is_any => Ok(Tags::Any),
-0 => Err(malformed(name, "")),
+        0 => Err(malformed(name, "")),
         _ if is_any => Err(Problem::invalid(format!(
             "{name} combines '*' with entity tags: use one or the other"
         ))),

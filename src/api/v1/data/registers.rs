@@ -2,11 +2,11 @@
 //! siblings.
 
 use atoll_core::model::limits;
+use atoll_core::model::records::RecordType::Register;
 use atoll_core::model::records::change::{self, ConflictPolicy};
-use atoll_core::model::records::record::RecordType::Register;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::QueryResult;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_runtime::env::format_wall_time;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use base64::Engine as _;

@@ -1,10 +1,10 @@
 //! Converts HTTP requests for records to the protocol-independent `Request` type. Each path segment
 //! and header is parsed once.
 
-use atoll_coordinator::consistency::session_requests::SessionRequest;
+use atoll_coordinator::consistency::SessionRequest;
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::limits;
-use atoll_core::model::records::record::{RecordId, RecordType, RowId};
+use atoll_core::model::records::{RecordId, RecordType, RowId};
 use atoll_core::model::request::{Action, Query, Request, Transaction, WriteRequest};
 use atoll_runtime::admission::Admission;
 

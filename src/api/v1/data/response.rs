@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
-use atoll_coordinator::consistency::sessions::Sessions;
-use atoll_core::model::causality::session::SessionToken;
-use atoll_core::model::errors::{Committed, RequestError};
+use atoll_coordinator::consistency::Sessions;
+use atoll_core::model::causality::SessionToken;
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::records::change::ConflictPolicy;
 use atoll_core::model::records::idempotency::WriteResult;
-use atoll_core::model::records::record::{RecordType, Version};
+use atoll_core::model::records::{RecordType, Version};
 use atoll_core::model::request::{Action, Request, Transaction};
 use atoll_core::model::results::{ListedKey, QueryResult};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::time::WallTime;
+use atoll_core::model::{Committed, RequestError};
+use atoll_runtime::env::Clock as _;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use axum::response::IntoResponse as _;
@@ -152,7 +152,7 @@ pub(super) fn expiration_texts(expirations: &BTreeMap<String, WallTime>) -> BTre
 }
 
 /// Encodes a session token as a header value, together with the request's sessions in other engines.
-pub fn token_header(sessions: &Sessions, request: &HeaderMap, token: &SessionToken) -> HeaderValue {
+pub(crate) fn token_header(sessions: &Sessions, request: &HeaderMap, token: &SessionToken) -> HeaderValue {
     let mut text = sessions.encode_session(token);
     continue_session(sessions, request, &mut text);
     HeaderValue::try_from(text).expect("base64 is visible ASCII")
@@ -274,7 +274,7 @@ impl ReadContext<'_> {
 
 /// A page of keys of one type.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Keys {
+pub(crate) struct Keys {
     /// The records, in byte order of their keys.
     keys: Vec<ListedRecord>,
     /// Cursor to pass as `after` for the next page; null on the last page.

@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use atoll_cluster::metadata::authorizer::PolicyBudget;
+use atoll_cluster::metadata::PolicyBudget;
 use atoll_core::model::ids::Key;
 use atoll_core::model::limits;
-use atoll_core::model::namespaces::namespace::NamespaceConfiguration;
+use atoll_core::model::namespaces::NamespaceConfiguration;
 use atoll_core::model::objects::bucket::ObjectQuery;
-use atoll_core::model::objects::search::{Attribute, FoundObject, Search, SearchPage};
+use atoll_core::model::objects::{Attribute, FoundObject, Search, SearchPage};
 use atoll_core::model::request::{Action, Query, Request};
 use atoll_core::model::security::policy::{AccessRequest, ConditionKey, Permission, RequestContext};
 use axum::http::{HeaderMap, HeaderValue};

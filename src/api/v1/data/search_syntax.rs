@@ -4,7 +4,7 @@ use std::time::UNIX_EPOCH;
 
 use atoll_core::model::limits;
 use atoll_core::model::namespaces::usage::parse_size;
-use atoll_core::model::objects::search::{Attribute, Comparison, SearchCondition};
+use atoll_core::model::objects::{Attribute, Comparison, SearchCondition};
 
 use crate::problem::Problem;
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use atoll_core::model::ids::SubKey;
 use atoll_core::model::limits;
-use atoll_core::model::records::record::RecordType::Set;
+use atoll_core::model::records::RecordType::Set;
 use atoll_core::model::records::rows::Collection;
 use atoll_core::model::request::Operation;
 use atoll_core::model::results::QueryResult;

@@ -6,10 +6,10 @@
 
 use atoll_client::admin::merge_handlers::HandlerFailure;
 use atoll_core::model::limits;
+use atoll_core::model::records::Version;
 use atoll_core::model::records::change::Content;
-use atoll_core::model::records::record::Version;
 use atoll_core::model::records::rows::{RegisterRow, RegisterVersion};
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_runtime::env::format_wall_time;
 use axum::http::HeaderValue;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -22,7 +22,7 @@ const EMPTY_CONTEXT: &str = "-";
 
 /// The versions of a register that are in conflict.
 #[derive(Debug, Serialize, ToSchema)]
-pub struct Siblings {
+pub(crate) struct Siblings {
     /// Opaque causal context. Send it as `Atoll-Context` with a write to replace exactly these
     /// versions.
     context: String,
@@ -52,7 +52,7 @@ struct Sibling {
 
 impl Siblings {
     /// Builds the response body for the `visible` versions of `row`.
-    pub fn from_row(
+    pub(crate) fn from_row(
         row: &RegisterRow,
         visible: &[(&RegisterVersion, &Content)],
         merge_error: Option<HandlerFailure>,
@@ -75,7 +75,7 @@ impl Siblings {
 }
 
 /// Returns an encoded causal context that lists every version of a register.
-pub fn row_context(row: &RegisterRow) -> String {
+pub(crate) fn row_context(row: &RegisterRow) -> String {
     encode_context(row.versions().iter().map(RegisterVersion::version))
 }
 
@@ -105,13 +105,13 @@ pub fn parse_context(text: &str) -> Option<Vec<Version>> {
 }
 
 /// Converts an encoded causal context to an `Atoll-Context` header value.
-pub fn context_header(context: String) -> HeaderValue {
+pub(crate) fn context_header(context: String) -> HeaderValue {
     HeaderValue::try_from(context).expect("versions are hexadecimal digits and region names")
 }
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::time::hlc::Hlc;
+    use atoll_core::model::time::Hlc;
 
     use super::*;
 

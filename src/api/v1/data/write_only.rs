@@ -1,17 +1,16 @@
 //! Redacts responses for write-only callers. If a caller's policy allows writing a record but not
 //! reading it, the response must not reveal the stored value (decision 0056).
 
-use atoll_cluster::metadata::authorizer::PolicyBudget;
+use atoll_cluster::metadata::PolicyBudget;
 use atoll_coordinator::request::response::Response;
-use atoll_core::model::errors::{Committed, RequestError};
-use atoll_core::model::limits;
+use atoll_core::model::records::RecordType;
 use atoll_core::model::records::idempotency::Fingerprint;
-use atoll_core::model::records::record::RecordType;
 use atoll_core::model::request::{
     Action, Operation, Precondition, Request, Transaction, WriteEffect, WriteRejection, WriteRequest,
 };
 use atoll_core::model::results::QueryResult;
 use atoll_core::model::security::policy::{AccessRequest, Permission};
+use atoll_core::model::{Committed, RequestError, limits};
 
 use crate::errors;
 use crate::http_request::HttpRequest;
@@ -77,7 +76,7 @@ impl WriteOnly {
                 if let QueryResult::Written(written) = &mut output.value {
                     for result in written.outcome.iter_mut().flatten() {
                         result.tag = None;
-result.effect = WriteEffect::Written;
+                        result.effect = WriteEffect::Written;
                         result.version = result.version.filter(|_| !self.hides_version);
                     }
                 }
@@ -85,7 +84,10 @@ result.effect = WriteEffect::Written;
             Err(RequestError::TimedOut {
                 committed: Committed::Locally { version, session },
                 ..
-            }) if self.hides_version => { *version = None; *session = String::new(); }
+            }) if self.hides_version => {
+                *version = None;
+                *session = String::new();
+            }
             Err(_) => {}
         }
     }

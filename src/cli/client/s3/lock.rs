@@ -1,7 +1,7 @@
 //! Requests that read and change Object Lock settings.
 
 use atoll_core::model::objects::lock::{DefaultRetention, LockChange};
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_runtime::env::format_wall_time;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 
@@ -23,15 +23,18 @@ struct Rule {
 /// A bucket's default retention, as S3 reports it.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all(deserialize = "PascalCase"))]
-pub struct DefaultPeriod {
-    pub mode: String,
-    pub days: Option<u16>,
-    pub years: Option<u16>,
+pub(crate) struct DefaultPeriod {
+    pub(crate) mode: String,
+    pub(crate) days: Option<u16>,
+    pub(crate) years: Option<u16>,
 }
 
 impl S3Client {
     /// Returns whether a bucket has Object Lock, and its default retention.
-    pub async fn object_lock(&self, bucket: &str) -> Result<(bool, Option<DefaultPeriod>), ClientError> {
+    pub(crate) async fn object_lock(
+        &self,
+        bucket: &str,
+    ) -> Result<(bool, Option<DefaultPeriod>), ClientError> {
         let request = Request::get(RequestPath::for_object(bucket, "").query("object-lock", ""));
         let operation = || format!("get the Object Lock configuration of {bucket}");
         match self.request_xml::<Configuration>(request, &operation).await {
@@ -46,7 +49,7 @@ impl S3Client {
     }
 
     /// Enables Object Lock on a versioned bucket, and replaces its default retention.
-    pub async fn set_object_lock(
+    pub(crate) async fn set_object_lock(
         &self,
         bucket: &str,
         default: Option<DefaultRetention>,
@@ -69,7 +72,7 @@ let count = default.count;
     }
 
     /// Changes the lock of a version, or of the current version if `version` is `None`.
-    pub async fn change_lock(
+    pub(crate) async fn change_lock(
         &self,
         object: &ObjectName,
         version: Option<&str>,

@@ -11,11 +11,11 @@ use super::{ClientError, Request, RequestPath, S3Client};
 
 /// The logging configuration of a bucket.
 #[derive(Debug, Serialize)]
-pub struct Logging {
-    pub target: String,
-    pub prefix: String,
+pub(crate) struct Logging {
+    pub(crate) target: String,
+    pub(crate) prefix: String,
     /// `EventTime` or `DeliveryTime`, if keys are partitioned.
-    pub partition_by: Option<String>,
+    pub(crate) partition_by: Option<String>,
 }
 
 impl fmt::Display for Logging {
@@ -54,7 +54,7 @@ struct Partitioned {
 
 impl S3Client {
     /// Returns the logging configuration of a bucket, or `None` if logging is disabled.
-    pub async fn logging(&self, bucket: &str) -> Result<Option<Logging>, ClientError> {
+    pub(crate) async fn logging(&self, bucket: &str) -> Result<Option<Logging>, ClientError> {
         let request = Request::get(RequestPath::for_object(bucket, "").query("logging", ""));
         let operation = || format!("get the logging configuration of {bucket}");
         let status: Status = self.request_xml(request, &operation).await?;
@@ -67,7 +67,11 @@ impl S3Client {
         }))
     }
 
-    pub async fn set_logging(&self, bucket: &str, logging: Option<&Logging>) -> Result<(), ClientError> {
+    pub(crate) async fn set_logging(
+        &self,
+        bucket: &str,
+        logging: Option<&Logging>,
+    ) -> Result<(), ClientError> {
         let element = |name: &str, content: &str| format!("<{name}>{content}</{name}>");
         let enabled = logging.map(|logging| {
             let format = logging.partition_by.as_ref().map(|date| {
@@ -89,7 +93,7 @@ impl S3Client {
     }
 
     /// Returns the policy of a bucket, or `None` if the bucket has no policy.
-    pub async fn policy(&self, bucket: &str) -> Result<Option<Value>, ClientError> {
+    pub(crate) async fn policy(&self, bucket: &str) -> Result<Option<Value>, ClientError> {
         let request = Request::get(RequestPath::for_object(bucket, "").query("policy", ""));
         let operation = || format!("get the policy of {bucket}");
         let response = match self.send(request, &operation).await {
@@ -101,7 +105,7 @@ impl S3Client {
     }
 
     /// Replaces the policy of a bucket, or deletes it if `policy` is `None`.
-    pub async fn set_policy(&self, bucket: &str, policy: Option<&Value>) -> Result<(), ClientError> {
+    pub(crate) async fn set_policy(&self, bucket: &str, policy: Option<&Value>) -> Result<(), ClientError> {
         let path = RequestPath::for_object(bucket, "").query("policy", "");
         let mut request = Request::new(policy.map_or(Method::DELETE, |_| Method::PUT), path);
         request.body = policy.map(Value::to_string).unwrap_or_default().into();

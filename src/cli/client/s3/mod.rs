@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, SystemTime};
 
 use atoll_auth::sigv4;
-use atoll_core::model::objects::storage_class::CLASS_HEADER;
+use atoll_core::model::objects::CLASS_HEADER;
 use bytes::Bytes;
 use derive_more::derive::Display;
 use hyper::header::{CONTENT_TYPE, ETAG, HOST, HeaderMap, HeaderName, IF_MATCH, IF_NONE_MATCH, RANGE};
@@ -30,25 +30,25 @@ use crate::endpoints::BaseUrl;
 use crate::limits;
 use xml::{Buckets, ErrorDocument, Versioning};
 
-pub use logging::Logging;
-pub use xml::{BucketXml, ObjectsPage, Part, VersioningChange};
+pub(crate) use logging::Logging;
+pub(crate) use xml::{BucketXml, ObjectsPage, Part, VersioningChange};
 
 /// Start of an S3 error document.
 const ERROR_TAG: &[u8] = b"<Error>";
 
 /// Checksum header sent with all uploads. CRC-64/NVME is also the S3 default.
-pub const CHECKSUM: HeaderName = HeaderName::from_static("x-amz-checksum-crc64nvme");
+pub(crate) const CHECKSUM: HeaderName = HeaderName::from_static("x-amz-checksum-crc64nvme");
 
 /// Optional counter of bytes transferred, for progress reporting.
-pub type TransferCounter = Option<Arc<AtomicU64>>;
+pub(crate) type TransferCounter = Option<Arc<AtomicU64>>;
 
 /// An object or key prefix, written as `BUCKET/KEY`.
 #[derive(Debug, Clone, PartialEq, Eq, Display)]
 #[display("{bucket}/{key}")]
-pub struct ObjectName {
-    pub bucket: String,
+pub(crate) struct ObjectName {
+    pub(crate) bucket: String,
     /// Empty if the name refers to the whole bucket.
-    pub key: String,
+    pub(crate) key: String,
 }
 
 impl ObjectName {
@@ -60,7 +60,7 @@ impl ObjectName {
 /// Error for a malformed object name.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0:?} is not a valid object name: use BUCKET/KEY")]
-pub struct ObjectNameError(String);
+pub(crate) struct ObjectNameError(String);
 
 impl FromStr for ObjectName {
     type Err = ObjectNameError;
@@ -80,7 +80,7 @@ impl FromStr for ObjectName {
 }
 
 /// Parses a bucket name. A request for a name with a slash would modify an object instead.
-pub fn parse_bucket(text: &str) -> Result<String, &'static str> {
+pub(crate) fn parse_bucket(text: &str) -> Result<String, &'static str> {
     match text.parse() {
         Ok(ObjectName { bucket, key }) if key.is_empty() => Ok(bucket),
         _ => Err("use a bucket name without a key or tenant; the access key determines the tenant"),
@@ -89,31 +89,31 @@ pub fn parse_bucket(text: &str) -> Result<String, &'static str> {
 
 /// Object metadata returned by `HeadObject`.
 #[derive(Debug, Clone)]
-pub struct ObjectHead {
-    pub size: u64,
-    pub etag: String,
-    pub headers: HeaderMap,
+pub(crate) struct ObjectHead {
+    pub(crate) size: u64,
+    pub(crate) etag: String,
+    pub(crate) headers: HeaderMap,
 }
 
 /// Options for uploading an object.
 #[derive(Debug, Clone, Default)]
-pub struct ObjectOptions {
-    pub content_type: Option<String>,
-    pub storage_class: Option<String>,
+pub(crate) struct ObjectOptions {
+    pub(crate) content_type: Option<String>,
+    pub(crate) storage_class: Option<String>,
     /// Write only if the object does not exist in any region.
-    pub if_absent: bool,
+    pub(crate) if_absent: bool,
 }
 
 /// A client for one node's S3 endpoint.
 #[derive(Debug, Clone)]
-pub struct S3Client {
+pub(crate) struct S3Client {
     client: Client,
     /// The signing key, or `None` for requests through `/v1/s3`.
     key: Option<BearerKey>,
 }
 
 impl S3Client {
-    pub fn new(base: BaseUrl, options: &RequestOptions, key: BearerKey) -> Result<Self, ClientError> {
+    pub(crate) fn new(base: BaseUrl, options: &RequestOptions, key: BearerKey) -> Result<Self, ClientError> {
         if key != BearerKey::anonymous() {
             credentials::warn_if_plaintext(&base);
         }
@@ -125,13 +125,13 @@ impl S3Client {
     }
 
     /// Creates a client for `/v1/s3` on the HTTP port, for logins that cannot sign S3 requests.
-    pub fn through_gateway(client: Client) -> Self {
+    pub(crate) fn through_gateway(client: Client) -> Self {
         Self { client, key: None }
     }
 
     /// Returns a client that identifies its request as the AWS SDKs do, so that the server applies
     /// the attempts of `invocation` once. Attempts are numbered from 1.
-    pub fn for_attempt(&self, invocation: &str, number: u32) -> Result<Self, ClientError> {
+    pub(crate) fn for_attempt(&self, invocation: &str, number: u32) -> Result<Self, ClientError> {
         let mut s3 = self.clone();
         let headers = &mut s3.client.headers;
         insert_header(headers, "amz-sdk-invocation-id", Some(invocation))?;
@@ -139,7 +139,7 @@ impl S3Client {
         Ok(s3)
     }
 
-    pub async fn buckets(&self) -> Result<Vec<BucketXml>, ClientError> {
+    pub(crate) async fn buckets(&self) -> Result<Vec<BucketXml>, ClientError> {
         let request = Request::get(RequestPath::for_object("", ""));
         let listing: Buckets = self
             .request_xml(request, &|| "list the buckets".to_owned())
@@ -148,28 +148,32 @@ impl S3Client {
     }
 
     /// Creates a bucket. `location` is a placement, or the region that executes conditional writes.
-    pub async fn create_bucket(&self, name: &str, location: Option<&str>) -> Result<(), ClientError> {
+    pub(crate) async fn create_bucket(&self, name: &str, location: Option<&str>) -> Result<(), ClientError> {
         let mut request = Request::new(Method::PUT, RequestPath::for_object(name, ""));
         request.body = location.map_or_else(String::new, xml::location).into();
         self.send(request, &|| format!("create bucket {name}")).await?;
         Ok(())
     }
 
-    pub async fn delete_bucket(&self, name: &str) -> Result<(), ClientError> {
+    pub(crate) async fn delete_bucket(&self, name: &str) -> Result<(), ClientError> {
         let request = Request::new(Method::DELETE, RequestPath::for_object(name, ""));
         self.send(request, &|| format!("delete bucket {name}")).await?;
         Ok(())
     }
 
     /// Returns the versioning state of a bucket, or `None` if it was never configured.
-    pub async fn versioning(&self, bucket: &str) -> Result<Option<String>, ClientError> {
+    pub(crate) async fn versioning(&self, bucket: &str) -> Result<Option<String>, ClientError> {
         let path = RequestPath::for_object(bucket, "").query("versioning", "");
         let request = Request::get(path);
         let operation = || format!("get the versioning state of {bucket}");
         Ok(self.request_xml::<Versioning>(request, &operation).await?.status)
     }
 
-    pub async fn set_versioning(&self, bucket: &str, change: VersioningChange) -> Result<(), ClientError> {
+    pub(crate) async fn set_versioning(
+        &self,
+        bucket: &str,
+        change: VersioningChange,
+    ) -> Result<(), ClientError> {
         let path = RequestPath::for_object(bucket, "").query("versioning", "");
         let mut request = Request::new(Method::PUT, path);
         request.body = xml::versioning(change).into();
@@ -180,7 +184,7 @@ impl S3Client {
 
     /// Fetches one page of the objects under a prefix. Keys that contain `delimiter` after the
     /// prefix are grouped into common prefixes.
-    pub async fn objects_page(
+    pub(crate) async fn objects_page(
         &self,
         prefix: &ObjectName,
         delimiter: Option<&str>,
@@ -202,7 +206,7 @@ impl S3Client {
     }
 
     /// Returns an object's metadata, or `None` if it does not exist.
-    pub async fn head(&self, object: &ObjectName) -> Result<Option<ObjectHead>, ClientError> {
+    pub(crate) async fn head(&self, object: &ObjectName) -> Result<Option<ObjectHead>, ClientError> {
         let mut request = Request::new(Method::HEAD, object.path());
         request.set_header("x-amz-checksum-mode", Some("ENABLED"))?;
         let operation = || format!("get the metadata of {object}");
@@ -235,7 +239,7 @@ impl S3Client {
     }
 
     /// Reads a byte range of an object. Fails if the object no longer matches `etag`.
-    pub async fn get_range(
+    pub(crate) async fn get_range(
         &self,
         object: &ObjectName,
         etag: &str,
@@ -258,7 +262,7 @@ impl S3Client {
     }
 
     /// Writes an object and returns its entity tag.
-    pub async fn put(
+    pub(crate) async fn put(
         &self,
         object: &ObjectName,
         body: Bytes,
@@ -278,7 +282,7 @@ impl S3Client {
     }
 
     /// Copies an object on the server side.
-    pub async fn copy(&self, from: &ObjectName, to: &ObjectName) -> Result<(), ClientError> {
+    pub(crate) async fn copy(&self, from: &ObjectName, to: &ObjectName) -> Result<(), ClientError> {
         let mut request = Request::new(Method::PUT, to.path());
         let source = from.path().to_string();
         request.set_header("x-amz-copy-source", Some(&source))?;
@@ -287,21 +291,21 @@ impl S3Client {
     }
 
     /// Makes an archived object readable for `days` days.
-    pub async fn restore(&self, object: &ObjectName, days: u32) -> Result<(), ClientError> {
+    pub(crate) async fn restore(&self, object: &ObjectName, days: u32) -> Result<(), ClientError> {
         let mut request = Request::new(Method::POST, object.path().query("restore", ""));
         request.body = format!("<RestoreRequest><Days>{days}</Days></RestoreRequest>").into();
         self.send(request, &|| format!("restore {object}")).await?;
         Ok(())
     }
 
-    pub async fn delete(&self, object: &ObjectName) -> Result<(), ClientError> {
+    pub(crate) async fn delete(&self, object: &ObjectName) -> Result<(), ClientError> {
         let request = Request::new(Method::DELETE, object.path());
         self.send(request, &|| format!("delete {object}")).await?;
         Ok(())
     }
 
     /// Deletes the objects of one page of a listing. After an error, some of them may be deleted.
-    pub async fn delete_page(&self, bucket: &str, page: &ObjectsPage) -> Result<(), ClientError> {
+    pub(crate) async fn delete_page(&self, bucket: &str, page: &ObjectsPage) -> Result<(), ClientError> {
         let mut keys = Vec::new();
         for object in &page.contents {
             if xml::can_represent(&object.key) {

@@ -1,7 +1,7 @@
 //! Client methods for multipart uploads.
 
 use atoll_core::model::limits::UPLOAD_PARTS_MAX;
-use atoll_core::model::objects::storage_class::CLASS_HEADER;
+use atoll_core::model::objects::CLASS_HEADER;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, IF_NONE_MATCH};
@@ -15,7 +15,7 @@ const CHECKSUM_TYPE: HeaderName = HeaderName::from_static("x-amz-checksum-type")
 impl S3Client {
     /// Returns the IDs of an object's incomplete multipart uploads. Only the first page of the
     /// upload listing is fetched.
-    pub async fn uploads(&self, object: &ObjectName) -> Result<Vec<String>, ClientError> {
+    pub(crate) async fn uploads(&self, object: &ObjectName) -> Result<Vec<String>, ClientError> {
         let path = RequestPath::for_object(&object.bucket, "")
             .query("uploads", "")
             .query("encoding-type", "url")
@@ -29,7 +29,7 @@ impl S3Client {
         Ok(uploads.map(|upload| upload.upload_id).collect())
     }
 
-    pub async fn create_upload(
+    pub(crate) async fn create_upload(
         &self,
         object: &ObjectName,
         options: &ObjectOptions,
@@ -48,7 +48,7 @@ impl S3Client {
     }
 
     /// Lists the parts uploaded so far.
-    pub async fn parts(&self, object: &ObjectName, upload: &str) -> Result<Vec<Part>, ClientError> {
+    pub(crate) async fn parts(&self, object: &ObjectName, upload: &str) -> Result<Vec<Part>, ClientError> {
         let mut parts: Vec<Part> = Vec::new();
         loop {
             let last = parts.last().map(|part| part.number.to_string());
@@ -68,7 +68,7 @@ impl S3Client {
     }
 
     /// Uploads a part and returns its entity tag.
-    pub async fn put_part(
+    pub(crate) async fn put_part(
         &self,
         object: &ObjectName,
         upload: &str,
@@ -94,7 +94,7 @@ impl S3Client {
     }
 
     /// Completes a multipart upload. `checksum` covers the whole object.
-    pub async fn complete_upload(
+    pub(crate) async fn complete_upload(
         &self,
         object: &ObjectName,
         upload: &str,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 /// A change to a bucket's versioning state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum VersioningChange {
+pub(crate) enum VersioningChange {
     /// Keep previous versions when objects are overwritten or deleted
     Enable,
     /// Stop creating versions; existing versions are kept
@@ -17,11 +17,11 @@ pub enum VersioningChange {
 /// A page of a listing.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct ObjectsPage {
+pub(crate) struct ObjectsPage {
     #[serde(default)]
-    pub contents: Vec<ListedObjectXml>,
+    pub(crate) contents: Vec<ListedObjectXml>,
     #[serde(default)]
-    pub common_prefixes: Vec<CommonPrefix>,
+    pub(crate) common_prefixes: Vec<CommonPrefix>,
     #[serde(default)]
     pub(super) is_truncated: bool,
     next_continuation_token: Option<String>,
@@ -29,7 +29,7 @@ pub struct ObjectsPage {
 
 impl ObjectsPage {
     /// Returns the continuation token, or `None` on the last page.
-    pub fn next(&self) -> Option<&str> {
+    pub(crate) fn next(&self) -> Option<&str> {
         let next = self.next_continuation_token.as_deref();
         next.filter(|_| self.is_truncated)
     }
@@ -38,21 +38,21 @@ impl ObjectsPage {
 /// An object in a listing.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all(deserialize = "PascalCase"))]
-pub struct ListedObjectXml {
+pub(crate) struct ListedObjectXml {
     #[serde(deserialize_with = "decoded")]
-    pub key: String,
-    pub size: u64,
-    pub last_modified: String,
+    pub(crate) key: String,
+    pub(crate) size: u64,
+    pub(crate) last_modified: String,
     #[serde(rename(deserialize = "ETag"))]
-    pub etag: String,
+    pub(crate) etag: String,
 }
 
 /// A prefix that groups keys in a delimited listing.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct CommonPrefix {
+pub(crate) struct CommonPrefix {
     #[serde(deserialize_with = "decoded")]
-    pub prefix: String,
+    pub(crate) prefix: String,
 }
 
 /// Decodes a form-encoded name. Listings encode names because XML cannot represent every character.
@@ -77,12 +77,12 @@ pub(super) struct BucketList {
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all(deserialize = "PascalCase"))]
-pub struct BucketXml {
-    pub name: String,
-    pub creation_date: Option<String>,
+pub(crate) struct BucketXml {
+    pub(crate) name: String,
+    pub(crate) creation_date: Option<String>,
     /// Filled in from the native API.
     #[serde(skip_deserializing)]
-    pub placement: Option<String>,
+    pub(crate) placement: Option<String>,
 }
 
 /// The versioning state of a bucket: `Enabled`, `Suspended`, or `None` if never configured.
@@ -126,14 +126,14 @@ pub(super) struct PartsPage {
 /// An uploaded part of a multipart upload.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Part {
+pub(crate) struct Part {
     #[serde(rename = "PartNumber")]
-    pub number: u32,
+    pub(crate) number: u32,
     #[serde(rename = "ETag")]
-    pub etag: String,
+    pub(crate) etag: String,
     /// CRC-64/NVME checksum, or `None` if the part was uploaded without one.
     #[serde(rename = "ChecksumCRC64NVME")]
-    pub checksum: Option<String>,
+    pub(crate) checksum: Option<String>,
 }
 
 /// An S3 error response.

@@ -14,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
-pub enum ConfigCommand {
+pub(crate) enum ConfigCommand {
     /// Show the active version of regions.toml
     Show,
     /// Reload the node's regions.toml without a restart
@@ -31,7 +31,7 @@ data are rejected. Reload one node at a time:
 }
 
 /// Runs `config`.
-pub async fn run(command: ConfigCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: ConfigCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (mut raw, mut current) = match command {
         ConfigCommand::Show => client.configuration().await?,

@@ -19,7 +19,7 @@ const HOMES_SHOWN_MAX: usize = 20;
 
 /// Arguments common to `decommission` and `evict`.
 #[derive(Debug, Args)]
-pub struct DepartureArgs {
+pub(crate) struct DepartureArgs {
     /// Name of the region
     region: RegionId,
     /// Region that takes over the homes; defaults to the endpoint's region, or to the first other
@@ -33,7 +33,7 @@ pub struct DepartureArgs {
 
 /// Arguments of `region decommission`.
 #[derive(Debug, Args)]
-pub struct DecommissionArgs {
+pub(crate) struct DecommissionArgs {
     #[command(flatten)]
     departure: DepartureArgs,
     /// Cancel a decommission that is in progress
@@ -46,7 +46,7 @@ pub struct DecommissionArgs {
 
 /// Arguments of `region evict`.
 #[derive(Debug, Args)]
-pub struct EvictArgs {
+pub(crate) struct EvictArgs {
     #[command(flatten)]
     departure: DepartureArgs,
     /// Skip the confirmation prompt
@@ -60,7 +60,10 @@ pub struct EvictArgs {
     abandon_objects: bool,
 }
 
-pub async fn decommission(args: DecommissionArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn decommission(
+    args: DecommissionArgs,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let DepartureArgs {
         region, successor, ..
@@ -92,7 +95,7 @@ pub async fn decommission(args: DecommissionArgs, context: &mut Context) -> Resu
     follow(&client, &args.departure, context).await
 }
 
-pub async fn evict(args: EvictArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn evict(args: EvictArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = durability::survey_client(context)?;
     let DepartureArgs {
         region, successor, ..

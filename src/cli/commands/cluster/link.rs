@@ -8,7 +8,7 @@ use crate::error::{CliError, CommandOutcome};
 
 /// Subcommands of `link`.
 #[derive(Debug, Subcommand)]
-pub enum LinkCommand {
+pub(crate) enum LinkCommand {
     /// Pause the link to REGION until it is resumed, even across restarts; changes still travel
     /// through other regions
     #[command(
@@ -49,7 +49,7 @@ fn parse_mbit(text: &str) -> Result<u32, &'static str> {
 }
 
 /// Runs `link`.
-pub async fn run(command: LinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: LinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     match command {
         LinkCommand::Pause { region } => client.pause_link(region.as_str()).await?,

@@ -1,11 +1,11 @@
 //! Commands that change the nodes, regions, placements and configuration of a cluster.
 
-pub mod config;
-pub mod departure;
-pub mod link;
-pub mod nodes;
-pub mod placement;
-pub mod readmit;
-pub mod recover;
-pub mod region;
-pub mod upgrade;
+pub(crate) mod config;
+mod departure;
+pub(crate) mod link;
+pub(crate) mod nodes;
+pub(crate) mod placement;
+mod readmit;
+mod recover;
+pub(crate) mod region;
+pub(crate) mod upgrade;

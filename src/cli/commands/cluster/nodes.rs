@@ -16,7 +16,7 @@ use crate::text;
 
 /// Subcommands of `node`.
 #[derive(Debug, Subcommand)]
-pub enum NodeCommand {
+pub(crate) enum NodeCommand {
     /// List the region's nodes with their replica, voter and leader counts, and its Raft groups
     List,
     /// Report whether nodes or disks can be stopped or destroyed safely
@@ -58,7 +58,7 @@ Example: add a second node to a single-node region
 
 /// Arguments common to all membership changes.
 #[derive(Debug, Args)]
-pub struct MembershipChangeArgs {
+pub(crate) struct MembershipChangeArgs {
     /// Name of the node
     node: NodeId,
     /// Return once the change is committed, without waiting for it to complete
@@ -67,7 +67,7 @@ pub struct MembershipChangeArgs {
 }
 
 /// Runs `node`.
-pub async fn run(command: NodeCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: NodeCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let mut client = match command {
         NodeCommand::List => context.connection.client()?,
         _ => durability::survey_client(context)?,

@@ -25,7 +25,7 @@ pub(crate) const CREATE_TIMEOUT_MS: u64 = 30_000;
   atoll placement add-region eu eu-north
 
 Adding or removing a region continues if the command is interrupted.")]
-pub enum PlacementCommand {
+pub(crate) enum PlacementCommand {
     /// Create a placement; all of its regions must be reachable
     Create {
         /// Name of the placement, which must differ from all region names
@@ -80,7 +80,7 @@ pub enum PlacementCommand {
 
 /// Arguments that select a region of a placement.
 #[derive(Debug, Args)]
-pub struct MemberArgs {
+pub(crate) struct MemberArgs {
     /// Name of the placement
     name: PlacementName,
     /// Name of the region
@@ -98,7 +98,10 @@ fn parse_transit(text: &str) -> Result<TransitMode, &'static str> {
 }
 
 /// Runs `placement`.
-pub async fn run(command: PlacementCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(
+    command: PlacementCommand,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     match command {
         PlacementCommand::Create {
@@ -165,7 +168,7 @@ pub async fn run(command: PlacementCommand, context: &mut Context) -> Result<Com
 }
 
 /// Rejects `--placement` for a command that would ignore it, and could thus write to all regions.
-pub fn reject_option(placement: Option<PlacementName>) -> Result<(), CliError> {
+pub(crate) fn reject_option(placement: Option<PlacementName>) -> Result<(), CliError> {
     placement.map_or(Ok(()), |name| {
         Err(CliError::Usage(format!(
             "--placement does not apply to this command: choose the placement once with `atoll \
@@ -176,7 +179,7 @@ pub fn reject_option(placement: Option<PlacementName>) -> Result<(), CliError> {
 }
 
 /// Returns whether `--placement` selects data that is in `placement`, or global if that is `None`.
-pub fn is_selected(placement: Option<&str>, option: Option<PlacementName>) -> bool {
+pub(crate) fn is_selected(placement: Option<&str>, option: Option<PlacementName>) -> bool {
     option.is_none_or(|name| name.as_str() == placement.unwrap_or(GLOBAL))
 }
 

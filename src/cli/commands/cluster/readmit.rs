@@ -22,7 +22,7 @@ use crate::text;
 
 /// Arguments of `region readmit`.
 #[derive(Debug, Args)]
-pub struct ReadmitArgs {
+pub(crate) struct ReadmitArgs {
     /// Name of the removed region
     region: RegionId,
     /// New JSON Lines file for the unshipped writes; defaults to `REGION-unshipped.jsonl`
@@ -51,7 +51,7 @@ struct Exported {
     unreachable: BTreeSet<String>,
 }
 
-pub async fn run(args: ReadmitArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: ReadmitArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let region = args.region;
     let client = context.connection.client()?;
     let (_, detail) = client.region(region.as_str()).await?;

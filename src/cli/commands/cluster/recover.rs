@@ -26,7 +26,7 @@ Example:
   atoll node recover us-east-2 us-east-3 --dry-run --endpoint http://127.0.0.1:8101"
 )]
 #[allow(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
-pub struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     /// Names of all lost nodes
     #[arg(required = true, value_name = "NODE")]
     lost: Vec<NodeId>,
@@ -45,7 +45,7 @@ pub struct RecoverArgs {
 }
 
 /// Runs `node recover`.
-pub async fn run(args: RecoverArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: RecoverArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = durability::survey_client(context)?;
     let lost: Vec<&str> = args.lost.iter().map(NodeId::as_str).collect();
     let (raw, plan) = client.plan_recovery(&lost).await?;

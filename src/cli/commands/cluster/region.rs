@@ -6,7 +6,7 @@ use atoll_client::admin::regions::{
     InitialRole, Region, RegionMembership, RegionRole, Regions, SecondaryOptions,
 };
 use atoll_core::config::ClusterConfig;
-use atoll_core::model::cluster::region_list::Secondary;
+use atoll_core::model::cluster::Secondary;
 use atoll_core::model::ids::RegionId;
 use clap::{Args, Subcommand};
 use comfy_table::presets;
@@ -21,7 +21,7 @@ use crate::text;
 
 /// Subcommands of `region`.
 #[derive(Debug, Subcommand)]
-pub enum RegionCommand {
+pub(crate) enum RegionCommand {
     /// List the regions with their state, role, epoch, incarnation and progress
     List,
     /// Add a region, which resyncs and then becomes active; no node needs a restart
@@ -87,7 +87,7 @@ Example:
 
 /// Arguments that describe a region that joins the cluster.
 #[derive(Debug, Args)]
-pub struct JoinArgs {
+pub(crate) struct JoinArgs {
     /// Name of the region
     pub(crate) region: RegionId,
     /// A node of the region and its QUIC address; repeat for each node [default: the nodes in the
@@ -137,7 +137,7 @@ impl JoinArgs {
 }
 
 /// Runs `region`.
-pub async fn run(command: RegionCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: RegionCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     match command {
         RegionCommand::List => {}

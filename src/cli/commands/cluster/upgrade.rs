@@ -9,7 +9,7 @@ use crate::text;
 
 /// Subcommands of `upgrade`.
 #[derive(Debug, Subcommand)]
-pub enum UpgradeCommand {
+pub(crate) enum UpgradeCommand {
     /// Show the cluster's feature level and the version of every node
     Status,
     /// Enable the formats of the new version; afterward, no node can be downgraded
@@ -20,7 +20,7 @@ pub enum UpgradeCommand {
 }
 
 /// Runs `upgrade`.
-pub async fn run(command: UpgradeCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: UpgradeCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (raw, upgrade) = match command {
         UpgradeCommand::Status => client.upgrade().await?,

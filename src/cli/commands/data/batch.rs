@@ -19,7 +19,7 @@ use crate::error::{CliError, CommandOutcome};
     {\"op\":\"add\",\"type\":\"counter\",\"key\":\"{u42}:orders\",\"add\":1}]}' | atoll batch shop -
 
 All keys need the same tag in braces, which places them in the same partition.")]
-pub struct BatchArgs {
+pub(crate) struct BatchArgs {
     /// The namespace: 2 to 63 characters of a-z, 0-9 and '-'
     namespace: Namespace,
     /// JSON file in the body format of POST /v1/data/{namespace}/batch; `-` reads stdin
@@ -29,7 +29,7 @@ pub struct BatchArgs {
 }
 
 /// Runs `batch` and prints the response as JSON.
-pub async fn run(args: BatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: BatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let source = if args.file.as_os_str() == "-" {
         ValueSource::Stdin
     } else {

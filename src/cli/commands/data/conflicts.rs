@@ -23,7 +23,7 @@ const VALUE_CHARS_SHOWN: usize = 60;
 
 Prints one line per losing version, starting with its time and ID. --json prints one object per
 line, with the full value.")]
-pub struct ConflictsArgs {
+pub(crate) struct ConflictsArgs {
     /// Only show conflicts in this namespace
     #[arg(long)]
     namespace: Option<Namespace>,
@@ -44,7 +44,7 @@ enum ConflictsCommand {
 }
 
 /// Runs `conflicts`.
-pub async fn run(args: ConflictsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: ConflictsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     if let Some(ConflictsCommand::Restore { id }) = &args.command {
         client.restore_conflict(id).await?;

@@ -10,7 +10,7 @@ use crate::text;
 
 /// Subcommands of `consumer`.
 #[derive(Debug, Subcommand)]
-pub enum ConsumerCommand {
+pub(crate) enum ConsumerCommand {
     /// List the backups, sinks and named feed consumers for which logs are retained
     List {
         /// List only the named consumers of this namespace, which needs no admin key
@@ -28,7 +28,7 @@ pub enum ConsumerCommand {
 }
 
 /// Runs `consumer`.
-pub async fn run(command: ConsumerCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: ConsumerCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (ConsumerCommand::List { namespace } | ConsumerCommand::Delete { namespace, .. }) = &command;
     let namespace = namespace.as_ref().map(Namespace::as_str);

@@ -2,7 +2,7 @@
 
 use atoll_client::admin::erasures::{Erasure, ErasureState};
 use atoll_core::model::ids::{Key, Namespace, Tenant};
-use atoll_core::model::services::redaction::{ErasureId, ErasureIdError};
+use atoll_core::model::services::{ErasureId, ErasureIdError};
 use clap::{Args, Subcommand};
 
 use crate::client::Client;
@@ -23,7 +23,7 @@ use crate::{args, text};
 Removes records of all types and objects, with their earlier versions, conflict log entries and log entries, and rewrites the files that held them. An erasure cannot be undone or canceled. It continues if this command is interrupted, and stays pending while a region or node is unreachable.
 
 Backups and the key name in the audit log are not covered: see docs/operations/erasure.md.")]
-pub enum EraseCommand {
+pub(crate) enum EraseCommand {
     /// Erase one key
     Key {
         /// The namespace or bucket
@@ -74,7 +74,7 @@ pub enum EraseCommand {
 
 /// Options of the subcommands that start an erasure.
 #[derive(Debug, Args)]
-pub struct Options {
+pub(crate) struct Options {
     /// Do not prompt for confirmation
     #[arg(long, short)]
     yes: bool,
@@ -90,7 +90,7 @@ fn parse_id(text: &str) -> Result<String, ErasureIdError> {
 }
 
 /// Runs `erase`.
-pub async fn run(command: EraseCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: EraseCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let (namespace, key, prefix, options) = match command {
         EraseCommand::Key {

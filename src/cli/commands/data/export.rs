@@ -37,7 +37,7 @@ const LINE_PARTS_BYTES: usize = 256 * 1024;
 Prints one JSON object per line for registers, counters, bounded counters, sets, maps and flags. Each sibling of a register has its own line, and a large set or map has several lines. To copy objects, use `atoll object get --recursive`.
 
 The export is not a snapshot: it may or may not include a write that happens while it runs. Exits with 1 if no record matches.")]
-pub struct ExportArgs {
+pub(crate) struct ExportArgs {
     /// The namespace
     namespace: Namespace,
     /// Only export keys with this prefix
@@ -69,7 +69,7 @@ struct Body {
 type LinePage = (Vec<RecordLine>, Option<String>);
 
 /// Runs `export`.
-pub async fn run(args: ExportArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: ExportArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let shows_progress = std::io::stderr().is_terminal() && !context.output.is_terminal();
     let mut exported = 0;

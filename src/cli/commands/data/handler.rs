@@ -22,7 +22,7 @@ use crate::text;
   atoll handler test @cart.wasm '{"tea":1}' '{"tea":2,"jam":1}'
   atoll handler add cart cart.wasm
   atoll namespace put carts --conflict-policy custom:cart"#)]
-pub struct HandlerArgs {
+pub(crate) struct HandlerArgs {
     /// The tenant that owns the handlers; only for cluster admins
     #[arg(long, global = true)]
     tenant: Option<Tenant>,
@@ -57,7 +57,7 @@ enum HandlerCommand {
 }
 
 /// Runs `handler`.
-pub async fn run(args: HandlerArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: HandlerArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let tenant = args.tenant.as_ref().map(Tenant::as_str);
     match args.command {
         HandlerCommand::Add { name, file } => {

@@ -18,7 +18,7 @@ use crate::text;
   atoll keys packages --null | xargs -0 -n 1 atoll get packages
 
 Prints one key per line, to both terminals and pipes. Control characters and backslashes are escaped (\\n, \\t, \\u{1b}, \\\\), so a key never spans lines. For unescaped keys, use --null, or --raw if no key contains a newline. --json prints one object per line with the size, content type and version.")]
-pub struct KeysArgs {
+pub(crate) struct KeysArgs {
     /// The namespace
     namespace: Namespace,
     /// Record type to list
@@ -47,7 +47,7 @@ struct KeyEntry {
 }
 
 /// Runs `keys`.
-pub async fn run(args: KeysArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: KeysArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let mut pages = Paginator::new(args.after.clone(), args.limit);
     while let Some(query) = pages.query() {

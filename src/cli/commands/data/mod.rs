@@ -1,14 +1,14 @@
 //! Commands for records and namespaces.
 
-pub mod batch;
-pub mod conflicts;
-pub mod consumer;
-pub mod erase;
-pub mod export;
-pub mod handler;
-pub mod keys;
-pub mod load;
-pub mod namespace;
-pub mod records;
-pub mod sink;
-pub mod watch;
+pub(crate) mod batch;
+pub(crate) mod conflicts;
+pub(crate) mod consumer;
+pub(crate) mod erase;
+pub(crate) mod export;
+pub(crate) mod handler;
+pub(crate) mod keys;
+pub(crate) mod load;
+pub(crate) mod namespace;
+pub(crate) mod records;
+pub(crate) mod sink;
+pub(crate) mod watch;

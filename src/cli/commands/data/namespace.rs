@@ -20,7 +20,7 @@ use crate::text;
 
 /// Subcommands of `namespace`.
 #[derive(Debug, Subcommand)]
-pub enum NamespaceCommand {
+pub(crate) enum NamespaceCommand {
     /// Show a namespace's configuration and usage; an unconfigured namespace has the defaults
     #[command(visible_alias = "show")]
     Get {
@@ -44,7 +44,7 @@ pub enum NamespaceCommand {
   atoll namespace drop acme/ --yes
 
 The second example drops every namespace and bucket of the tenant acme and revokes its access keys.")]
-pub struct NamespaceDropArgs {
+pub(crate) struct NamespaceDropArgs {
     /// Namespace, or TENANT/ for a whole tenant
     #[arg(value_parser = parse_name)]
     namespace: String,
@@ -68,7 +68,7 @@ pub struct NamespaceDropArgs {
   atoll namespace put acme/ --quota-bytes 1TiB --rate 1000 --allowed-placements eu
 
 The last example applies to the whole tenant acme. It requires an access key that does not belong to a tenant.")]
-pub struct NamespacePutArgs {
+pub(crate) struct NamespacePutArgs {
     /// Namespace, or TENANT/ for a whole tenant
     #[arg(value_parser = parse_name)]
     namespace: String,
@@ -214,7 +214,10 @@ pub(crate) fn note_unreachable(regions: Option<&str>) {
 }
 
 /// Runs `namespace`.
-pub async fn run(command: NamespaceCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(
+    command: NamespaceCommand,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
     let placement = context.connection.options.placement.take();
     if !matches!(command, NamespaceCommand::Put(_) | NamespaceCommand::List) {
         reject_option(placement)?;

@@ -11,7 +11,7 @@ use crate::{args, text};
 
 /// Subcommands of `sink`.
 #[derive(Debug, Subcommand)]
-pub enum SinkCommand {
+pub(crate) enum SinkCommand {
     /// List the sinks with their ARNs
     List,
     /// List the events that a sink has rejected
@@ -30,7 +30,7 @@ pub enum SinkCommand {
 
 /// Selects dead letters.
 #[derive(Debug, Args)]
-pub struct DeadLetterSelection {
+pub(crate) struct DeadLetterSelection {
     /// Name of the sink
     sink: SinkName,
     /// ID of one dead letter [default: all]
@@ -38,7 +38,7 @@ pub struct DeadLetterSelection {
 }
 
 /// Runs `sink`.
-pub async fn run(command: SinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: SinkCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     match command {
         SinkCommand::List => list(&client, context).await,

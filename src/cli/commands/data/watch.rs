@@ -31,7 +31,7 @@ const IDLE_STORE_INTERVAL: Duration = Duration::from_secs(30);
   atoll watch shop --from 10m --no-follow
   atoll watch shop --from snapshot --consumer indexer --json
 The command reconnects after failures, to each --endpoint in turn. Events can repeat after that.")]
-pub struct WatchArgs {
+pub(crate) struct WatchArgs {
     /// Namespace or bucket
     namespace: Namespace,
     /// Show only keys with this prefix
@@ -63,7 +63,7 @@ struct Line {
 }
 
 /// Runs `watch`.
-pub async fn run(mut args: WatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(mut args: WatchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = context.connection.nodes();
     let mut has_connected = false;
     let mut failures = 0;

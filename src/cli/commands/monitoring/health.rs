@@ -25,7 +25,7 @@ use crate::limits;
 As a container health check:
   HEALTHCHECK CMD atoll health live"
 )]
-pub struct HealthArgs {
+pub(crate) struct HealthArgs {
     /// The probe to run
     #[arg(value_enum, default_value_t = HealthProbe::Ready)]
     probe: HealthProbe,
@@ -38,7 +38,7 @@ pub struct HealthArgs {
 }
 
 /// Runs `health`.
-pub async fn run(args: HealthArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: HealthArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let options = &context.connection.options;
     let endpoint = match (context.connection.endpoints.first(), &args.node) {
         (Some(given), _) => given.clone(),

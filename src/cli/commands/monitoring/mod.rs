@@ -1,7 +1,7 @@
 //! Commands that report the health and convergence of a cluster.
 
-pub mod digest;
-pub mod exposure;
-pub mod health;
-pub mod status;
-pub mod worker;
+pub(crate) mod digest;
+mod exposure;
+pub(crate) mod health;
+pub(crate) mod status;
+pub(crate) mod worker;

@@ -32,7 +32,7 @@ const LOGIN_INTERVAL: Duration = Duration::from_secs(60);
     after_help = "Backups are defined by [[backup]] tables in regions.toml, and run continuously.
 Jobs run in the cluster. They continue if the command is interrupted or a node restarts."
 )]
-pub enum BackupCommand {
+pub(crate) enum BackupCommand {
     /// Archive all changes so far, and wait until they are restorable
     Create {
         #[command(flatten)]
@@ -93,7 +93,7 @@ pub enum BackupCommand {
 
 /// Arguments common to all jobs.
 #[derive(Debug, Args)]
-pub struct JobArgs {
+pub(crate) struct JobArgs {
     /// Name of the backup; optional if there is only one
     pub(crate) backup: Option<BackupName>,
     /// Return once the job has been accepted
@@ -102,7 +102,7 @@ pub struct JobArgs {
 }
 
 /// Runs `backup`.
-pub async fn run(command: BackupCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: BackupCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         BackupCommand::List { config } => list(config.as_deref(), context).await,
         BackupCommand::Create { job, snapshot } => {

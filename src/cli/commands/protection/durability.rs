@@ -33,7 +33,7 @@ Examples:
   atoll node check destroy us-east-2 us-east-5
   atoll node check destroy us-east-2:/mnt/hdd1"
 )]
-pub struct CheckArgs {
+pub(crate) struct CheckArgs {
     /// The planned operation
     #[arg(value_enum)]
     action: PlannedAction,

@@ -1,10 +1,10 @@
 //! Commands that check, back up, repair and restore stored data.
 
-pub mod backup;
-pub mod durability;
-pub mod missing_objects;
-pub mod quarantine;
-pub mod recovery_secrets;
-pub mod restore;
-pub mod scrub;
-pub mod storage;
+pub(crate) mod backup;
+pub(crate) mod durability;
+pub(crate) mod missing_objects;
+mod quarantine;
+pub(crate) mod recovery_secrets;
+mod restore;
+pub(crate) mod scrub;
+pub(crate) mod storage;

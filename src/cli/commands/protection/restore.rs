@@ -36,7 +36,7 @@ const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(30);
 With --at, a namespace is rolled back, so keys that were created later are deleted. Any other restore needs --force to delete or overwrite a key.
 An incomplete restore restores everything else, lists the missing data and exits with 1.")]
 #[command(group = clap::ArgGroup::new("scope").args(["all", "namespace", "lost"]).required(true).multiple(true))]
-pub struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     #[command(flatten)]
     job: JobArgs,
     /// A UTC time, a duration ago such as `10m`, or `end` for all archived changes [default: the

@@ -24,7 +24,7 @@ use crate::text;
 Each node periodically reads all its rows ([storage] scrub_interval_ms in regions.toml). It repairs rows from another node if they are corrupt on disk, or if they differ from the majority of its region's nodes or the majority of regions. `atoll conflicts` shows the replaced values.
 
 Only the nodes named by --config or --endpoint are queried. The exit code is 1 if a node does not respond or has unreadable or unrepaired rows. A replica that could not be compared is reported but does not affect the exit code; run the command again once `atoll status` shows it as healthy.")]
-pub struct ScrubArgs {
+pub(crate) struct ScrubArgs {
     #[command(flatten)]
     survey: SurveyArgs,
     /// Scrub all rows now, as fast as the disks allow while serving clients, and wait for the
@@ -41,7 +41,7 @@ pub struct ScrubArgs {
 Use this when `atoll scrub` reports that regions differ despite having applied the same changes. If two of three regions agree, the third is repaired automatically. `atoll conflicts` shows the replaced values. Only the nodes named by --config or --endpoint are repaired, so name all of them.
 
 Also use this for a counter that was updated while its row was corrupt. All regions then have the same value, but it may be wrong. The node's log identifies the counter. Correct it by adding or subtracting the difference, then confirm the value with this command.")]
-pub struct RepairArgs {
+pub(crate) struct RepairArgs {
     #[command(flatten)]
     survey: SurveyArgs,
     /// Region whose rows are authoritative
@@ -52,7 +52,7 @@ pub struct RepairArgs {
 type Report = NodeQueryResult<WithRawJson<Scrub>>;
 
 /// Runs `scrub`.
-pub async fn run(args: ScrubArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: ScrubArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     if context.connection.options.placement.is_none() {
         for placement in survey::placements(&nodes).await.unwrap_or_default() {
@@ -70,7 +70,7 @@ pub async fn run(args: ScrubArgs, context: &mut Context) -> Result<CommandOutcom
 }
 
 /// Runs `repair`.
-pub async fn repair(args: RepairArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn repair(args: RepairArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     show(
         &scrub_now(&nodes, Some(&args.from)).await,

@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use atoll_client::admin::storage::{DiskCondition, RegionStorage, TierBytes};
-use atoll_storage::AdoptionMode;
-use atoll_storage::permit_adoption;
+use atoll_storage::{AdoptionMode, permit_adoption};
 use clap::Subcommand;
 use indicatif::HumanBytes;
 
@@ -16,7 +15,7 @@ use crate::text;
 
 /// Subcommands of `storage`.
 #[derive(Debug, Subcommand)]
-pub enum StorageCommand {
+pub(crate) enum StorageCommand {
     /// Show a region's space usage by tier, the redundancy of its stripes, and its disks
     #[command(
         after_help = "Shows the region of the --endpoint node, as of its latest background scans. The exit code is 0 if all nodes, disks and stripes are healthy and the cold store is available."
@@ -57,7 +56,7 @@ pub enum StorageCommand {
 }
 
 /// Runs `storage`.
-pub async fn run(command: StorageCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: StorageCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         StorageCommand::Status => status(context).await,
         StorageCommand::Claim { force } => claim_cold_store(force, context).await,

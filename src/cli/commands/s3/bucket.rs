@@ -18,7 +18,7 @@ use crate::error::{CliError, CommandOutcome};
 
 /// Arguments of `bucket`.
 #[derive(Debug, Args)]
-pub struct BucketArgs {
+pub(crate) struct BucketArgs {
     #[command(flatten)]
     s3: S3Args,
     #[command(subcommand)]
@@ -89,7 +89,7 @@ enum S3Command {
 }
 
 /// Runs `bucket`.
-pub async fn run(args: BucketArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: BucketArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let placement = context.connection.options.placement.take();
     if !matches!(
         args.command,

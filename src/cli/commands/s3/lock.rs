@@ -3,7 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use atoll_core::model::objects::lock::{DefaultRetention, LockChange, Mode, Retention};
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use clap::{ArgGroup, Args, ValueEnum};
 use serde_json::json;
 
@@ -26,7 +26,7 @@ fn parse_time(text: &str) -> Result<WallTime, &'static str> {
 /// Arguments of `bucket lock`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("period").requires("mode")))]
-pub struct BucketLockArgs {
+pub(crate) struct BucketLockArgs {
     #[arg(value_parser = parse_bucket)]
     name: String,
     /// Enable Object Lock and versioning permanently
@@ -47,7 +47,7 @@ pub struct BucketLockArgs {
 }
 
 impl BucketLockArgs {
-    pub async fn run(self, s3: &S3Client, context: &mut Context) -> Result<(), CliError> {
+    pub(crate) async fn run(self, s3: &S3Client, context: &mut Context) -> Result<(), CliError> {
         if self.enable {
             let mut mode = self.mode;
             let mut days = self.days;
@@ -95,9 +95,9 @@ enum Hold {
 /// Arguments of `object lock`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("change").required(true)))]
-pub struct ObjectLockArgs {
+pub(crate) struct ObjectLockArgs {
     /// BUCKET/KEY
-    pub object: ObjectName,
+    pub(crate) object: ObjectName,
     /// Version to change [default: the current version]
     #[arg(long, value_name = "ID")]
     version_id: Option<String>,
@@ -119,7 +119,7 @@ pub struct ObjectLockArgs {
 }
 
 impl ObjectLockArgs {
-    pub async fn run(&self, s3: &S3Client) -> Result<(), CliError> {
+    pub(crate) async fn run(&self, s3: &S3Client) -> Result<(), CliError> {
         let retention = self
             .mode
             .zip(self.until)

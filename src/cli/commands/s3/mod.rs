@@ -1,6 +1,6 @@
 //! Commands for buckets and objects.
 
-pub mod bucket;
-pub mod bucket_logging;
-pub mod lock;
-pub mod object;
+pub(crate) mod bucket;
+mod bucket_logging;
+mod lock;
+pub(crate) mod object;

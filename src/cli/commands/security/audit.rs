@@ -4,8 +4,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use atoll_auth::audit::{AuditError, AuditLine, AuditReport, read_files, verify};
-use atoll_runtime::env::clock::format_time;
-use atoll_runtime::env::error_chain;
+use atoll_runtime::env::{error_chain, format_time};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -16,7 +15,7 @@ use crate::text;
 
 /// Subcommands of `audit`.
 #[derive(Debug, Subcommand)]
-pub enum AuditCommand {
+pub(crate) enum AuditCommand {
     /// Print a node's audit log
     #[command(after_help = "Example:
   atoll audit show --data /var/lib/atoll --since 2h --who ada
@@ -50,14 +49,14 @@ also detects a truncated log. Exits with code 1 if verification fails.")]
 
 /// Arguments that locate an audit log.
 #[derive(Debug, Args)]
-pub struct LogArgs {
+pub(crate) struct LogArgs {
     /// Data directory of the node; the node may be running
     #[arg(long, value_name = "DIR", default_value = "/var/lib/atoll")]
     data: PathBuf,
 }
 
 /// Runs `audit`.
-pub async fn run(command: AuditCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: AuditCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         AuditCommand::Show {
             log,

@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 
 /// Manage the certificates that nodes use to authenticate each other.
 #[derive(Debug, Subcommand)]
-pub enum CertsCommand {
+pub(crate) enum CertsCommand {
     /// Create the CA for a new cluster: ca.pem, which every node needs, and ca.key, which must stay
     /// private
     Init(InitArgs),
@@ -27,7 +27,7 @@ pub enum CertsCommand {
 
 /// Arguments of `atoll certs init`.
 #[derive(Debug, Args)]
-pub struct InitArgs {
+pub(crate) struct InitArgs {
     /// Name of the cluster, as in regions.toml
     #[arg(long, value_name = "NAME")]
     cluster: ClusterName,
@@ -47,7 +47,7 @@ pub struct InitArgs {
 
 /// Arguments of `atoll certs retire`.
 #[derive(Debug, Args)]
-pub struct RetireArgs {
+pub(crate) struct RetireArgs {
     /// Directory containing ca.pem, ca.key and the node certificates
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -55,7 +55,7 @@ pub struct RetireArgs {
 
 /// Arguments of `atoll certs revoke`.
 #[derive(Debug, Args)]
-pub struct RevokeArgs {
+pub(crate) struct RevokeArgs {
     /// A node name, to revoke all certificates issued to it so far, or the SHA-256 fingerprint of
     /// one certificate
     #[arg(value_name = "NODE|FINGERPRINT")]
@@ -67,7 +67,7 @@ pub struct RevokeArgs {
 
 /// Arguments of `atoll certs issue`.
 #[derive(Debug, Args)]
-pub struct IssueArgs {
+pub(crate) struct IssueArgs {
     /// Region of the node, as in regions.toml
     #[arg(long, value_name = "REGION")]
     region: RegionId,
@@ -87,7 +87,7 @@ pub struct IssueArgs {
 
 /// Arguments of `atoll certs https`.
 #[derive(Debug, Args)]
-pub struct HttpsArgs {
+pub(crate) struct HttpsArgs {
     /// Host names and IP addresses that clients use to reach the nodes; a wildcard such as
     /// `*.example.org` matches one label
     #[arg(long = "host", value_name = "HOST", required = true, value_delimiter = ',')]
@@ -105,7 +105,7 @@ pub struct HttpsArgs {
 
 impl CertsCommand {
     /// Runs the command and returns a summary of the files written and the next steps.
-    pub fn run(self) -> Result<String, CertificateError> {
+    pub(crate) fn run(self) -> Result<String, CertificateError> {
         let now = SystemTime::now();
         match self {
             Self::Init(args) => init(&args, now),

@@ -18,7 +18,7 @@ use crate::text;
 
 /// Subcommands of `encryption`.
 #[derive(Debug, Subcommand)]
-pub enum EncryptionCommand {
+pub(crate) enum EncryptionCommand {
     /// Show the root key of each node, and the data that is not encrypted yet
     #[command(
         after_help = "Only the nodes named by --config or --endpoint are queried. The exit code is 0 if all of them have encrypted all their data and can use their root key."
@@ -53,7 +53,10 @@ impl RegionInfo for WithRawJson<NodeEncryption> {
 type Report = NodeQueryResult<WithRawJson<NodeEncryption>>;
 
 /// Runs `encryption`.
-pub async fn run(command: EncryptionCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(
+    command: EncryptionCommand,
+    context: &mut Context,
+) -> Result<CommandOutcome, CliError> {
     let (args, rewrap) = match command {
         EncryptionCommand::Status(args) => (args, None),
         EncryptionCommand::Rewrap { survey, force } => (survey, Some(force)),

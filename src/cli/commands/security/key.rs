@@ -21,7 +21,7 @@ use crate::text;
 
 /// Subcommands of `key`.
 #[derive(Debug, Subcommand)]
-pub enum KeyCommand {
+pub(crate) enum KeyCommand {
     /// Create the cluster secret, auth.key, which grants admin access and enables authentication on
     /// nodes that have it
     #[command(
@@ -141,7 +141,7 @@ fn rate_parser() -> RangedI64ValueParser<u32> {
 }
 
 /// Runs `key`.
-pub async fn run(command: KeyCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: KeyCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     // This does not open a connection yet.
     let client = context.connection.client();
     let (client, changed, wait) = match command {

@@ -15,7 +15,7 @@ use crate::text;
   atoll kms create payroll
   atoll kms list --tenant acme
   atoll kms destroy payroll --yes")]
-pub struct KmsArgs {
+pub(crate) struct KmsArgs {
     /// The tenant that owns the keys; only for cluster admins
     #[arg(long, global = true)]
     tenant: Option<Tenant>,
@@ -55,7 +55,7 @@ enum KmsCommand {
 }
 
 /// Runs `kms`.
-pub async fn run(args: KmsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: KmsArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     if let KmsCommand::Destroy { name, yes: false } = &args.command {
         confirm(&format!("destroying KMS key {name}"), name.as_str())?;
     }

@@ -4,7 +4,7 @@ use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 use std::path::PathBuf;
 
 use atoll_client::admin::auth::SignOutResult;
-use atoll_core::model::security::access::AccessKeyId;
+use atoll_core::model::security::AccessKeyId;
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
@@ -33,7 +33,7 @@ const NOT_REVOKED_WARNING: &str = "warning: the session was not revoked, because
 The key is saved in ~/.config/atoll/keys, which only you can read, and is sent only to the nodes you logged in to. The ATOLL_KEY environment variable takes precedence.
 
 A copy of the CA file given with --ca is saved with the login. Log in again with --ca when the CA changes.")]
-pub struct LoginArgs {
+pub(crate) struct LoginArgs {
     #[command(flatten)]
     nodes: SurveyArgs,
     /// Sign in with an identity provider; the name is optional if there is only one
@@ -45,7 +45,7 @@ pub struct LoginArgs {
 }
 
 /// Runs `login`.
-pub async fn run(args: LoginArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: LoginArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes: Vec<BaseUrl> = args
         .nodes
         .endpoints(&context.connection.endpoints)?
@@ -97,7 +97,7 @@ pub async fn run(args: LoginArgs, context: &mut Context) -> Result<CommandOutcom
 }
 
 /// Runs `logout`. Keeps the login if the revocation fails, so that the command can be repeated.
-pub async fn log_out(context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn log_out(context: &mut Context) -> Result<CommandOutcome, CliError> {
     for node in context.connection.nodes() {
         let Some(key) = credentials::saved_key(&node)? else {
             note(&format!("no login is saved for {node}"));

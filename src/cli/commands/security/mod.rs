@@ -1,8 +1,8 @@
 //! Commands for credentials, certificates, encryption and the audit log.
 
-pub mod audit;
-pub mod certs;
-pub mod encryption;
-pub mod key;
-pub mod kms;
-pub mod login;
+pub(crate) mod audit;
+pub(crate) mod certs;
+pub(crate) mod encryption;
+pub(crate) mod key;
+pub(crate) mod kms;
+pub(crate) mod login;

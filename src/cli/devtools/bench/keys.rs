@@ -1,6 +1,6 @@
 //! Key distributions for benchmarks: uniform, Zipfian and sequential.
 
-use atoll_runtime::env::entropy::{Entropy as _, SeededEntropy};
+use atoll_runtime::env::{Entropy as _, SeededEntropy};
 use clap::ValueEnum;
 
 /// The distribution of key accesses.

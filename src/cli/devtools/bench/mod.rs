@@ -52,7 +52,7 @@ Object workloads need the node's S3 endpoint. Requests are signed if a key is av
 
 Benchmark data is not cleaned up, so use a dedicated namespace."
 )]
-pub struct BenchArgs {
+pub(crate) struct BenchArgs {
     #[command(subcommand)]
     other: Option<OtherCommand>,
     /// Workload to run
@@ -113,7 +113,7 @@ enum OtherCommand {
 }
 
 /// Runs `bench`.
-pub async fn run(mut args: BenchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(mut args: BenchArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     if let Some(OtherCommand::Lag {
         namespace,
         samples,

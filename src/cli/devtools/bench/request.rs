@@ -2,7 +2,7 @@
 //! is sent without copying from a shared pool of random bytes.
 
 use atoll_core::model::limits::CHUNK_BYTES_MAX;
-use atoll_runtime::env::entropy::SeededEntropy;
+use atoll_runtime::env::SeededEntropy;
 
 use super::keys::below;
 
@@ -88,7 +88,7 @@ impl BenchRequest {
 
 #[cfg(test)]
 mod tests {
-    use atoll_runtime::env::entropy::Entropy as _;
+    use atoll_runtime::env::Entropy as _;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use atoll_auth::sigv4::{UNSIGNED, sign};
 use atoll_core::model::ids::Namespace;
-use atoll_runtime::env::entropy::{Entropy as _, SeededEntropy};
+use atoll_runtime::env::{Entropy as _, SeededEntropy};
 use clap::ValueEnum;
 use hyper::header::{HOST, HeaderMap, HeaderValue};
 

@@ -6,10 +6,9 @@
 
 use std::sync::Arc;
 
-use atoll_core::config::Direction;
-use atoll_core::config::link::LinkChange;
+use atoll_core::config::{Direction, LinkChange};
 use atoll_core::model::limits;
-use atoll_node::http::{Code, Problem};
+use atoll_node::{Code, Problem};
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, Path, RawQuery, State};
 use axum::routing::{get, put};

@@ -9,54 +9,54 @@ use serde::{Deserialize, Serialize};
 /// The addresses, simulated conditions and packet counters for one direction of a link between two
 /// regions.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct LinkDocument {
-    pub from: RegionId,
-    pub to: RegionId,
+pub(crate) struct LinkDocument {
+    pub(crate) from: RegionId,
+    pub(crate) to: RegionId,
     /// The relay addresses for each node in the destination region. Traffic to all of these nodes
     /// shares one simulated link.
-    pub paths: Vec<PathDocument>,
+    pub(crate) paths: Vec<PathDocument>,
     #[serde(flatten)]
-    pub shape: LinkShape,
-    pub counts: PacketCounts,
+    pub(crate) shape: LinkShape,
+    pub(crate) counts: PacketCounts,
 }
 
 /// The relay's listen address and forwarding address for one destination node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct PathDocument {
-    pub node: NodeId,
+pub(crate) struct PathDocument {
+    pub(crate) node: NodeId,
     /// UDP address that nodes in the source region dial to reach this node.
-    pub listen: SocketAddr,
+    pub(crate) listen: SocketAddr,
     /// Address to which the relay forwards the packets.
-    pub target: String,
+    pub(crate) target: String,
 }
 
 /// Packet counters for one direction since the relay started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct PacketCounts {
+pub(crate) struct PacketCounts {
     /// Packets forwarded.
-    pub packets: u64,
+    pub(crate) packets: u64,
     /// Payload bytes forwarded.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// Packets in flight.
-    pub held_packets: u64,
+    pub(crate) held_packets: u64,
     /// Packets dropped, by reason.
-    pub dropped: Dropped,
+    pub(crate) dropped: Dropped,
 }
 
 /// Number of dropped packets for each [`DropReason`](super::link::DropReason).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Dropped {
-    pub cut: u64,
-    pub loss: u64,
-    pub queue: u64,
-    pub overflow: u64,
-    pub send: u64,
+pub(crate) struct Dropped {
+    pub(crate) cut: u64,
+    pub(crate) loss: u64,
+    pub(crate) queue: u64,
+    pub(crate) overflow: u64,
+    pub(crate) send: u64,
 }
 
 impl LinkDocument {
     /// Returns the name that identifies the destination of `path` in `atoll serve --peer`. This is
     /// the region name for a single-node region, and the node name otherwise.
-    pub fn peer_name(&self, path: &PathDocument) -> String {
+    pub(crate) fn peer_name(&self, path: &PathDocument) -> String {
         if self.paths.len() == 1 {
             self.to.to_string()
         } else {

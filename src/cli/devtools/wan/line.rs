@@ -10,10 +10,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use atoll_core::config::LinkShape;
-use atoll_core::config::link::LinkChange;
+use atoll_core::config::{LinkChange, LinkShape};
 use atoll_core::model::limits;
-use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::env::Entropy;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::net::UdpSocket;
@@ -213,7 +212,7 @@ impl Outlet {
 mod tests {
     use std::time::Duration;
 
-    use atoll_runtime::env::entropy::SeededEntropy;
+    use atoll_runtime::env::SeededEntropy;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use atoll_core::config::LinkShape;
 use atoll_core::model::limits;
-use atoll_runtime::env::entropy::Entropy;
+use atoll_runtime::env::Entropy;
 
 /// Per-packet overhead of the IPv4 and UDP headers, which counts against the bandwidth.
 const HEADER_BYTES: usize = 28;

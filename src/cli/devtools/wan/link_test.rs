@@ -2,10 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use atoll_core::config::LinkShape;
-use atoll_core::config::link::Quantity;
+use atoll_core::config::{LinkShape, Quantity};
 use atoll_core::model::limits;
-use atoll_runtime::env::entropy::SeededEntropy;
+use atoll_runtime::env::SeededEntropy;
 
 use super::link::{DropReason, PacketOutcome, RandomSamples, SimulatedLink};
 

@@ -40,12 +40,12 @@ use crate::client_command;
 use crate::connection::ConnectionArgs;
 use crate::endpoints::BaseUrl;
 
-pub use relay::{RelayOptions, WanRelay};
-pub use run::control_instructions;
-pub use table::table_with_addresses;
+pub(crate) use relay::{RelayOptions, WanRelay};
+pub(crate) use run::control_instructions;
+pub(crate) use table::table_with_addresses;
 
 /// Default address of the control API, adjacent to the default relay ports.
-pub const DEFAULT_CONTROL: &str = "127.0.0.1:7200";
+pub(crate) const DEFAULT_CONTROL: &str = "127.0.0.1:7200";
 
 /// Arguments of `atoll wan`.
 #[derive(Debug, Args)]
@@ -63,7 +63,7 @@ Examples:
   atoll wan cut us-east eu-west                          simulate a network partition
   atoll wan heal us-east eu-west"
 )]
-pub struct WanArgs {
+pub(crate) struct WanArgs {
     #[command(subcommand)]
     command: Option<WanCommand>,
     #[command(flatten)]
@@ -152,7 +152,7 @@ struct ShapeArgs {
 
 impl WanArgs {
     /// Runs the subcommand or, without one, runs the relay until a signal arrives.
-    pub fn run(self, connection: ConnectionArgs) -> ExitCode {
+    pub(crate) fn run(self, connection: ConnectionArgs) -> ExitCode {
         match self.command {
             None => self.relay.run(connection.json),
             Some(command) => client_command::run(connection, async |context| command.run(context).await),

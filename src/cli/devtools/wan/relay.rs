@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use atoll_core::config::{ClusterConfig, ConfigError, Direction, NodeConfig};
 use atoll_core::model::ids::{NodeId, RegionId};
-use atoll_runtime::env::entropy::{Entropy, SeededEntropy, SystemEntropy};
+use atoll_runtime::env::{Entropy, SeededEntropy, SystemEntropy};
 use clap::Args;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
@@ -20,24 +20,24 @@ use super::listener::Listener;
 
 /// Relay options that are not part of the cluster configuration.
 #[derive(Debug, Args)]
-pub struct RelayOptions {
+pub(crate) struct RelayOptions {
     /// Address to listen on for UDP traffic from nodes
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
-    pub listen: IpAddr,
+    pub(crate) listen: IpAddr,
     /// First of the consecutive ports used, one per direction and node; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = 7201)]
-    pub first_port: u16,
+    pub(crate) first_port: u16,
     /// Address of the control API; it is unauthenticated, so use a loopback address
     #[arg(long, value_name = "IP:PORT", default_value = DEFAULT_CONTROL)]
-    pub control: SocketAddr,
+    pub(crate) control: SocketAddr,
     /// Random seed; the same packets with the same timing get the same loss and delay
     #[arg(long, value_name = "N")]
-    pub seed: Option<u64>,
+    pub(crate) seed: Option<u64>,
 }
 
 /// Errors from starting a relay. Each message suggests a fix.
 #[derive(Debug, thiserror::Error)]
-pub enum RelayError {
+pub(crate) enum RelayError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(
@@ -66,7 +66,7 @@ pub enum RelayError {
 }
 
 /// A running relay. Dropping it stops the relay.
-pub struct WanRelay {
+pub(crate) struct WanRelay {
     links: Arc<SimulatedLinks>,
     control: SocketAddr,
     _tasks: JoinSet<()>,
@@ -74,7 +74,7 @@ pub struct WanRelay {
 
 impl WanRelay {
     /// Binds all sockets and starts relaying.
-    pub async fn start(cluster: &ClusterConfig, options: &RelayOptions) -> Result<Self, RelayError> {
+    pub(crate) async fn start(cluster: &ClusterConfig, options: &RelayOptions) -> Result<Self, RelayError> {
         let directions: Vec<Direction> = cluster.directions().collect();
         let mut targets = Vec::new();
         for direction in &directions {
@@ -129,18 +129,18 @@ impl WanRelay {
     }
 
     /// Returns the address of the control API.
-    pub fn control_address(&self) -> SocketAddr {
+    pub(crate) fn control_address(&self) -> SocketAddr {
         self.control
     }
 
     /// Returns the simulated conditions and packet counters for each direction of every link.
-    pub fn links(&self) -> Vec<LinkDocument> {
+    pub(crate) fn links(&self) -> Vec<LinkDocument> {
         self.links.documents(|_| true)
     }
 
     /// Returns a configuration in which the nodes of region `local_region` dial all other regions
     /// through this relay.
-    pub fn configure(
+    pub(crate) fn configure(
         &self,
         cluster: &ClusterConfig,
         local_region: &RegionId,

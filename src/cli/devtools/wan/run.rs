@@ -41,7 +41,7 @@ impl RelayArgs {
 }
 
 /// Returns instructions for changing the links of a running relay.
-pub fn control_instructions(relay: &WanRelay) -> String {
+pub(crate) fn control_instructions(relay: &WanRelay) -> String {
     let control = relay.control_address();
     let links = relay.links();
     let Some(first) = links.first() else {

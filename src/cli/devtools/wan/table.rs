@@ -1,6 +1,6 @@
 //! Renders relay links as tables. Performs no I/O.
 
-use atoll_core::config::link::Bandwidth;
+use atoll_core::config::Bandwidth;
 
 use crate::devtools::wan::document::{LinkDocument, PacketCounts, PathDocument};
 use crate::text;
@@ -12,7 +12,7 @@ const SHAPE_HEADER: [&str; 6] = ["link", "rtt", "jitter", "loss", "reorder", "ba
 const COUNTS_HEADER: [&str; 4] = ["forwarded", "in flight", "lost", "dropped"];
 
 /// Renders the addresses and conditions of each link, with one row per destination node.
-pub fn table_with_addresses(links: &[LinkDocument]) -> String {
+pub(crate) fn table_with_addresses(links: &[LinkDocument]) -> String {
     let rows = links.iter().flat_map(|link| {
         let row = |path: &PathDocument| {
             let ends = vec![link.from.to_string(), link.peer_name(path)];

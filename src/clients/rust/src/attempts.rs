@@ -10,9 +10,9 @@
 use hyper::header::AUTHORIZATION;
 use tokio::time::{Instant, sleep};
 
-use crate::{Client, ClientError, Consistency};
 use crate::node::{Request, backoff};
 use crate::session::Scope;
+use crate::{Client, ClientError, Consistency};
 
 /// Number of region changes that a call follows without backing off.
 const REDIRECTS_MAX: u32 = 2;
@@ -89,7 +89,7 @@ impl<'a> Attempts<'a> {
     /// Returns `request` with the headers for the current attempt.
     pub(crate) async fn prepare(&self, request: &Request, scope: &Scope) -> Result<Request, ClientError> {
         let mut request = request.clone();
-let config = &self.client.config;
+        let config = &self.client.config;
         if let Some(credentials) = &config.credentials {
             let authorization = credentials.authorization().await;
             request

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::{ClientError, Config, Consistency, Namespace};
 use crate::attempts::Attempts;
 use crate::node::{BufferedResponse, DescribeOperation, Request};
 use crate::router::Router;
 use crate::session::{Scope, Session};
+use crate::{ClientError, Config, Consistency, Namespace};
 
 /// A client for a cluster. Requires a Tokio runtime. Clones share connections and the session.
 #[derive(Debug, Clone)]

@@ -9,10 +9,13 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Value, from_slice, json};
 
-use crate::{Client, ClientError, Event, ListedKey, ObjectInfo, RecordKind, Register, Sibling, Stream, Versioned, WatchOptions, Write, WriteResult, watch};
-use crate::node::{BufferedResponse, Request, RequestPath, absent_as_none, backoff};
 use crate::node::types::{MergeError, RecordName};
+use crate::node::{BufferedResponse, Request, RequestPath, absent_as_none, backoff};
 use crate::session::Scope;
+use crate::{
+    Client, ClientError, Event, ListedKey, ObjectInfo, RecordKind, Register, Sibling, Stream, Versioned,
+    WatchOptions, Write, WriteResult, watch,
+};
 
 /// A handle for a namespace or bucket, from [`Client::namespace`].
 ///
@@ -56,7 +59,7 @@ impl Namespace {
     /// Reads a register without running the namespace's merge handler.
     pub async fn get_siblings(&self, key: &str) -> Result<Option<Register>, ClientError> {
         let namespace = &self.name;
-let kind = RecordKind::Registers;
+        let kind = RecordKind::Registers;
         let request = Request::get(self.path([kind.plural(), key])?.query("siblings", "true"));
         let operation = || RecordName { namespace, key }.describe("get", kind);
         let scope = Scope::of_key(namespace, key);

@@ -102,7 +102,7 @@ impl Session {
 
     pub(crate) fn observe(&mut self, scope: &Scope, issuer: String, token: &str) {
         let issued = self.by_issuer.entry(issuer).or_default();
-let token = token.into();
+        let token = token.into();
         issued.all.add(&token);
         let Scope::Group(group) = scope else { return };
         issued.current.entry(group.clone()).or_default().add(&token);
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn evicted_keys_remain_covered() {
         let mut session = Session::default();
-let generation = GENERATION_KEYS_MAX as u64;
+        let generation = GENERATION_KEYS_MAX as u64;
         for number in 1..=3 * generation {
             session.observe(&key(&number.to_string()), "us".to_owned(), &token(number));
         }

@@ -90,7 +90,7 @@ impl NamespaceCatalog {
 
 #[cfg(test)]
 mod tests {
-    use atoll_core::model::time::hlc::WallTime;
+    use atoll_core::model::time::WallTime;
 
     use super::*;
 

@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering;
 
 use atoll_core::format::{agreement, namespace};
 use atoll_core::model::ids::Namespace;
-use atoll_core::model::namespaces::generations::Generations;
-use atoll_core::model::records::record::RecordId;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::namespaces::Generations;
+use atoll_core::model::records::RecordId;
+use atoll_core::model::time::Hlc;
 
 use crate::metadata::namespaces::NamespaceCatalog;
 

@@ -18,17 +18,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use atoll_core::model::ids::{HandlerName, Namespace, Tenant};
-use atoll_core::model::namespaces::binding::{Binding, BindingState};
-use atoll_core::model::namespaces::generations::Generations;
-use atoll_core::model::namespaces::namespace::NamespaceConfiguration;
-use atoll_core::model::objects::bucket;
-use atoll_core::model::objects::chunk::ChunkOwner;
+use atoll_core::model::namespaces::{Binding, BindingState, Generations, NamespaceConfiguration};
+use atoll_core::model::objects::{ChunkOwner, bucket};
 use atoll_core::model::records::change::ConflictPolicy;
-use atoll_core::model::records::merge::MergeHandler;
-use atoll_core::model::records::record::Version;
+use atoll_core::model::records::{MergeHandler, Version};
 use atoll_core::model::results::{BucketSummary, NamespaceSummary};
 use atoll_core::model::security::policy::Policy;
-use atoll_core::model::time::hlc::WallTime;
+use atoll_core::model::time::WallTime;
 use atoll_runtime::env::store::Store;
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
 use atoll_storage::partition::ReadError;
@@ -156,7 +152,7 @@ impl NamespaceCatalog {
 
     /// Makes the catalog read the settings of tenants from the cluster-wide catalog.
     #[must_use]
-    pub fn with_tenants_of(self, cluster: &Self) -> Self {
+    pub(crate) fn with_tenants_of(self, cluster: &Self) -> Self {
         Self {
             tenants: cluster.tenants.clone(),
             ..self

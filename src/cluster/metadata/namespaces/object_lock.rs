@@ -1,7 +1,7 @@
 //! Checks that depend on the Object Lock settings of buckets and tenants.
 
 use atoll_core::inject_bug;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
 use atoll_core::model::ids::{Namespace, Tenant};
 use atoll_core::model::objects::bucket::Bucket;
 use atoll_core::model::request::{Action, Operation, Request, Transaction};

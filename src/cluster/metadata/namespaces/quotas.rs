@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use atoll_core::model::ids::Namespace;
 use atoll_core::model::limits;
-use atoll_core::model::namespaces::namespace::NamespaceConfiguration;
+use atoll_core::model::namespaces::NamespaceConfiguration;
 use atoll_core::model::namespaces::usage::{Quota, allowance};
-use atoll_core::model::objects::chunk::ChunkOwner;
+use atoll_core::model::objects::ChunkOwner;
 
 use crate::metadata::namespaces::{CatalogEntry, NamespaceCatalog};
 
@@ -55,7 +55,7 @@ impl NamespaceCatalog {
     }
 
     /// Returns the name and byte quota of a chunk owner, or `None` if the owner has no byte quota.
-    pub fn quota_of_owner(&self, owner: ChunkOwner) -> Option<(Namespace, u64)> {
+    pub(crate) fn quota_of_owner(&self, owner: ChunkOwner) -> Option<(Namespace, u64)> {
         let holder = [&self.chunk_owners, &self.tenants.chunk_owners]
             .into_iter()
             .find_map(|owners| owners.read().get(&owner).cloned())?;

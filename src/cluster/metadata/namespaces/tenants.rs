@@ -2,7 +2,7 @@
 
 use atoll_core::format::{kms, merge_handler};
 use atoll_core::model::ids::{Namespace, Tenant};
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 
 use crate::metadata::namespaces::NamespaceCatalog;
 use crate::metadata::tenant_names::TenantName;

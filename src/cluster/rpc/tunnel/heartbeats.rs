@@ -7,19 +7,17 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use atoll_core::format::messages::{Heartbeat, Message, Ping};
+use atoll_core::format::{Heartbeat, Message, Ping};
 use atoll_core::model::replication::leadership::LeadershipClaim;
-use atoll_core::model::replication::vector_stream::{HEARTBEATS_PER_FULL, VectorStream};
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::time::tick::Tick;
-use atoll_runtime::env::clock::Clock;
-use atoll_runtime::env::link::{FrameReceiver, FrameSender};
+use atoll_core::model::replication::{HEARTBEATS_PER_FULL, VectorStream};
+use atoll_core::model::time::{Tick, WallTime};
+use atoll_runtime::env::{Clock, FrameReceiver, FrameSender};
 use tokio::time::sleep;
 
 use crate::rpc::error::ConnectionError;
 use crate::rpc::streams::{next, unexpected};
+use crate::state::HeartbeatReport;
 use crate::state::link::Link;
-use crate::state::routing::HeartbeatReport;
 
 /// Minimum interval between heartbeats in one tunnel. A busy node sends 100 per second, which a hub
 /// cannot afford to multiply by the number of regions.

@@ -11,19 +11,18 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
-use atoll_core::format::messages::Message;
-use atoll_core::model::cluster::hubs::ROUTE_HUBS_MAX;
-use atoll_core::model::cluster::hubs::routes::{PeerNode, Route};
-use atoll_runtime::env::clock::Clock;
-use atoll_runtime::env::error_chain;
-use atoll_runtime::env::link::{CloseCode, Connection, LinkError, Network, PeerIdentity, Stream, Traffic};
+use atoll_core::format::Message;
+use atoll_core::model::cluster::{PeerNode, ROUTE_HUBS_MAX, Route};
+use atoll_runtime::env::{
+    Clock, CloseCode, Connection, LinkError, Network, PeerIdentity, Stream, Traffic, error_chain,
+};
 use tokio::time::timeout;
 
 use crate::rpc::callbacks::Callbacks;
 use crate::rpc::error::{ConnectionError, HANDSHAKE_TIMEOUT};
 use crate::rpc::streams::{next, open, unexpected};
+use crate::state::PeerRegions;
 use crate::state::link::Link;
-use crate::state::peer_regions::PeerRegions;
 
 /// Opens, relays and accepts the tunnels of one node.
 pub(super) struct Tunnels {

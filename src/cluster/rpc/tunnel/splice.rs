@@ -1,10 +1,9 @@
 //! Copies the streams of a tunnel between a hub's two connections.
 
-use atoll_core::format::messages::Message;
+use atoll_core::format::Message;
 use atoll_core::model::limits;
-use atoll_runtime::env::clock::Clock;
-use atoll_runtime::env::link::{
-    CloseCode, Connection, FrameReceiver, FrameSender, LinkError, Priority, Stream,
+use atoll_runtime::env::{
+    Clock, CloseCode, Connection, FrameReceiver, FrameSender, LinkError, Priority, Stream,
 };
 use futures_util::StreamExt as _;
 use futures_util::future::join;

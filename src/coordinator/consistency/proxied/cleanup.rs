@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::tables::SystemRecord;
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::errors::RequestError;
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
+use atoll_core::model::records::RecordId;
 use atoll_core::model::records::rows::RegisterRow;
 use atoll_runtime::env::store::Store;
 use tokio::time::{Instant, timeout};
@@ -20,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use crate::consistency::proxied::member::{MARKERS, acknowledged_by_all, marker_of, sync_with_all};
 use crate::consistency::proxied::record::{DEPENDENCIES, Dependencies, bucket_prefix};
 use crate::iam::IamRecords;
-use crate::request::executor::Executor;
+use crate::request::Executor;
 
 /// Interval between passes. It also bounds how long an idle proxy prefers its previous member.
 const INTERVAL: Duration = Duration::from_secs(5);

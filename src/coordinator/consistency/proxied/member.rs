@@ -8,12 +8,10 @@ use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::peer_region::PeerRegion;
 use atoll_cluster::tables::{SystemRecord, SystemTable};
-use atoll_core::model::causality::frontier::Frontier;
-use atoll_core::model::causality::session::Consistency;
-use atoll_core::model::errors::RequestError;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::{Consistency, Frontier};
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::{SYSTEM_PARTITION, partition_of};
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION, partition_of};
 use atoll_runtime::wait::{RetryPolicy, wait_until};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -22,7 +20,7 @@ use crate::consistency::global_quorum::query_region_vectors;
 use crate::consistency::proxied::PREFIX;
 use crate::consistency::proxied::record::{Dependencies, DependencyUpdate};
 use crate::iam::IamRecords;
-use crate::request::executor::Executor;
+use crate::request::Executor;
 
 /// Limit on each step before or after a request. Half of the proxy's timeout for acceptance.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);

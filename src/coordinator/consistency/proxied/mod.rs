@@ -8,8 +8,8 @@
 //! bucket only after applying the stored changes. Other buckets fail over without waiting, and
 //! their changes are stored only until all members have applied them (`cleanup`).
 
-pub mod cleanup;
-pub mod member;
+pub(crate) mod cleanup;
+pub(crate) mod member;
 pub mod record;
 
 /// Key prefix of this module's `_iam` records. The global engine stores the dependencies of

@@ -6,14 +6,12 @@ use std::time::Duration;
 
 use atoll_cluster::tables::{RecordCodec, SystemTable};
 use atoll_core::format::codec;
-use atoll_core::model::causality::frontier::Frontier;
-use atoll_core::model::causality::releases::INCARNATIONS_MAX;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::{Frontier, INCARNATIONS_MAX};
 use atoll_core::model::cluster::placement::PlacementName;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{Key, Namespace, RegionId};
-use atoll_core::model::partitions::partition_set::PartitionScope;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::records::record::RecordId;
+use atoll_core::model::partitions::{PartitionScope, SYSTEM_PARTITION};
+use atoll_core::model::records::RecordId;
 use atoll_core::model::records::rows::RegisterRow;
 use atoll_runtime::wait::wait_until_before;
 use parking_lot::Mutex;

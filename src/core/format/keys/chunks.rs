@@ -5,7 +5,7 @@ use crate::format::codec::DecodeError;
 use crate::format::keys::KeyReader;
 use crate::format::keys::row::KeyRange;
 use crate::model::ids::PartitionId;
-use crate::model::objects::chunk::ChunkOwner;
+use crate::model::objects::ChunkOwner;
 use crate::model::objects::object::ChunkId;
 
 pub(super) const CHUNK_TAG: u8 = 0x01;

@@ -5,7 +5,7 @@ use crate::format::codec::DecodeError;
 use crate::format::keys::KeyReader;
 use crate::format::keys::row::KeyRange;
 use crate::model::ids::PartitionId;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Size of a key: the time, the partition and the number.
 const KEY_BYTES: usize = size_of::<u64>() + size_of::<u16>() + size_of::<u64>();

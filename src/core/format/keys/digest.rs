@@ -4,7 +4,8 @@ use crate::format::codec::DecodeError;
 use crate::format::keys::row::KeyRange;
 use crate::format::keys::{KeyReader, meta};
 use crate::model::ids::PartitionId;
-use crate::model::partitions::digest::{DigestSum, LEAF_COUNT, LeafId};
+use crate::model::partitions::digest::LEAF_COUNT;
+use crate::model::partitions::{DigestSum, LeafId};
 
 /// The key of a digest leaf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,11 +4,11 @@
 use crate::format::codec::{self, DecodeError};
 use crate::format::keys::KeyReader;
 use crate::format::keys::row::KeyRange;
-use crate::model::causality::vector::Dot;
-use crate::model::cluster::witnesses::Witnesses;
+use crate::model::causality::Dot;
+use crate::model::cluster::Witnesses;
 use crate::model::ids::PartitionId;
 use crate::model::objects::object::ObjectBytes;
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 const UNCONFIRMED_TAG: u8 = 0x21;
 const WITNESSES_TAG: u8 = 0x22;

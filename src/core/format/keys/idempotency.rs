@@ -10,7 +10,7 @@ use crate::format::keys::row::KeyRange;
 use crate::format::keys::{KeyReader, push_namespace};
 use crate::model::ids::{Namespace, PartitionId};
 use crate::model::records::idempotency::{IdempotencyKey, IdempotencyScope};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 const OUTCOME_TAG: u8 = 0x01;
 const TIME_TAG: u8 = 0x02;

@@ -5,7 +5,7 @@ use crate::format::codec::{self, DecodeError};
 use crate::format::keys::KeyReader;
 use crate::format::keys::row::KeyRange;
 use crate::model::ids::{Incarnation, LogIndex, PartitionId, ReplicaId, Seq};
-use crate::model::services::feed::Resolution;
+use crate::model::services::Resolution;
 
 /// The key of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,11 +6,10 @@ use std::time::Duration;
 use crate::format::codec::DecodeError;
 use crate::format::keys::KeyReader;
 use crate::model::ids::{Incarnation, PartitionId, RegionId};
-use crate::model::objects::pack::PackId;
-use crate::model::security::access::AccessKeyId;
-use crate::model::services::redaction::ErasureId;
-use crate::model::time::hlc::WallTime;
-use crate::model::time::steady_time::SteadyTimeCheckpoint;
+use crate::model::objects::PackId;
+use crate::model::security::AccessKeyId;
+use crate::model::services::ErasureId;
+use crate::model::time::{SteadyTimeCheckpoint, WallTime};
 
 /// Key tag for partition states.
 const PARTITION_TAG: u8 = 0x02;
@@ -21,15 +20,15 @@ const PAUSED_LINK_TAG: u8 = 0x04;
 /// Key tag for the bootstrap state of a multi-node region.
 const BOOTSTRAP_TAG: u8 = 0x05;
 /// Key tag for namespace usage. See [`crate::format::keys::usage`].
-pub const USAGE_TAG: u8 = 0x0a;
+pub(crate) const USAGE_TAG: u8 = 0x0a;
 /// Key tag for the index of expiring values. See [`crate::format::keys::purge`].
 pub const EXPIRATION_TAG: u8 = 0x11;
 /// Key tag for the index of tombstones. See [`crate::format::keys::purge`].
 pub const TOMBSTONE_TAG: u8 = 0x12;
 /// Tag of the purge index entries for the drop markers of sets and maps.
-pub const DROP_TAG: u8 = 0x13;
+pub(crate) const DROP_TAG: u8 = 0x13;
 /// Tag of the purge index entries for counters that need folding.
-pub const FOLD_TAG: u8 = 0x14;
+pub(crate) const FOLD_TAG: u8 = 0x14;
 /// Key tag for partition lineages.
 const LINEAGE_TAG: u8 = 0x15;
 

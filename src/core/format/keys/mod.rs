@@ -2,24 +2,31 @@
 
 pub mod chunks;
 pub mod confidential;
-pub mod conflict_log;
+mod conflict_log;
 pub mod digest;
-pub mod exposure;
+mod exposure;
 pub mod idempotency;
 pub mod log;
 pub mod meta;
-pub mod names;
+mod names;
 pub mod packs;
 pub mod purge;
 pub mod quarantine;
 pub mod raft;
-pub mod references;
-pub mod row;
+mod references;
+mod row;
 pub mod search;
 pub mod staging;
-pub mod usage;
+mod usage;
 
 use crate::format::codec::DecodeError;
+
+pub use conflict_log::ConflictLogKey;
+pub use exposure::{Unconfirmed, decode_witnesses, encode_witnesses, witnesses_key};
+pub use names::{Listing, NameKey};
+pub use references::{ReferenceKey, Referrer};
+pub use row::{KeyRange, RowKey};
+pub use usage::UsageKey;
 
 /// Returns the exclusive upper bound of the keys that start with `prefix`. The result is empty if
 /// no bound exists because all bytes are 0xff.
@@ -98,10 +105,9 @@ impl<'a> KeyReader<'a> {
         crate::model::ids::Namespace::from_stored(text).map_err(|error| self.error(&error.to_string()))
     }
 
-    fn record_type(&mut self) -> Result<crate::model::records::record::RecordType, DecodeError> {
+    fn record_type(&mut self) -> Result<crate::model::records::RecordType, DecodeError> {
         let tag = self.u8()?;
-        crate::model::records::record::RecordType::from_tag(tag)
-            .ok_or_else(|| self.error("its type tag is unknown"))
+        crate::model::records::RecordType::from_tag(tag).ok_or_else(|| self.error("its type tag is unknown"))
     }
 
     fn end(self) -> Result<(), DecodeError> {

@@ -6,8 +6,8 @@ use crate::format::codec::DecodeError;
 use crate::format::keys::row::KeyRange;
 use crate::format::keys::{KeyReader, end_of_prefix, push_namespace};
 use crate::model::ids::{Key, Namespace};
-use crate::model::records::record::{RecordId, RecordType};
 use crate::model::records::rows::Summary;
+use crate::model::records::{RecordId, RecordType};
 
 /// Type tag for objects hidden by an S3 delete marker. No [`RecordType`] uses this value.
 const HIDDEN_OBJECT_TAG: u8 = 8;

@@ -3,7 +3,7 @@
 use crate::format::keys::chunks::CHUNK_TAG;
 use crate::format::keys::row::KeyRange;
 use crate::format::packs::decode;
-use crate::model::objects::pack::{CatalogTotals, Extent, Pack, PackContents, PackId};
+use crate::model::objects::{CatalogTotals, Extent, Pack, PackContents, PackId};
 
 /// The chunk index has the same key layout as the index of replicas.
 pub use super::chunks::{chunk, chunks_after, decode_chunk};

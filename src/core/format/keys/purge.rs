@@ -6,10 +6,10 @@ use crate::format::codec::DecodeError;
 use crate::format::keys::meta::{DROP_TAG, EXPIRATION_TAG, FOLD_TAG, TOMBSTONE_TAG};
 use crate::format::keys::row::{KeyRange, RowKey};
 use crate::format::keys::{KeyReader, end_of_prefix};
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::records::rows::PurgeTrigger;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Size of the tag and the partition ID that start each key.
 const PREFIX_BYTES: usize = 1 + size_of::<u16>();
@@ -115,7 +115,7 @@ pub fn range_through(partition: PartitionId, last: PurgeTrigger) -> KeyRange {
 mod tests {
     use super::*;
     use crate::model::ids::Key;
-    use crate::model::records::record::{RecordId, RecordType};
+    use crate::model::records::{RecordId, RecordType};
     use crate::model::samples::dot;
 
     #[test]

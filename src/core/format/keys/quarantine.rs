@@ -3,16 +3,15 @@
 
 use crate::format::chunks::SegmentNumber;
 use crate::format::keys::row::KeyRange;
-use crate::model::objects::pack::PackId;
-use crate::model::objects::quarantine::UnknownKind;
+use crate::model::objects::{PackId, UnknownKind};
 
-/// Key of the node's [`Uptime`](crate::model::objects::quarantine::Uptime).
+/// Key of the node's [`Uptime`](crate::model::objects::Uptime).
 pub const UPTIME: [u8; 1] = [0x18];
 const HELD_TAG: u8 = 0x19;
 const CATALOG_TAG: u8 = 0x1a;
 const DELETED_SEGMENT_TAG: u8 = 0x1b;
 
-/// Returns the key of a [`HeldPack`](crate::model::objects::quarantine::HeldPack).
+/// Returns the key of a [`HeldPack`](crate::model::objects::HeldPack).
 #[must_use]
 pub fn held(kind: UnknownKind, id: PackId) -> Vec<u8> {
     [&[HELD_TAG, kind as u8][..], &id.0.to_be_bytes()].concat()

@@ -8,8 +8,7 @@
 use crate::format::codec::DecodeError;
 use crate::format::keys::KeyReader;
 use crate::format::keys::row::KeyRange;
-use crate::model::consensus::GroupId;
-use crate::model::consensus::raft::RaftIndex;
+use crate::model::consensus::{GroupId, RaftIndex};
 use crate::model::ids::PartitionId;
 
 /// First byte of every group key. No partition ID is large enough to start with this byte.

@@ -22,7 +22,7 @@ pub enum Referrer {
     Manifest(ChunkId),
     /// Marks a chunk that may be garbage. A committed change that removes a reference writes an
     /// empty value, which the next scan replaces with its time. A scan that finds an unreferenced
-    /// chunk without a marker writes a [`HeldChunk`](crate::model::objects::quarantine::HeldChunk).
+    /// chunk without a marker writes a [`HeldChunk`](crate::model::objects::HeldChunk).
     Unreferenced,
 }
 
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
     use crate::model::ids::{Key, PartitionId};
     use crate::model::objects::object::null_version;
-    use crate::model::records::record::{RecordId, RecordType};
+    use crate::model::records::{RecordId, RecordType};
 
     #[test]
     fn references_are_found_by_their_chunk() {

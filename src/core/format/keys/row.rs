@@ -4,8 +4,8 @@
 use crate::format::codec::DecodeError;
 use crate::format::keys::{KeyReader, end_of_prefix, push_namespace};
 use crate::model::ids::{Key, Namespace, PartitionId, SubKey};
-use crate::model::records::record::{RecordId, RecordType, RowId};
 use crate::model::records::rows::Collection;
+use crate::model::records::{RecordId, RecordType, RowId};
 
 /// The key of a row.
 #[derive(Debug, Clone, PartialEq, Eq)]

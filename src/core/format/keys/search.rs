@@ -16,9 +16,9 @@ use crate::format::keys::row::KeyRange;
 use crate::format::keys::{KeyReader, end_of_prefix, push_namespace};
 use crate::model::ids::{Key, Namespace, PartitionId};
 use crate::model::limits;
-use crate::model::objects::search::{Attribute, Comparison, FoundObject, IndexState, SearchCondition};
-use crate::model::records::record::{RecordId, RecordType};
-use crate::model::time::hlc::WallTime;
+use crate::model::objects::{Attribute, Comparison, FoundObject, IndexState, SearchCondition};
+use crate::model::records::{RecordId, RecordType};
+use crate::model::time::WallTime;
 
 const SUBJECT: &str = "a search index entry";
 const STATE_TAG: u8 = 1;
@@ -226,7 +226,7 @@ pub fn condition_range(bucket: &Namespace, condition: &SearchCondition) -> KeyRa
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::objects::search::Comparison::{AtLeast, AtMost, Equal, Greater, Less, StartsWith};
+    use crate::model::objects::Comparison::{AtLeast, AtMost, Equal, Greater, Less, StartsWith};
 
     #[test]
     fn range_contains_exactly_the_postings_that_satisfy_the_condition() {

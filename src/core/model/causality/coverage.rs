@@ -10,8 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::model::causality::vector::{Dot, VersionVector};
 use crate::model::ids::RegionId;
-use crate::model::time::hlc::Hlc;
-use crate::model::time::tick::Tick;
+use crate::model::time::{Hlc, Tick};
 
 /// Progress of a partition as reported in one heartbeat by its leader in another region.
 ///

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{PartitionId, RegionId};
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 /// Number of partitions that are tracked individually. Each adds about 8 characters to a token.
 pub const PARTITIONS_MAX: usize = 192;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::causality::vector::{Dot, VersionVector};
 use crate::model::ids::{PartitionId, RegionId, ReplicaId, Seq};
-use crate::model::partitions::partition_set::PartitionSet;
+use crate::model::partitions::PartitionSet;
 use crate::model::records::change::DOT_BYTES;
 
 /// Maximum encoded size of a partition ID and a sequence number.

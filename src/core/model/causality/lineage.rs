@@ -48,7 +48,7 @@ impl Lineage {
     }
 
     /// Iterates over the last implied change of every predecessor.
-    pub fn retired(&self) -> impl Iterator<Item = Dot> + '_ {
+    pub(crate) fn retired(&self) -> impl Iterator<Item = Dot> + '_ {
         self.0.values().flatten().copied()
     }
 
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
     use crate::model::ids::Incarnation;
     use crate::model::samples::replica;
-    use crate::model::time::hlc::Hlc;
+    use crate::model::time::Hlc;
 
     #[derive(Clone)]
     struct Writer {

@@ -9,11 +9,19 @@
 //! - `frontier`, `releases`: dependencies between partitions (decision 0102).
 //! - `stability`: the point at which a tombstone can be purged (decision 0068).
 
-pub mod coverage;
+mod coverage;
 pub mod footprint;
-pub mod frontier;
-pub mod lineage;
-pub mod releases;
-pub mod session;
-pub mod stability;
-pub mod vector;
+mod frontier;
+mod lineage;
+mod releases;
+mod session;
+pub(crate) mod stability;
+mod vector;
+
+pub use coverage::{Coverage, CoverageReport};
+pub use frontier::Frontier;
+pub use lineage::Lineage;
+pub use releases::{BucketHash, INCARNATIONS_MAX, Releases};
+pub use session::{Consistency, SessionToken};
+pub use stability::{MemberVector, Stability, are_predecessors_stable};
+pub use vector::{Dot, VersionVector};

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::causality::footprint::Footprint;
 use crate::model::ids::RegionId;
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 /// Consistency level of a request (docs/concepts/consistency.md).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

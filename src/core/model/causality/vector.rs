@@ -12,7 +12,7 @@ use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{Incarnation, RegionId, ReplicaId, Seq};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Identifies a change within a partition by its origin replica and sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
@@ -119,7 +119,7 @@ impl VersionVector {
 
     /// Returns whether a later incarnation of the replica's region has an entry.
     #[must_use]
-    pub fn has_later_incarnation(&self, replica: ReplicaId) -> bool {
+    pub(crate) fn has_later_incarnation(&self, replica: ReplicaId) -> bool {
         let mut later = self.0.dots.range((Bound::Excluded(replica), Bound::Unbounded));
         later
             .next()

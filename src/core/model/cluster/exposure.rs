@@ -5,11 +5,11 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::cluster::witnesses::Witnesses;
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::objects::object::ChunkId;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Maximum size of a set of chunks that another region is known to have. Covers 256 GiB of partly
 /// replicated objects in about 20 MiB. Further chunks are probed again.

@@ -34,7 +34,7 @@ impl FeatureLevel {
 
     /// Returns level 0 for a version that predates feature levels.
     #[must_use]
-    pub fn from_protocol_version(version: u16) -> Self {
+    pub(crate) fn from_protocol_version(version: u16) -> Self {
         Self(version.saturating_sub(EARLIER_PROTOCOLS))
     }
 

@@ -3,7 +3,7 @@
 //! A region that lists hubs connects to those hubs. The regions that list none form the *core*,
 //! which is a full mesh. Regions that connect directly are *neighbors*.
 
-pub mod routes;
+pub(crate) mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::model::ids::RegionId;
 
 /// Maximum number of hubs between a region and the core, including the hub in the core. Every
 /// level adds a disk write to the replication lag.
-pub const LEVELS_MAX: usize = 4;
+pub(crate) const LEVELS_MAX: usize = 4;
 /// Maximum number of hubs on a route, which leads up to the core and down again.
 pub const ROUTE_HUBS_MAX: usize = 2 * LEVELS_MAX;
 

@@ -8,12 +8,27 @@
 //! - `exposure`, `witnesses`: the data that exists in only one region (decision 0111).
 //! - `feature_level`: the formats that the cluster may use during an upgrade (decision 0094).
 
-pub mod bandwidth;
-pub mod exposure;
-pub mod feature_level;
-pub mod hubs;
-pub mod pauses;
-pub mod paxos;
+mod bandwidth;
+mod exposure;
+mod feature_level;
+pub(crate) mod hubs;
+pub(crate) mod pauses;
+mod paxos;
 pub mod placement;
-pub mod region_list;
-pub mod witnesses;
+pub(crate) mod region_list;
+mod witnesses;
+
+pub use bandwidth::{BYTES_PER_MBIT, BandwidthShare, CAP_MBIT_MAX, LinkUsage};
+pub use exposure::{
+    CONFIRMED_CHUNKS_MAX, ExposureReport, ExposureState, TransferBacklog, TransferRate, WaitingTime,
+};
+pub use feature_level::{FeatureLevel, LevelState};
+pub use hubs::routes::{Announcement, PeerNode, Route, RouteTable};
+pub use hubs::{HubLayout, ROUTE_HUBS_MAX};
+pub use pauses::{LinkPause, LinkPauses};
+pub use paxos::{Acceptor, Ballot, Proposal, Vote};
+pub use region_list::{
+    Epoch, FinalChanges, MemberState, NodeAddress, RegionEntry, RegionList, RegionListComparison,
+    RegionListError, RegionVectors, Secondary, TAKEOVER_AFTER_MS,
+};
+pub use witnesses::{WitnessReport, Witnesses};

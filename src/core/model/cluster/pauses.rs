@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{NodeId, RegionId};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// The time and origin of a pause or resume decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ use crate::model::ids::{PartitionCount, RegionId};
 pub const GLOBAL: &str = "global";
 /// Maximum number of placements in a cluster. Each placement costs every node of its regions a
 /// database, two writer threads and a set of connections.
-pub const PLACEMENTS_MAX: usize = 16;
+pub(crate) const PLACEMENTS_MAX: usize = 16;
 
 impl PlacementName {
     /// Returns whether this is the reserved name [`GLOBAL`], which no placement can have.

@@ -39,7 +39,7 @@ pub struct Epoch(pub u32);
 impl Epoch {
     /// Epoch of a list that a new node read from `regions.toml`. Such a node may belong to an
     /// existing cluster, so any recorded list replaces its provisional list.
-    pub const PROVISIONAL: Self = Self(0);
+    pub(crate) const PROVISIONAL: Self = Self(0);
     /// Epoch of the list with which the cluster was created.
     pub const FIRST: Self = Self(1);
 

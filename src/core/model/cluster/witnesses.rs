@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::{Incarnation, NodeId, RegionId};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Number of consecutive reports that must omit acknowledged changes before they count as lost.
 /// The first report on a new connection can be empty.

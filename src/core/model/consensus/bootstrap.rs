@@ -51,8 +51,7 @@ use crate::model::consensus::bootstrap_error::comma_separated;
 use crate::model::consensus::member::MemberId;
 use crate::model::ids::{Incarnation, NodeId};
 use crate::model::limits;
-use crate::model::time::hlc::WallTime;
-use crate::model::time::tick::Tick;
+use crate::model::time::{Tick, WallTime};
 
 /// The initial membership of a multi-node region. Immutable and identical on all its members.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,7 +67,7 @@ impl BootstrapRecord {
     /// Returns the member that created the bootstrap record. This is always the member with the
     /// lowest node ID.
     #[must_use]
-    pub fn initiator(&self) -> Option<MemberId> {
+    pub(crate) fn initiator(&self) -> Option<MemberId> {
         self.members.first().copied()
     }
 

@@ -5,13 +5,13 @@
 //! unnecessary.
 
 use crate::model::consensus::member::MemberId;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Delay between the election attempts of consecutive candidates: three heartbeat intervals.
 ///
 /// One interval allows for nodes detecting the leader's failure at different times, and another for
 /// polling delay. The third covers the election and the new leader's first heartbeat.
-pub const CANDIDATE_STEP_MS: u64 = 300;
+pub(crate) const CANDIDATE_STEP_MS: u64 = 300;
 /// Upper bound on the delay between candidates in a slow region.
 const CANDIDATE_STEP_MS_MAX: u64 = 3_000;
 

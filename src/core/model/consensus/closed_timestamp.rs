@@ -29,12 +29,12 @@ use std::time::Duration;
 
 use crate::model::consensus::member::MemberId;
 use crate::model::consensus::voters::Voters;
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 /// How far ahead of the requested closed timestamp the persisted floor is set. A larger value means
 /// fewer disk writes. However, a new leader's timestamps can be this far ahead of wall time, which
 /// favors its writes in conflicts.
-pub const FLOOR_AHEAD_MS: u64 = 300;
+pub(crate) const FLOOR_AHEAD_MS: u64 = 300;
 /// The persisted floor is raised once it is less than this far ahead of the requested closed
 /// timestamp. With 100 ms heartbeats, the floor is written on every second heartbeat, one heartbeat
 /// before it is needed. Closing a timestamp therefore does not wait for the disk.

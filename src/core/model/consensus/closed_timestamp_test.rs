@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::model::ids::Incarnation;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Returns the wall time `ms` milliseconds after a realistic base time.
 fn wall(ms: u64) -> WallTime {

@@ -14,8 +14,7 @@ use super::voters::Voters;
 use super::votes::{VOTER_LEASE_MS, VoterLeases};
 use crate::model::consensus::layout::GroupId;
 use crate::model::ids::{Incarnation, PartitionId};
-use crate::model::time::hlc::{Hlc, WallTime};
-use crate::model::time::tick::Tick;
+use crate::model::time::{Hlc, Tick, WallTime};
 
 pub(super) const GROUP: GroupId = GroupId::single(PartitionId(7));
 const MS: u64 = 1000;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::model::ids::{NodeId, PartitionId};
-use crate::model::partitions::partition_set::PartitionSet;
+use crate::model::partitions::PartitionSet;
 
 /// Assigns each partition to one node using greedy set cover, which approximates the minimum number
 /// of nodes. Ties are broken by node name, so every node makes the same choice. `holders` returns

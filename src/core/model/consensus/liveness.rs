@@ -18,7 +18,7 @@ use crate::model::consensus::member::MemberId;
 use crate::model::consensus::voters::Voters;
 use crate::model::consensus::votes::VOTER_LEASE_MS;
 use crate::model::health::FailureDetector;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Interval between heartbeats. A lease spans eight heartbeats, so it tolerates the loss of
 /// several.

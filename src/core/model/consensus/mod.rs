@@ -2,8 +2,8 @@
 //! (decision 0018).
 //!
 //! `atoll_replication` supplies time, storage and networking. The code here is deterministic and
-//! takes time as an argument: [`Tick`](crate::model::time::tick::Tick) for durations and
-//! [`WallTime`](crate::model::time::hlc::WallTime) for timestamps. Each function that returns state to
+//! takes time as an argument: [`Tick`](crate::model::time::Tick) for durations and
+//! [`WallTime`](crate::model::time::WallTime) for timestamps. Each function that returns state to
 //! persist documents when it must be durable.
 //!
 //! - [`layout`]: the division of partitions among Raft groups.
@@ -20,42 +20,51 @@
 //! - [`lost_quorum`]: how groups are rebuilt after the permanent loss of a majority.
 //! - [`homes`]: in-flight writes that require this region to be the home region.
 
-pub mod bootstrap;
+mod bootstrap;
 mod bootstrap_error;
-pub mod candidacy;
-pub mod closed_timestamp;
+mod candidacy;
+mod closed_timestamp;
 #[cfg(test)]
 mod cluster_test;
 pub mod cover;
-pub mod factor;
-pub mod homes;
-pub mod layout;
-pub mod liveness;
-pub mod lost_quorum;
-pub mod member;
-pub mod membership;
-pub mod proposals;
-pub mod raft;
-pub mod recovery;
-pub mod replica_assignment;
+pub(crate) mod factor;
+mod homes;
+mod layout;
+mod liveness;
+mod lost_quorum;
+mod member;
+mod membership;
+mod proposals;
+mod raft;
+mod recovery;
+mod replica_assignment;
 #[cfg(test)]
 mod safety_test;
-pub mod voters;
-pub mod votes;
+mod voters;
+mod votes;
 
 pub use bootstrap::{
     Bootstrap, BootstrapError, BootstrapRecord, BootstrapResponse, BootstrapState, LocalMembership,
 };
+pub use bootstrap::{BootstrapWaitReason, Reply, Step};
 pub use candidacy::Candidacy;
 pub use closed_timestamp::{ClosedTimestamp, ClosedTimestampFloor};
 pub use factor::{FactorError, ReplicationFactor};
 pub use homes::{HomeMark, HomeWrite, HomeWrites};
 pub use layout::{GroupId, Layout, REGION_GROUP, SplitLevel};
+pub use liveness::HEARTBEAT_INTERVAL_MS;
 pub use liveness::Liveness;
+pub use lost_quorum::{GroupRecovery, Rebuild, RecoverError, RecoveryPlan, RegionSurvey};
 pub use member::{LeaderEpoch, MemberId};
 pub use membership::{
     ChangeNodeError, GroupMembers, Members, MembershipPlan, MembershipStep, NodeChange, NodeRole,
 };
 pub use proposals::{OpenProposal, ProposalId, ProposalResolution, takes_effect};
+pub use raft::{RaftIndex, RaftNodeId, Term};
+pub use recovery::{
+    LogPosition, REPORT_TIMEOUT_MS, REQUIRED_LOG_TIMEOUT_MS, RecoverySurvey, Rejoin, ReplicaReport,
+    TORN_LOG_TIMEOUT_MS, are_on_different_branches,
+};
 pub use voters::Voters;
 pub use votes::VoterLeases;
+pub use votes::{LEASE_MS, VOTER_LEASE_MS, lease_holds};

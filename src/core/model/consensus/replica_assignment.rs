@@ -33,17 +33,17 @@ const PARENT_WEIGHT: i64 = 4;
 
 /// A node as input to placement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReplicaAssignmentNode {
+pub(crate) struct ReplicaAssignmentNode {
     /// Node name, unique within the region.
-    pub id: NodeId,
+    pub(crate) id: NodeId,
     /// The node's failure domain. A node without a zone is treated as a separate zone.
-    pub zone: Option<Zone>,
+    pub(crate) zone: Option<Zone>,
 }
 
 /// Returns the nodes that hold each group, in leader preference order. If there are fewer nodes
 /// than `factor`, every node holds every group.
 #[must_use]
-pub fn place(
+pub(crate) fn place(
     layout: Layout,
     factor: ReplicationFactor,
     nodes: &[ReplicaAssignmentNode],

@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 
 use super::cluster_test::{InjectedBug, Violation, World};
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 /// Duration of a run, in simulated milliseconds.
 const RUN_MS: u64 = 20_000;

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use crate::model::consensus::layout::GroupId;
 use crate::model::consensus::member::{LeaderEpoch, MemberId};
 use crate::model::consensus::voters::Voters;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Time for which a voter withholds its vote after acknowledging a heartbeat and after startup.
 /// This is a lower bound on leader failover time.

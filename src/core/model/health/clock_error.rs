@@ -6,8 +6,7 @@
 
 use std::collections::VecDeque;
 
-use crate::model::time::hlc::WallTime;
-use crate::model::time::tick::Tick;
+use crate::model::time::{Tick, WallTime};
 
 /// Number of recent heartbeats from which the best sample is chosen: about 5 s at the default
 /// interval.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::model::ids::PartitionId;
 use crate::model::limits;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Averaging window for commit latency. Long enough to absorb a single slow fsync, and short enough
 /// to detect a slow disk quickly.

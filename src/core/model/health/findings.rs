@@ -4,7 +4,7 @@
 use crate::model::health::inputs::{HealthInputs, PeerInput};
 use crate::model::health::signal::{CLEAR_PERCENT, Signal};
 use crate::model::health::thresholds::HealthThresholds;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Time after which a missing leader degrades the region. An election normally takes about two
 /// seconds, including failure detection.
@@ -12,22 +12,22 @@ const ELECTION_MS_MAX: u64 = 10_000;
 
 /// The problems found by one health check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Findings {
+pub(crate) struct Findings {
     /// Problems that make the region unhealthy.
-    pub blocking: Vec<String>,
+    pub(crate) blocking: Vec<String>,
     /// Problems that make the region unhealthy, but whose cause may be on another node.
-    pub stalls: Vec<String>,
+    pub(crate) stalls: Vec<String>,
     /// Problems that make the region degraded.
-    pub degrading: Vec<String>,
+    pub(crate) degrading: Vec<String>,
     /// Time since the last event that degraded the region, or 0 if a problem is ongoing. For a
     /// quarantined link, the event is the last rejected timestamp. The rest of the quarantine
     /// therefore counts toward the stabilization period.
-    pub degraded_ago_ms: u64,
+    pub(crate) degraded_ago_ms: u64,
 }
 
 /// The measured health signals and their hysteresis state.
 #[derive(Debug, Default)]
-pub struct Signals {
+pub(crate) struct Signals {
     commit_slow: Signal,
     lag: Signal,
     log: Signal,
@@ -44,12 +44,17 @@ impl Signals {
     /// Returns whether a peer was unreachable at the last check. A peer is unreachable until its
     /// first heartbeat.
     #[must_use]
-    pub fn is_unreachable(&self, peer: usize) -> bool {
+    pub(crate) fn is_unreachable(&self, peer: usize) -> bool {
         self.unreachable.get(peer).copied().unwrap_or(true)
     }
 
     /// Evaluates the inputs of one health check.
-    pub fn evaluate(&mut self, now: Tick, thresholds: &HealthThresholds, inputs: &HealthInputs) -> Findings {
+    pub(crate) fn evaluate(
+        &mut self,
+        now: Tick,
+        thresholds: &HealthThresholds,
+        inputs: &HealthInputs,
+    ) -> Findings {
         self.update_reachability(thresholds, &inputs.peers);
         let mut findings = Findings {
             blocking: inputs.blockers.clone(),

@@ -14,7 +14,7 @@ use crate::model::health::inputs::{HealthInputs, PeerInput};
 use crate::model::health::state::RegionState;
 use crate::model::health::thresholds::HealthThresholds;
 use crate::model::ids::RegionId;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// A change of health state.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 const CHECK_INTERVAL_MS: u64 = 250;
 

@@ -15,19 +15,19 @@
 //! - [`suspicion`], [`commit_delay`], [`clock_error`]: failure detection, commit latency and clock
 //!   skew.
 
-pub mod aggregate;
-pub mod clock_error;
-pub mod commit_delay;
-pub mod condition;
-pub mod findings;
-pub mod inputs;
-pub mod machine;
+mod aggregate;
+mod clock_error;
+mod commit_delay;
+mod condition;
+mod findings;
+mod inputs;
+mod machine;
 #[cfg(test)]
 mod machine_test;
-pub mod signal;
-pub mod state;
-pub mod suspicion;
-pub mod thresholds;
+mod signal;
+mod state;
+mod suspicion;
+mod thresholds;
 
 pub use aggregate::{NodeHealth, aggregate};
 pub use clock_error::{ClockOffsets, clock_offset_ms, median_ms};

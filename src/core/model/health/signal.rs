@@ -1,22 +1,22 @@
 //! A health signal with hysteresis. It activates after staying at or above its threshold for a
 //! grace period, and clears well below the threshold.
 
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Percentage of the threshold below which a signal clears. Fluctuations of up to a quarter of the
 /// threshold do not toggle the signal.
-pub const CLEAR_PERCENT: u64 = 75;
+pub(crate) const CLEAR_PERCENT: u64 = 75;
 
 /// The hysteresis state of one health signal.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Signal {
+pub(crate) struct Signal {
     is_active: bool,
     over_since: Option<Tick>,
 }
 
 impl Signal {
     /// Records a measurement and returns whether the signal is active.
-    pub fn measure(&mut self, now: Tick, value: u64, threshold: u64, grace_period_ms: u64) -> bool {
+    pub(crate) fn measure(&mut self, now: Tick, value: u64, threshold: u64, grace_period_ms: u64) -> bool {
         // `>=`: the threshold is inclusive.
         let is_over = value >= threshold;
         // Use 128 bits so that arbitrarily large measurements cannot overflow.
@@ -25,7 +25,7 @@ impl Signal {
     }
 
     /// Records a Boolean condition and returns whether the signal is active.
-    pub fn observe(&mut self, now: Tick, is_present: bool, grace_period_ms: u64) -> bool {
+    pub(crate) fn observe(&mut self, now: Tick, is_present: bool, grace_period_ms: u64) -> bool {
         self.update(now, is_present, !is_present, grace_period_ms)
     }
 

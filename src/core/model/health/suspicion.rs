@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Number of inter-arrival times retained: 30 s at the default interval, so the detector adapts
 /// quickly to network changes.

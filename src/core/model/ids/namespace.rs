@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::model::ids::{NameError, Tenant};
 use crate::model::limits;
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 /// Name of a set of records that share one configuration.
 ///

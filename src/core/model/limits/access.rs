@@ -21,7 +21,7 @@ pub const TENANT_KEYS_MAX: usize = 1_000;
 /// tenants create many short-lived buckets.
 pub const TENANT_SETTINGS_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Approximate memory used by one namespace's settings, excluding documents.
-pub const SETTINGS_BYTES: usize = 512;
+pub(crate) const SETTINGS_BYTES: usize = 512;
 /// Maximum number of distinct names that one tenant can bind to placements. Every node keeps the
 /// bindings in memory, so the limit matches the number of namespaces that can have settings.
 pub const TENANT_BINDINGS_MAX: usize = 100_000;
@@ -64,10 +64,10 @@ pub const POLICY_MEMORY_FACTOR: usize = 8;
 /// Maximum length of a request value, such as a header, that a policy condition evaluates. Fits any
 /// object key or copy source. Conditions fail closed on longer values, because the cost of matching
 /// can reach the pattern length times the value length.
-pub const POLICY_VALUE_BYTES_MAX: usize = 4 * 1024;
+pub(crate) const POLICY_VALUE_BYTES_MAX: usize = 4 * 1024;
 /// Maximum number of request values available to policy conditions. Fits ten existing and ten new
 /// object tags with their names, plus one value for every other condition key.
-pub const POLICY_VALUES_MAX: usize = 64;
+pub(crate) const POLICY_VALUES_MAX: usize = 64;
 /// Maximum configurable request rate per second or burst size. Exceeds the capacity of any region.
 pub const REQUEST_RATE_MAX: u32 = 1_000_000;
 /// Minimum interval between log messages about rejected requests of one access key. Frequent enough

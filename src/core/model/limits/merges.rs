@@ -4,7 +4,7 @@
 /// Maximum number of uploaded handlers per tenant. Every node stores them, at up to 1 MiB each.
 pub const HANDLERS_MAX: usize = 16;
 /// Maximum length of the field name in `max-field:NAME`, which is sent in a response header.
-pub const MERGE_FIELD_BYTES_MAX: usize = 64;
+pub(crate) const MERGE_FIELD_BYTES_MAX: usize = 64;
 /// Maximum number of concurrent merges per node. Their linear memories total at most 256 MiB.
 pub const MERGES_MAX: usize = 8;
 /// Maximum total size of the siblings in one merge: four values of the maximum size.

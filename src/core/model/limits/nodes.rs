@@ -61,7 +61,7 @@ pub const HELD_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Maximum number of unacknowledged changes in flight to one peer. Sustaining 100,000 changes per
 /// second over a 300 ms round trip requires 30,000 in flight.
-pub const UNACKED_CHANGES_MAX: u64 = 65_536;
+pub(crate) const UNACKED_CHANGES_MAX: u64 = 65_536;
 /// Maximum unacknowledged bytes in flight to one peer: the bandwidth-delay product of 2 Gbit/s at
 /// 250 ms.
 pub const UNACKED_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -120,11 +120,11 @@ pub const BULK_BYTES_MIN: usize = 64 * 1024;
 pub const EXPEDITE_MS: u64 = 2_000;
 /// One partition may use at most `1 / UNACKED_SHARES` of the limit on unacknowledged data sent to a
 /// peer. A stalled partition therefore cannot block the others.
-pub const UNACKED_SHARES: usize = 4;
+pub(crate) const UNACKED_SHARES: usize = 4;
 /// Maximum number of one partition's commits in flight to one peer. Equals the number of commits
 /// that the peer can buffer per sending region in a five-region cluster. The peer would reject any
 /// excess commits, which would then have to be resent along with all later commits in flight.
-pub const UNACKED_COMMITS_MAX: usize = HELD_COMMITS_MAX / 4;
+pub(crate) const UNACKED_COMMITS_MAX: usize = HELD_COMMITS_MAX / 4;
 
 /// Maximum number of commits from one replication stream that may be queued, across all of its
 /// partitions. Beyond this, backpressure is applied to the stream.
@@ -173,7 +173,7 @@ pub const RESYNC_MERGES_MAX: usize = 2;
 pub const RESPONSE_WINDOW_FRAMES: usize = 32;
 /// Granularity, in changes, at which the lag of resync sources is compared. The nearest region wins
 /// a tie. Log shipping quickly delivers the remaining changes.
-pub const RESYNC_SOURCE_LAG_CHANGES_MAX: u64 = 10_000;
+pub(crate) const RESYNC_SOURCE_LAG_CHANGES_MAX: u64 = 10_000;
 /// Time without progress after which a resync transfer fails. Allows for disk I/O at both ends.
 pub const RESYNC_TIMEOUT_MS: u64 = 10_000;
 /// Timeout for fetching the rows for a repair, which scans the whole partition. Allows for 25 GB at
@@ -184,7 +184,7 @@ pub const REPAIR_TIMEOUT_MS: u64 = 500_000;
 pub const COMPARED_LEAVES_MAX: usize = 64;
 /// Maximum number of local row hashes sent to another region in a comparison. At 9 bytes each, they
 /// fill half a frame.
-pub const KNOWN_ROWS_MAX: usize = 500_000;
+pub(crate) const KNOWN_ROWS_MAX: usize = 500_000;
 /// Two regions compare a partition's rows only if they are at most this many changes apart. The
 /// comparison must read those changes from the log.
 pub const COMPARED_CHANGES_MAX: u64 = 10_000;
@@ -204,7 +204,7 @@ pub const STUCK_AFTER_MS: u64 = 2_000;
 /// Maximum time to postpone fetching a partition's missing changes while the peer is still
 /// delivering changes for other partitions. The missing changes may just be queued behind that
 /// traffic, which drains within a few seconds.
-pub const STUCK_AFTER_MS_MAX: u64 = 20_000;
+pub(crate) const STUCK_AFTER_MS_MAX: u64 = 20_000;
 
 /// Maximum number of partition leaders queried concurrently during a home region handover. Each
 /// leader reports which writes the new home region needs. It first waits for its in-flight writes,
@@ -244,9 +244,9 @@ pub const APPLY_BATCH_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum length of the subject of a decision among regions. Fits a tenant's namespace and a
 /// region, and leaves room for the prefix of the record's key.
-pub const AGREEMENT_SUBJECT_BYTES_MAX: usize = 512;
+pub(crate) const AGREEMENT_SUBJECT_BYTES_MAX: usize = 512;
 /// Maximum size of a value that regions agree on. Fits the addresses of a few thousand nodes.
-pub const AGREEMENT_VALUE_BYTES_MAX: usize = 256 * 1024;
+pub(crate) const AGREEMENT_VALUE_BYTES_MAX: usize = 256 * 1024;
 
 /// Transmit queue capacity per direction in `atoll wan`: 84 ms at 100 Mbit/s. Excess packets are
 /// dropped, as in a router.

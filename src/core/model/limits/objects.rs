@@ -23,7 +23,7 @@ pub const OBJECT_TEXT_BYTES_MAX: usize = 32 * 1024;
 pub const OBJECT_CHECKSUMS_BYTES_MAX: usize = 128 * 1024;
 /// Maximum size of the encryption metadata of an object: its checksums, its data key and 15 bytes
 /// per part.
-pub const OBJECT_ENVELOPE_BYTES_MAX: usize = OBJECT_CHECKSUMS_BYTES_MAX + 16 * UPLOAD_PARTS_MAX;
+pub(crate) const OBJECT_ENVELOPE_BYTES_MAX: usize = OBJECT_CHECKSUMS_BYTES_MAX + 16 * UPLOAD_PARTS_MAX;
 /// Maximum number of KMS keys per tenant, including destroyed keys. Their list takes about 1 MB.
 pub const KMS_KEYS_MAX: usize = 10_000;
 /// Maximum number of entries in a listing of objects, versions, uploads or parts, as in S3.
@@ -38,10 +38,10 @@ pub const SEARCH_PAGE_BYTES: usize = 1024 * 1024;
 pub const SEARCH_POSTINGS_BYTES_MAX: usize = 8 * 1024;
 /// Minimum length of a bucket name, as in S3. The maximum is
 /// [`NAMESPACE_BYTES_MAX`](super::NAMESPACE_BYTES_MAX).
-pub const BUCKET_BYTES_MIN: usize = 3;
+pub(crate) const BUCKET_BYTES_MIN: usize = 3;
 /// Maximum total size of a bucket's policy, rules and other configuration documents. They share one
 /// register of at most [`VALUE_BYTES_MAX`], in which an escaped quote takes two bytes.
-pub const BUCKET_DOCUMENTS_BYTES_MAX: usize = VALUE_BYTES_MAX / 2;
+pub(crate) const BUCKET_DOCUMENTS_BYTES_MAX: usize = VALUE_BYTES_MAX / 2;
 /// Minimum size of every part of a multipart upload except the last, as in S3.
 pub const UPLOAD_PART_BYTES_MIN: u64 = 5 * 1024 * 1024;
 /// Maximum size of an object's user-defined metadata, as in S3.
@@ -64,10 +64,10 @@ pub const S3_LIFECYCLE_RULES_MAX: usize = 1000;
 pub const DEFAULT_RETENTION_YEARS_MAX: u16 = 100;
 /// Space for a version's lock in addition to [`OBJECT_TEXT_BYTES_MAX`], so that every version can
 /// be locked. The longest lock takes 54 bytes.
-pub const OBJECT_LOCK_BYTES_MAX: usize = 64;
+pub(crate) const OBJECT_LOCK_BYTES_MAX: usize = 64;
 /// Default interval between lifecycle runs. Rules have a granularity of days, so they take effect
 /// within an hour after midnight.
-pub const LIFECYCLE_INTERVAL_MS: u64 = 60 * 60 * 1000;
+pub(crate) const LIFECYCLE_INTERVAL_MS: u64 = 60 * 60 * 1000;
 /// Maximum number of objects that lifecycle rules expire concurrently. The expirations share an
 /// fsync and leave most write capacity to clients.
 pub const CONCURRENT_EXPIRATIONS_MAX: usize = 8;
@@ -80,7 +80,7 @@ pub const CONCURRENT_LOCKED_EXPIRATIONS_MAX: usize = 256;
 pub const BULK_DELETES_MAX: usize = 2000;
 /// Days after which an incomplete multipart upload is aborted if no lifecycle rule applies. Gives
 /// an interrupted client a week to resume.
-pub const UPLOAD_DAYS_DEFAULT: u32 = 7;
+pub(crate) const UPLOAD_DAYS_DEFAULT: u32 = 7;
 /// Maximum size of an object uploaded through a browser POST form, which is buffered in memory.
 /// Fits a high-resolution photo. Larger objects can use a presigned PUT.
 pub const S3_FORM_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -133,7 +133,7 @@ pub const CHUNK_TIMEOUT_MS: u64 = 10_000;
 /// once these have been fetched or found to be unavailable.
 pub const MISSING_CHUNKS_MAX: usize = 64 * 1024;
 /// Maximum number of missing chunks whose search for a source starts in one step.
-pub const PULLED_CHUNKS_MAX: usize = 256;
+pub(crate) const PULLED_CHUNKS_MAX: usize = 256;
 /// Maximum number of chunks requested from another node in one request. This many of the smallest
 /// objects fill a response.
 pub const PULL_CHUNKS_MAX: usize = CHUNK_BYTES_MAX / OBJECT_INLINE_BYTES_MAX;
@@ -147,9 +147,9 @@ pub const SHARD_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// of it.
 pub const SHARD_ALIGNMENT_BYTES: u32 = 64;
 /// Maximum number of data shards per stripe. A degraded read contacts this many nodes.
-pub const DATA_SHARDS_MAX: u8 = 16;
+pub(crate) const DATA_SHARDS_MAX: u8 = 16;
 /// Maximum number of parity shards per stripe. Covers a mirror at the highest replication factor.
-pub const PARITY_SHARDS_MAX: u8 = 8;
+pub(crate) const PARITY_SHARDS_MAX: u8 = 8;
 /// Maximum size of the chunks in a cold pack, which is uploaded in one request.
 pub const COLD_PACK_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of chunks per pack. Their list takes 250 KB in a Raft entry.

@@ -10,10 +10,10 @@ pub const PAGE_BYTES: usize = 256 * 1024;
 pub const SNAPSHOT_CHUNK_BYTES: usize = BATCH_BYTES_MAX;
 /// Maximum key size of a snapshot record. The longest key, that of a set member, is slightly over 2
 /// KiB.
-pub const SNAPSHOT_KEY_BYTES_MAX: usize = 4 * 1024;
+pub(crate) const SNAPSHOT_KEY_BYTES_MAX: usize = 4 * 1024;
 /// Maximum value size of a snapshot record: twice the size of a register with [`SIBLINGS_MAX`]
 /// values of [`VALUE_BYTES_MAX`].
-pub const SNAPSHOT_VALUE_BYTES_MAX: usize = 2 * SIBLINGS_MAX * VALUE_BYTES_MAX;
+pub(crate) const SNAPSHOT_VALUE_BYTES_MAX: usize = 2 * SIBLINGS_MAX * VALUE_BYTES_MAX;
 
 /// Maximum number of write sets queued at the committer: one per partition, plus log, trim and
 /// cursor writes.
@@ -30,7 +30,7 @@ pub const COMMIT_BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A node in a multi-node region steps down as leader when writing one batch to disk takes this
 /// long. A batch normally takes 1 to 20 ms, or a second or two under I/O contention. The value
 /// equals the default request timeout. New leaders take over about two seconds later.
-pub const DISK_STALL_MS: u64 = 5_000;
+pub(crate) const DISK_STALL_MS: u64 = 5_000;
 /// Time without further disk faults before a node may lead partitions again after repeated stalls
 /// or an unreadable row. A disk that takes seconds per batch stalls and recovers constantly, which
 /// would otherwise make leadership flap.
@@ -51,7 +51,7 @@ pub const DISK_CHECK_BYTES: u64 = 4 * 1024 * 1024;
 /// more failure stops the partition, to avoid a crash loop.
 pub const PARTITION_FAILURES_MAX: usize = 5;
 /// Window over which failures count toward [`PARTITION_FAILURES_MAX`].
-pub const PARTITION_FAILURES_WINDOW_MS: u64 = 60_000;
+pub(crate) const PARTITION_FAILURES_WINDOW_MS: u64 = 60_000;
 /// Delay before restarting a failed partition. Short enough that clients barely notice, but long
 /// enough to avoid a busy loop.
 pub const PARTITION_RESTART_DELAY_MS: u64 = 100;
@@ -160,15 +160,15 @@ pub const ROW_OVERHEAD_BYTES: u64 = 64;
 /// Bytes added to a quota to compute its [allowance](crate::model::namespaces::usage::allowance) for
 /// bookkeeping data. Even a tiny quota then leaves room for a few thousand tombstones or
 /// idempotency records.
-pub const ALLOWANCE_BYTES_MIN: u64 = 1024 * 1024;
+pub(crate) const ALLOWANCE_BYTES_MIN: u64 = 1024 * 1024;
 /// Maximum bytes by which one upload may exceed a namespace's quota. A single register write can
 /// exceed the quota by the same amount.
 pub const UPLOAD_OVERSHOOT_BYTES_MAX: u64 = VALUE_BYTES_MAX as u64;
 /// Headroom added to the chunk storage limit of each tenant or bucket. Even with a tiny quota,
 /// there is then room for an upload that exceeds the quota by the permitted amount.
-pub const CHUNK_HEADROOM_BYTES: u64 = 4 * 1024 * 1024;
+pub(crate) const CHUNK_HEADROOM_BYTES: u64 = 4 * 1024 * 1024;
 /// Cap on the slack in a tenant's or bucket's allowance for unreferenced chunks. The allowance is
 /// the quota (or the usage, if higher) plus a slack of three times that amount. Early garbage
 /// collection frees this space about every two seconds, so an owner with a 10 MiB quota can
 /// overwrite roughly 20 MiB per second.
-pub const CHUNK_SLACK_BYTES_MAX: u64 = 32 * 1024 * 1024;
+pub(crate) const CHUNK_SLACK_BYTES_MAX: u64 = 32 * 1024 * 1024;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::model::cluster::placement::{GLOBAL, PlacementName};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// The engine that stores a namespace: a placement, or `None` for all regions.
 pub type Location = Option<PlacementName>;

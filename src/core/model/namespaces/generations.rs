@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::objects::object::ObjectValue;
-use crate::model::records::record::RowId;
+use crate::model::records::RowId;
 use crate::model::records::rows::Row;
 use crate::model::request::{Operation, Precondition, WriteRequest};
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 /// The latest drop of each namespace and tenant that was ever dropped.
 #[derive(Debug, Default)]

@@ -8,8 +8,16 @@
 //! - `binding`: the placement that stores a namespace (decision 0086).
 //! - `usage`: incremental usage accounting and quotas (decision 0038).
 
-pub mod binding;
-pub mod decider;
-pub mod generations;
-pub mod namespace;
+mod binding;
+mod decider;
+mod generations;
+mod namespace;
 pub mod usage;
+
+pub use binding::{
+    Assignment, Binding, BindingChange, BindingState, Location, format_locations, location_name,
+    parse_location,
+};
+pub use decider::{Decider, UNAVAILABLE_HINT};
+pub use generations::{Generations, deletion_of};
+pub use namespace::{NamespaceChange, NamespaceConfiguration, Propagation, Takeover};

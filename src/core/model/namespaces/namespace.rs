@@ -4,16 +4,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::session::Consistency;
-use crate::model::causality::vector::VersionVector;
+use crate::model::causality::{Consistency, VersionVector};
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::namespaces::binding::BindingChange;
 use crate::model::namespaces::usage::Quota;
 use crate::model::objects::bucket::{self, Bucket, BucketChange, BucketRejection};
+use crate::model::records::MergeHandler;
 use crate::model::records::change::ConflictPolicy;
-use crate::model::records::merge::MergeHandler;
-use crate::model::security::rate_limit::RateLimit;
+use crate::model::security::RateLimit;
 
 /// State of a handover from one home region to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ids::Namespace;
 use crate::model::limits;
-use crate::model::records::record::RowId;
+use crate::model::records::RowId;
 use crate::model::records::rows::{Row, Summary};
 
 /// Slack for unreferenced chunks, as a multiple of the live bytes.
@@ -328,13 +328,13 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::model::causality::vector::{Dot, VersionVector};
+    use crate::model::causality::{Dot, VersionVector};
     use crate::model::ids::{Incarnation, Key, ReplicaId};
     use crate::model::objects::object::{ObjectValue, ObjectVersion, null_version};
     use crate::model::records::change::ChangeMeta;
-    use crate::model::records::record::{RecordId, RecordType};
     use crate::model::records::rows::FieldRow;
-    use crate::model::time::hlc::Hlc;
+    use crate::model::records::{RecordId, RecordType};
+    use crate::model::time::Hlc;
 
     const USAGE: Usage = Usage {
         records: 10,

@@ -10,7 +10,7 @@ use crate::model::limits;
 use crate::model::objects::lock::DefaultRetention;
 use crate::model::objects::object::upload_bucket;
 use crate::model::objects::search::Search;
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 /// Controls whether a bucket retains noncurrent object versions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ pub const TAGS: &str = "tags";
 /// with their configured region.
 pub const LOCATION: &str = "location";
 /// Name of the empty document whose presence enables the search index.
-pub const SEARCH_INDEX: &str = "search_index";
+pub(crate) const SEARCH_INDEX: &str = "search_index";
 /// Name of the empty document whose presence disables read-after-create across regions.
 pub const LOCAL_MISSES: &str = "local_misses";
 
@@ -108,7 +108,7 @@ impl Bucket {
 
     /// Returns the part of the ID that identifies the request that created the bucket.
     #[must_use]
-    pub fn request_bits(&self) -> u64 {
+    pub(crate) fn request_bits(&self) -> u64 {
         self.id & !Self::ATTEMPT_MASK
     }
 

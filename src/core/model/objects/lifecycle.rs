@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::model::limits;
 use crate::model::objects::storage_class::StorageClass;
 use crate::model::records::rows::ObjectSummary;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 const DAY_MICROS: u64 = 24 * 60 * 60 * 1_000_000;
 
@@ -324,8 +324,8 @@ pub fn is_upload_expired(rules: &[ExpirationRule], key: &str, initiated_at: Wall
 mod tests {
     use super::*;
     use crate::model::objects::object::version_id;
-    use crate::model::records::record::Version;
-    use crate::model::time::hlc::Hlc;
+    use crate::model::records::Version;
+    use crate::model::time::Hlc;
 
     fn at(day: u64, hour: u64) -> WallTime {
         WallTime::from_micros(day * DAY_MICROS + hour * DAY_MICROS / 24)

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::objects::object::{LOCK, ObjectVersion};
 use crate::model::records::rows::Row;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Length of a day, the unit of default retention periods.
 pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);

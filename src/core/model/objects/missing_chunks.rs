@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use crate::model::limits;
 use crate::model::objects::object::ChunkId;
-use crate::model::time::backoff::Backoff;
-use crate::model::time::tick::Tick;
+use crate::model::time::{Backoff, Tick};
 
 /// Number of two-byte hash prefixes, which measure the progress of a scan.
 const HASH_PREFIXES: u64 = 1 << u16::BITS;

@@ -11,17 +11,43 @@
 //! - `quarantine`: stored data that no record lists or deletes (decision 0096).
 
 pub mod bucket;
-pub mod chunk;
-pub mod lifecycle;
+mod chunk;
+mod lifecycle;
 pub mod lock;
-pub mod missing_chunks;
-pub mod notification;
+mod missing_chunks;
+mod notification;
 pub mod object;
-pub mod pack;
-pub mod quarantine;
-pub mod search;
+mod pack;
+pub(crate) mod quarantine;
+mod search;
 pub mod sse;
-pub mod storage_class;
-pub mod storage_report;
-pub mod striping;
+mod storage_class;
+mod storage_report;
+pub(crate) mod striping;
 pub mod transfer_window;
+
+pub use chunk::{Chunk, ChunkId, ChunkOwner, ChunkScope};
+pub use lifecycle::{
+    Day, Expiration, ExpirationCandidate, ExpirationRule, ExpiredKind, NoncurrentExpiration,
+    TransitionMinimum, VersionScanState, common_rule_prefix, earliest_expiration, is_upload_expired,
+};
+pub use missing_chunks::{DueChunk, MissingChunks};
+pub use notification::{Cause, EventType, Notification, NotificationRule, RuleKind};
+pub use pack::{
+    CatalogTotals, Extent, Pack, PackChange, PackContents, PackDescription, PackId, PackState, Shard,
+    ShardId, ShardState, Stripe,
+};
+pub use quarantine::{
+    Amount, ChunkRelease, Evidence, HeldChunk, HeldPack, QuarantineAction, QuarantineReport, Remainder,
+    UnknownKind, Uptime,
+};
+pub use search::{
+    Attribute, Comparison, FoundObject, IndexState, Search, SearchCondition, SearchIndexes, SearchPage,
+};
+pub use storage_class::{
+    CLASS_HEADER, COLD_AFTER_DAYS, Demand, ObjectStorage, RESTORE_HEADER, StorageClass, Tier,
+};
+pub use storage_report::{
+    DiskReport, DiskState, Reclaimable, StorageReport, StorageTally, TierUsage, is_low_on_space,
+};
+pub use striping::{Coding, Scheme, ShardCandidate, ShardHealth, StripeLayout, weighted_score};

@@ -85,7 +85,7 @@ impl EventType {
     }
 
     #[must_use]
-    pub fn creates_delete_marker(self) -> bool {
+    pub(crate) fn creates_delete_marker(self) -> bool {
         matches!(
             self,
             Self::DeleteMarkerCreated | Self::ExpirationDeleteMarkerCreated

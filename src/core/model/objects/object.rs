@@ -27,8 +27,8 @@ pub use crate::model::objects::chunk::ChunkId;
 use crate::model::objects::lock::Lock;
 use crate::model::objects::sse::{self, Encryption, Segment};
 use crate::model::objects::storage_class::{CLASS_HEADER, RESTORE_HEADER};
-use crate::model::records::record::Version;
-use crate::model::time::hlc::Hlc;
+use crate::model::records::Version;
+use crate::model::time::Hlc;
 
 /// Estimated encoded size of the fixed-length fields of an object value.
 const FIXED_BYTES: usize = 64;
@@ -50,7 +50,7 @@ pub const CANNED_ACL: &str = "x-amz-canned-acl";
 pub const UPLOAD: &str = "x-amz-upload-id";
 
 /// Name of the internal header that holds the version's [`Lock`].
-pub const LOCK: &str = "x-amz-object-lock";
+pub(crate) const LOCK: &str = "x-amz-object-lock";
 
 /// Name of the internal header that marks a version as [written by a release](ObjectVersion::is_release).
 const RELEASE: &str = "atoll-release";
@@ -206,7 +206,7 @@ impl ObjectVersion {
     }
 
     /// Makes [`Self::is_release`] return `true`, unless the version is a delete marker.
-    pub fn mark_release(&mut self) {
+    pub(crate) fn mark_release(&mut self) {
         if !self.is_delete_marker && !self.is_release() {
             self.headers.push((RELEASE.to_owned(), String::new()));
         }
@@ -347,7 +347,7 @@ pub fn version_from_id(id: &SubKey) -> Option<Version> {
 /// Returns the ID for a delete marker that is only just newer than `version`. The marker hides
 /// `version` but never a later version, even one that has not yet arrived from another region.
 #[must_use]
-pub fn delete_marker_id(version: Version) -> SubKey {
+pub(crate) fn delete_marker_id(version: Version) -> SubKey {
     // A write in any region can have the next timestamp. The highest possible region name loses
     // that tie, and does not collide with the ID of the write.
     let region = "z"
@@ -442,7 +442,7 @@ pub fn upload_id(now_ms: u64, random: u64, bucket: u64, region: RegionId) -> Str
 
 /// Returns the ID of the bucket in which an upload was created.
 #[must_use]
-pub fn upload_bucket(upload: &str) -> Option<u64> {
+pub(crate) fn upload_bucket(upload: &str) -> Option<u64> {
     u64::from_str_radix(upload.get(UPLOAD_BUCKET_DIGITS)?, 16).ok()
 }
 

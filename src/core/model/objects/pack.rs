@@ -20,7 +20,7 @@ use crate::model::limits;
 use crate::model::objects::chunk::ChunkId;
 use crate::model::objects::storage_class::Tier;
 use crate::model::objects::striping::Scheme;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// A random pack identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]

@@ -7,10 +7,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::objects::pack::PackContents;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Minimum number of days for which unknown data is kept.
-pub const QUARANTINE_DAYS: u32 = 7;
+pub(crate) const QUARANTINE_DAYS: u32 = 7;
 
 /// The time for which a node has been running, across restarts. Independent of the wall clock.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use crate::model::ids::{Key, Namespace};
 use crate::model::limits;
 use crate::model::objects::object::CONTENT_TYPE_DEFAULT;
 use crate::model::results::ObjectView;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// A searchable property of an object. Values are compared bytewise, so numbers are big-endian.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::model::ids::KmsKeyName;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Estimated encoded size of a segment in an envelope.
 const SEGMENT_BYTES: usize = 15;

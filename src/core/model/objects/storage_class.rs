@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::objects::object::ObjectVersion;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Name of the request header, and of the internal header that stores a version's class.
 pub const CLASS_HEADER: &str = "x-amz-storage-class";

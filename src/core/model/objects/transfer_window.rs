@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Growth of the window after a transfer that was faster than `DURATION_MIN`.
 const FAST_GROWTH: usize = 2;

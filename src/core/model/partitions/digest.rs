@@ -22,7 +22,7 @@ const ROW_CONTEXT: &str = "atoll 2026 digest of a row v1";
 const LEAF_CONTEXT: &str = "atoll 2026 digest leaf of a row key v1";
 
 /// Number of digest leaves per partition.
-pub const LEAF_COUNT: usize = 1 << DIGEST_LEAF_BITS;
+pub(crate) const LEAF_COUNT: usize = 1 << DIGEST_LEAF_BITS;
 /// Number of leaves combined into one sum for the first comparison round. Comparing 64 sums and
 /// then 16 leaves locates a divergent row among 1024 leaves.
 const LEAVES_PER_SUM: usize = 16;

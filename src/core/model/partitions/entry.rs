@@ -5,12 +5,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{Incarnation, LogIndex};
-use crate::model::objects::pack::PackChange;
+use crate::model::objects::PackChange;
 use crate::model::partitions::repair::RowRepair;
 use crate::model::records::change::EncodedCommit;
 use crate::model::records::idempotency::{IdempotencyRecord, IdempotencyScope};
-use crate::model::replication::retention::LogTruncation;
-use crate::model::time::hlc::WallTime;
+use crate::model::replication::LogTruncation;
+use crate::model::time::WallTime;
 
 /// The outcome of an idempotent request, with the scope under which it is stored.
 pub type DecidedOutcome = (IdempotencyScope, IdempotencyRecord);

@@ -7,10 +7,15 @@
 //! - `partition`, `entry`: the applied state, and the unit in which that state advances.
 //! - `digest`, `repair`, `reconciliation`: detection and repair of corrupt rows (decision 0029).
 
-pub mod digest;
-pub mod entry;
+pub(crate) mod digest;
+mod entry;
 pub mod partition;
-pub mod partition_set;
-pub mod partitioning;
+mod partition_set;
+mod partitioning;
 pub mod reconciliation;
 pub mod repair;
+
+pub use digest::{DigestSum, DigestTree, DigestUpdate, LeafId, RowHasher, combined_root};
+pub use entry::{AgedOutcome, DecidedOutcome, Entry, Redaction, ResyncStep};
+pub use partition_set::{PartitionScope, PartitionSet};
+pub use partitioning::{SYSTEM_PARTITION, are_colocated, hashed_part, partition_of};

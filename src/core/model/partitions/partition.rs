@@ -13,16 +13,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::inject_bug;
-use crate::model::causality::lineage::Lineage;
-use crate::model::causality::releases::Releases;
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, Lineage, Releases, VersionVector};
 use crate::model::ids::{Incarnation, LogIndex, PartitionCount, PartitionId, RegionId, ReplicaId, Seq};
-use crate::model::objects::search::SearchIndexes;
+use crate::model::objects::SearchIndexes;
 use crate::model::partitions::partitioning::partition_of;
+use crate::model::records::RecordId;
 use crate::model::records::change::{Change, Commit, CommitTrailer};
-use crate::model::records::record::RecordId;
 use crate::model::records::rows::TombstoneTally;
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 /// The replication state of a partition. Persisted with every batch of rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,7 +105,7 @@ pub enum CommitRejection {
 }
 
 impl CommitRejection {
-    pub fn overlap(vector: &VersionVector, commit: &Commit) -> Self {
+    pub(crate) fn overlap(vector: &VersionVector, commit: &Commit) -> Self {
         Self::Overlap {
             first: commit.change_meta(0).dot,
             last_seq: commit.last_seq(),

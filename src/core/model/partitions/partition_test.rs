@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::model::ids::{Incarnation, Key, SubKey};
+use crate::model::records::RecordType;
 use crate::model::records::change::Delta;
-use crate::model::records::record::RecordType;
 use crate::model::samples::{replica, vector};
 
 fn commit(origin: &str, first_seq: Seq, changes: usize, deps: &[(&str, Seq)]) -> Commit {

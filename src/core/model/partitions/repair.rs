@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::{NodeId, PartitionId, RegionId};
 use crate::model::limits;
 use crate::model::partitions::digest::{DigestSum, LeafId, RowHasher};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Encoded rows by their encoded keys.
 pub type EncodedRows = BTreeMap<Bytes, Bytes>;

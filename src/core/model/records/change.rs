@@ -9,15 +9,13 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::model::causality::frontier::Frontier;
-use crate::model::causality::releases::BucketHash;
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{BucketHash, Dot, Frontier, VersionVector};
 use crate::model::ids::{Key, ReplicaId, Seq, SinkName};
-use crate::model::objects::notification::Notification;
-use crate::model::partitions::entry::DecidedOutcome;
+use crate::model::objects::Notification;
+use crate::model::partitions::DecidedOutcome;
 use crate::model::records::record::{RecordId, RecordType, Version};
 use crate::model::records::rows::{Collection, Purge};
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 pub use crate::model::records::rows::Delta;
 
@@ -27,7 +25,7 @@ const CHANGE_FIXED_BYTES: usize = 16;
 const DEPENDENCY_BYTES: usize = 32;
 
 /// Approximate encoded size of a dot in a change.
-pub const DOT_BYTES: usize = 40;
+pub(crate) const DOT_BYTES: usize = 40;
 
 /// Policy for resolving concurrent versions of a register, ordered from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -60,28 +58,28 @@ impl Content {
 
     /// Returns whether the payload and content type are equal, ignoring expiration.
     #[must_use]
-    pub fn has_same_value(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_value(&self, other: &Self) -> bool {
         self.payload == other.payload && self.content_type == other.content_type
     }
 
     /// Returns whether this content can replace `other` without loss: it has the same value and
     /// expires no earlier.
     #[must_use]
-    pub fn subsumes(&self, other: &Self) -> bool {
+    pub(crate) fn subsumes(&self, other: &Self) -> bool {
         self.has_same_value(other) && outlives(self.expires_at, other.expires_at)
     }
 }
 
 /// Returns whether `expires_at` has been reached at `now`. `None` never expires.
 #[must_use]
-pub fn has_expired(expires_at: Option<WallTime>, now: WallTime) -> bool {
+pub(crate) fn has_expired(expires_at: Option<WallTime>, now: WallTime) -> bool {
     // `<=`: a TTL of n seconds expires after exactly n seconds.
     expires_at.is_some_and(|at| at <= now)
 }
 
 /// Returns whether the expiration time `one` is no earlier than `other`. `None` never expires.
 #[must_use]
-pub fn outlives(one: Option<WallTime>, other: Option<WallTime>) -> bool {
+pub(crate) fn outlives(one: Option<WallTime>, other: Option<WallTime>) -> bool {
     // `>=`: equal expiration times qualify.
     one.is_none_or(|one| other.is_some_and(|other| one >= other))
 }
@@ -127,7 +125,7 @@ impl Change {
     /// Returns whether the delta matches the record's type. A mismatch is a protocol violation by a
     /// peer, and storing it would create rows that decode as the wrong type.
     #[must_use]
-    pub fn matches_record_type(&self) -> bool {
+    pub(crate) fn matches_record_type(&self) -> bool {
         let record_type = self.record.record_type;
         // A change to a set or map that names no part applies to the drop marker.
         let has_valid_part = record_type.has_parts() == self.delta.part().is_some()
@@ -154,7 +152,7 @@ pub struct Commit {
     pub hlc: Hlc,
     /// The origin's version vector for the partition when the commit was prepared. Omits the
     /// origin's own entry, which is `first_seq - 1`, and the entries that the partition's
-    /// [`Lineage`](crate::model::causality::lineage::Lineage) implies.
+    /// [`Lineage`](crate::model::causality::Lineage) implies.
     pub deps: VersionVector,
     /// The changes, in order. Never empty.
     pub changes: Vec<Change>,

@@ -13,7 +13,7 @@ use crate::model::limits;
 use crate::model::namespaces::usage::QuotaExceeded;
 use crate::model::records::record::Version;
 use crate::model::request::{Applied, BatchRejection, WriteRejection};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Number of hexadecimal digits of the request's fingerprint in an implicit key.
 const IMPLICIT_KEY_DIGITS: usize = 32;

@@ -12,7 +12,13 @@
 
 pub mod change;
 pub mod idempotency;
-pub mod merge;
-pub mod overlay;
-pub mod record;
+mod merge;
+pub(crate) mod overlay;
+mod record;
 pub mod rows;
+
+pub use merge::{BuiltIn, MergeError, MergeFailure, MergeHandler};
+pub use overlay::{ApplyError, Overlay, OverlayEntry, Preparation, RowSource, Workspace, target_row};
+pub use record::{RecordId, RecordType, RowId, Version};
+pub use rows::bounded::{BoundedDelta, BoundedOperation, BoundedRejection, Ledger};
+pub use rows::counter::CounterExpiration;

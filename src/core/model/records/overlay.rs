@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::inject_bug;
-use crate::model::causality::lineage::Lineage;
+use crate::model::causality::Lineage;
 use crate::model::ids::{Seq, SubKey};
 use crate::model::namespaces::usage::Growth;
 use crate::model::objects::object::ObjectVersion;
@@ -23,8 +23,8 @@ use crate::model::records::record::{RecordId, RecordType, RowId};
 use crate::model::records::rows::{
     self, Collection, ConflictOutcome, DropMarker, LosingVersion, PartCounts, Row, Summary, TypeMismatch,
 };
-use crate::model::services::feed::Resolution;
-use crate::model::time::hlc::WallTime;
+use crate::model::services::Resolution;
+use crate::model::time::WallTime;
 
 pub use preparation::Preparation;
 
@@ -76,7 +76,7 @@ pub struct Overlay {
     /// Versions that lost a conflict, in the order in which the conflicts were resolved.
     pub losing_versions: Vec<RowConflict>,
     /// Conflict policy of each register write that left multiple visible versions.
-    pub sibling_policies: Vec<ConflictPolicy>,
+    pub(crate) sibling_policies: Vec<ConflictPolicy>,
     /// The object versions and upload parts that were written, even if their row does not keep them.
     pub written_versions: Vec<(RowId, Arc<ObjectVersion>)>,
     /// Rows that a repair has replaced.

@@ -40,7 +40,7 @@ fn write(key: &str, operation: Operation) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
-        lock_time: crate::model::time::hlc::WallTime::default(),
+        lock_time: crate::model::time::WallTime::default(),
     }
 }
 

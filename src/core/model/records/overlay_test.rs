@@ -8,7 +8,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::*;
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::{Key, SubKey};
 use crate::model::limits;
 use crate::model::objects::object::null_version;
@@ -18,7 +18,7 @@ use crate::model::records::rows::counter::CounterOverflow;
 use crate::model::records::rows::{LossReason, LostValue, RegisterRow, RegisterVersion};
 use crate::model::request::{Applied, Operation, Precondition, WriteEffect, WriteRejection, WriteRequest};
 use crate::model::samples::replica;
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 #[derive(Default)]
 struct Tables {
@@ -162,7 +162,7 @@ fn request(operation: Operation) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
-        lock_time: crate::model::time::hlc::WallTime::default(),
+        lock_time: crate::model::time::WallTime::default(),
     }
 }
 

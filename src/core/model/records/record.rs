@@ -6,7 +6,7 @@ use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::model::ids::{Key, Namespace, RegionId, SubKey};
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 /// Number of hexadecimal digits of the timestamp in a version.
 const HLC_DIGITS: usize = 16;
@@ -54,13 +54,13 @@ impl RecordType {
 
     /// Returns the persisted discriminant.
     #[must_use]
-    pub fn tag(self) -> u8 {
+    pub(crate) fn tag(self) -> u8 {
         self as u8
     }
 
     /// Returns the type with the given persisted discriminant.
     #[must_use]
-    pub fn from_tag(tag: u8) -> Option<Self> {
+    pub(crate) fn from_tag(tag: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|record_type| record_type.tag() == tag)
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Time window over which the catch-up rate is measured. With a shorter window, the rate would
 /// fluctuate with every batch. With a longer window, stalls would take longer to show.

@@ -14,13 +14,12 @@ use std::collections::BTreeMap;
 
 use derive_more::derive::Display;
 
-use crate::model::causality::frontier::Frontier;
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, Frontier, VersionVector};
 use crate::model::ids::{RegionId, ReplicaId, Seq};
 use crate::model::limits;
 use crate::model::partitions::partition::{CommitOrder, CommitRejection, delivery};
 use crate::model::records::change::EncodedCommit;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 #[derive(Debug)]
 struct Held {

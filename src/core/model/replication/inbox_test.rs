@@ -1,14 +1,13 @@
 //! Tests the inbox: ordering, dependencies, gap detection and capacity sharing.
 
 use super::inbox::{Dequeued, Inbox, MissingRange, OfferOutcome};
-use crate::model::causality::vector::VersionVector;
+use crate::model::causality::VersionVector;
 use crate::model::ids::{Key, PartitionId, RegionId, Seq, SubKey};
 use crate::model::limits;
 use crate::model::records::change::{Change, Commit, Delta, EncodedCommit};
-use crate::model::records::record::{RecordId, RecordType};
+use crate::model::records::{RecordId, RecordType};
 use crate::model::samples::{replica, vector};
-use crate::model::time::hlc::Hlc;
-use crate::model::time::tick::Tick;
+use crate::model::time::{Hlc, Tick};
 
 fn commit(origin: &str, first_seq: Seq, changes: usize, deps: &[(&str, Seq)]) -> EncodedCommit {
     let record = RecordId::new("ns".parse().unwrap(), RecordType::Set, Key::new("k").unwrap());

@@ -100,7 +100,7 @@ pub fn decide(local: ReplicaId, partitions: &[LocalProgress], waited_ms: u64) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::causality::vector::Dot;
+    use crate::model::causality::Dot;
 
     fn local_replica() -> ReplicaId {
         ReplicaId {

@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::causality::vector::VersionVector;
+use crate::model::causality::VersionVector;
 use crate::model::ids::{PartitionId, RegionId, Seq};
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Tracks the changes that a peer has advertised and when this region last caught up with them.
 #[derive(Debug)]
@@ -130,7 +130,7 @@ impl LagTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::causality::vector::Dot;
+    use crate::model::causality::Dot;
     use crate::model::ids::{Incarnation, ReplicaId};
 
     const P: PartitionId = PartitionId(0);

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::vector::VersionVector;
-use crate::model::consensus::raft::Term;
+use crate::model::causality::VersionVector;
+use crate::model::consensus::Term;
 use crate::model::ids::PartitionId;
 use crate::model::limits;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// The partitions that a node claims to lead. The variant order is part of the wire format, so only
 /// append.
@@ -174,7 +174,7 @@ impl LossDetector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::causality::vector::Dot;
+    use crate::model::causality::Dot;
     use crate::model::ids::{Incarnation, ReplicaId};
 
     const P: PartitionId = PartitionId(1);

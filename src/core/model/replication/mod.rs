@@ -10,16 +10,28 @@
 //! - `retention`, `resync`: log truncation, and the choice of a resync source.
 //! - `incarnation`: whether a restarted region can keep its replica ID.
 
-pub mod catch_up;
-pub mod inbox;
+mod catch_up;
+mod inbox;
 #[cfg(test)]
 mod inbox_test;
 pub mod incarnation;
-pub mod lag;
+mod lag;
 pub mod leadership;
-pub mod outbox;
-pub mod pace;
-pub mod resync;
-pub mod retention;
-pub mod stall;
-pub mod vector_stream;
+mod outbox;
+mod pace;
+mod resync;
+mod retention;
+mod stall;
+pub(crate) mod vector_stream;
+
+pub use catch_up::CatchUpRate;
+pub use inbox::{Blocked, Dequeued, Inbox, MissingRange, OfferOutcome};
+pub use lag::{Lag, LagTracker};
+pub use outbox::{LaneKind, Outbox, ShippingPause};
+pub use pace::{BatchPacer, ShipTiming};
+pub use resync::{PeerReport, ResyncDecision, ResyncProgress, catch_up_source, decide_initial_resync};
+pub use retention::{
+    ConsumerHold, LogAges, LogEntryMeta, LogTruncation, TruncationPlanner, excess_bytes, truncation_bytes_min,
+};
+pub use stall::{PeerChangeTotals, StallDetector};
+pub use vector_stream::{HEARTBEATS_PER_FULL, VectorStream};

@@ -14,10 +14,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::{PartitionId, RegionId, ReplicaId, Seq};
 use crate::model::limits;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// A partition that has sent its backlog returns to a regular lane with at most this many bytes in
 /// flight.

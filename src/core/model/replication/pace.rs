@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// When to ship the pending changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

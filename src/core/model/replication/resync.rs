@@ -5,10 +5,10 @@
 //! the two. A partition starts empty if every peer also needs a resync, or if a peer has already
 //! completed this check and has no changes. An unresponsive region may hold the data.
 
-use crate::model::causality::vector::VersionVector;
+use crate::model::causality::VersionVector;
 use crate::model::ids::RegionId;
 use crate::model::limits;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// The state of a partition as reported by a peer region.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -213,7 +213,7 @@ impl ResyncProgress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::causality::vector::Dot;
+    use crate::model::causality::Dot;
     use crate::model::ids::{Incarnation, ReplicaId};
 
     fn region(name: &str) -> RegionId {

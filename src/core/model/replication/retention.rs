@@ -10,10 +10,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::inject_bug;
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::{LogIndex, PartitionCount, PartitionId, Seq};
-use crate::model::time::hlc::Hlc;
-use crate::model::time::tick::Tick;
+use crate::model::time::{Hlc, Tick};
 
 /// Truncations of at least this size are never deferred.
 const TRUNCATION_BYTES_MIN: u64 = 64 * 1024;

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::{PartitionId, RegionId};
 use crate::model::limits;
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 /// Counts of the changes that originated at a peer, across all partitions that this node leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::PartitionId;
 use crate::model::limits;
 

@@ -5,20 +5,19 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::frontier::Frontier;
+use crate::model::causality::Frontier;
 use crate::model::ids::{Key, Namespace, RegionId};
 use crate::model::limits;
+use crate::model::objects::Notification;
 use crate::model::objects::bucket::{BucketRevision, Versioning};
 use crate::model::objects::lock::{LockChange, LockRejection};
-use crate::model::objects::notification::Notification;
 use crate::model::records::change::ConflictPolicy;
 use crate::model::records::idempotency::{Idempotency, Outcome};
-use crate::model::records::record::{RecordId, RowId, Version};
 use crate::model::records::rows::Operation;
-use crate::model::records::rows::bounded::{BoundedOperation, BoundedRejection};
 use crate::model::records::rows::counter::CounterOverflow;
+use crate::model::records::{BoundedOperation, BoundedRejection, RecordId, RowId, Version};
 use crate::model::security::policy::Permission;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Estimated bytes that each change needs in addition to its namespace, key and operation.
 const NAME_OVERHEAD_BYTES: usize = 64;

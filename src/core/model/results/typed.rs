@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use crate::model::errors::RequestError;
 use crate::model::ids::Namespace;
-use crate::model::namespaces::namespace::NamespaceConfiguration;
+use crate::model::namespaces::NamespaceConfiguration;
 use crate::model::namespaces::usage::NamespaceUsage;
-use crate::model::objects::search::SearchPage;
+use crate::model::objects::SearchPage;
 use crate::model::records::idempotency::WriteResult;
 use crate::model::records::rows::bounded::BoundedRow;
 use crate::model::records::rows::{CounterRow, FieldRow, FlagRow, MemberRow, RegisterRow, Row};

@@ -8,7 +8,15 @@
 //! - `network`: IP networks for policy conditions, trusted proxies and DNS routing.
 //! - `rate_limit`: a token bucket for request rates.
 
-pub mod access;
-pub mod network;
+mod access;
+mod network;
 pub mod policy;
-pub mod rate_limit;
+mod rate_limit;
+
+pub use access::{
+    AccessKeyId, AccessKeyRecord, Grant, KeySecret, LimitLocked, Principal, Resource, Revocation,
+    RevocationScope, RevokedSessions, Role, RuleId, SealedSecret, SessionOwner, SessionSelector, UserId,
+    UserPrincipal,
+};
+pub use network::{IpNetwork, network_of};
+pub use rate_limit::{RateLimit, take_token};

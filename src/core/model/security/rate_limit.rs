@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::time::tick::Tick;
+use crate::model::time::Tick;
 
 const SECOND_NANOS: u64 = 1_000_000_000;
 

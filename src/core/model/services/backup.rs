@@ -9,7 +9,7 @@ use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::model::ids::PartitionId;
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 // Lengths of the two hexadecimal parts of a batch name.
 const NAME_TIME_DIGITS: usize = 12;

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use crate::model::ids::PartitionId;
 use crate::model::services::backup::{BackupBatch, BatchId, BatchKind};
 use crate::model::services::ownership::Tenure;
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 /// Time for which a batch that the manifest does not list is kept.
-pub const QUARANTINE: Duration = Duration::from_secs(7 * 24 * 3600);
+pub(crate) const QUARANTINE: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Number of checkpoints at which the older half is thinned out. It keeps the state below 40 KiB.
 const CHECKPOINTS_MAX: usize = 2048;
 

@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::model::time::backoff::Backoff;
-use crate::model::time::tick::Tick;
+use crate::model::time::{Backoff, Tick};
 
 /// Maximum number of messages in flight.
 const IN_FLIGHT_MAX: usize = 32;
@@ -93,7 +92,7 @@ impl<M> DeliveryQueue<M> {
 
     /// Returns whether the destination counts as down, so that only single probes are sent.
     #[must_use]
-    pub fn is_circuit_open(&self) -> bool {
+    pub(crate) fn is_circuit_open(&self) -> bool {
         self.consecutive_failures >= FAILURES_BEFORE_OPEN
     }
 

@@ -5,16 +5,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::cluster::placement::PlacementId;
 use crate::model::ids::{Namespace, PartitionId, SubKey};
 use crate::model::objects::object::{ObjectValue, is_version};
 use crate::model::records::change::{ChangeMeta, Content, Delta};
-use crate::model::records::record::{RecordId, RecordType, RowId, Version};
-use crate::model::records::rows::bounded::BoundedDelta;
 use crate::model::records::rows::{LosingVersion, Row};
+use crate::model::records::{BoundedDelta, RecordId, RecordType, RowId, Version};
 use crate::model::results::ObjectView;
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 /// Number of entries that a `BTreeMap` allocates per node.
 const BTREE_NODE_CAPACITY: usize = 11;
@@ -70,7 +69,11 @@ impl Resolution {
     /// Classifies a change other than a purge, given the resulting row and the versions that lost.
     /// Returns `None` if the change met no concurrent change.
     #[must_use]
-    pub fn of_conflict(change: &ChangeMeta<'_>, after: Option<&Row>, lost: &[LosingVersion]) -> Option<Self> {
+    pub(crate) fn of_conflict(
+        change: &ChangeMeta<'_>,
+        after: Option<&Row>,
+        lost: &[LosingVersion],
+    ) -> Option<Self> {
         let dots = after.map(Row::dots).unwrap_or_default();
         if lost.is_empty() && dots.iter().all(|dot| *dot == change.dot) {
             None

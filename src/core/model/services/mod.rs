@@ -9,9 +9,17 @@
 //! - `redaction`: the replicated state of an erasure (decision 0071).
 
 pub mod backup;
-pub mod backup_state;
-pub mod delivery;
-pub mod feed;
+mod backup_state;
+mod delivery;
+mod feed;
 pub mod ownership;
-pub mod redaction;
+mod redaction;
 pub mod restore;
+
+pub use backup_state::{BackupState, Checkpoint, Damage};
+pub use delivery::{DeliveryQueue, FailureKind};
+pub use feed::{ChangeId, Cursor, Effect, Event, Position, Resolution, Selector, Value, position_bytes};
+pub use redaction::{
+    Deletion, ErasureId, ErasureIdError, ErasureJob, ErasureKeys, ErasurePart, ErasureScope, ErasureVectors,
+    NodeProgress, PendingErasure, Receipt, RegionErasureState, RegionProgress, RegionStatus, Stage,
+};

@@ -15,13 +15,13 @@ use std::str::FromStr;
 use derive_more::derive::Display;
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::vector::VersionVector;
+use crate::model::causality::VersionVector;
 use crate::model::cluster::placement::PlacementId;
 use crate::model::ids::{Key, Namespace, NodeId, PartitionCount, PartitionId, RegionId};
-use crate::model::partitions::partitioning::partition_of;
-use crate::model::records::record::RecordId;
-use crate::model::security::access::Grant;
-use crate::model::time::hlc::WallTime;
+use crate::model::partitions::partition_of;
+use crate::model::records::RecordId;
+use crate::model::security::Grant;
+use crate::model::time::WallTime;
 
 /// Identifies an erasure. IDs sort by the time of the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]

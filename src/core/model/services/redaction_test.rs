@@ -1,9 +1,9 @@
 //! Scopes, cutoffs and completion of erasures.
 
 use super::*;
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::ids::{Incarnation, ReplicaId};
-use crate::model::records::record::RecordType;
+use crate::model::records::RecordType;
 
 const PARTITION: PartitionId = PartitionId(0);
 

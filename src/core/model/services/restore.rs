@@ -1,10 +1,10 @@
 //! Converts the values in a backup to the writes that restore them (decision 0074).
 
 use crate::model::ids::Namespace;
+use crate::model::objects::ObjectStorage;
 use crate::model::objects::lock::Lock;
 use crate::model::objects::object::{ACL, ObjectBytes, ObjectVersion};
-use crate::model::objects::storage_class::ObjectStorage;
-use crate::model::records::rows::bounded::BoundedOperation;
+use crate::model::records::BoundedOperation;
 use crate::model::request::{Operation, Precondition, WriteRequest};
 use crate::model::results::ObjectView;
 use crate::model::services::feed::{Event, Value};

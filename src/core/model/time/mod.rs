@@ -8,7 +8,14 @@
 //! - `steady_time`: an estimate that one wrong clock cannot move (decision 0100).
 //! - `backoff`: the delay between the attempts of a failing operation.
 
-pub mod backoff;
-pub mod hlc;
-pub mod steady_time;
-pub mod tick;
+mod backoff;
+mod hlc;
+mod steady_time;
+mod tick;
+
+pub use backoff::Backoff;
+pub use hlc::{DriftError, Hlc, HybridClock, WallTime, check_time, check_timestamp};
+pub use steady_time::{
+    CHECKPOINT_INTERVAL, STEP_MAX, SteadyTime, SteadyTimeCheckpoint, Support, is_far_future,
+};
+pub use tick::Tick;

@@ -41,7 +41,7 @@ impl Tick {
 
     /// Subtracts `millis` milliseconds, saturating at the process epoch.
     #[must_use]
-    pub const fn minus_millis(self, millis: u64) -> Self {
+    pub(crate) const fn minus_millis(self, millis: u64) -> Self {
         Self(self.0.saturating_sub(millis.saturating_mul(1000)))
     }
 

@@ -15,7 +15,7 @@ use crate::geo::shipper::pump::Shipper;
 use crate::geo::shipper::{ShipperHandle, ShipperMessage, ShipperShared};
 
 /// Starts the shipper for the node at the other end of `link`, which belongs to region `peer`.
-pub async fn start(
+pub(crate) async fn start(
     shared: &Arc<ShipperShared>,
     peer: &Arc<PeerRegion>,
     link: &Arc<Link>,

@@ -4,12 +4,12 @@
 use std::collections::VecDeque;
 use std::fmt;
 
+use atoll_core::format::Commits;
 use atoll_core::format::batch::BatchEncoder;
-use atoll_core::format::messages::Commits;
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::replication::outbox::{LaneKind, Outbox};
+use atoll_core::model::replication::{LaneKind, Outbox};
 use atoll_runtime::env::store::Store;
 
 use crate::geo::shipper::batches::{self, BatchBudget, Frame, PartitionSpans, ReadOutcome, ReadPart};

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_core::format::batch::BatchEncoder;
-use atoll_core::format::messages::{Commits, Message, TracedCommit};
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::format::{Commits, Message, TracedCommit};
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::replication::outbox::{Outbox, ShippingPause};
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::replication::{Outbox, ShippingPause};
+use atoll_core::model::time::Tick;
 use atoll_runtime::env::blocking::BlockingTaskError;
 use atoll_runtime::env::store::Store;
 use atoll_storage::partition::{LogEntry, ReadError, commits_from};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_core::model::cluster::hubs::routes::PeerNode;
+use atoll_core::model::cluster::PeerNode;
 use atoll_core::model::ids::{NodeId, PartitionId, RegionId};
 use atoll_runtime::supervision::Address;
 use parking_lot::RwLock;
@@ -65,7 +65,7 @@ impl Shippers {
     }
 
     /// Gives the backlog of `partition` precedence on the links that relay the commits of `origin`.
-    pub fn expedite_relayed(&self, partition: PartitionId, origin: RegionId) {
+    pub(crate) fn expedite_relayed(&self, partition: PartitionId, origin: RegionId) {
         for shipper in self.0.read().values() {
             shipper.send(ShipperMessage::ExpediteRelayed(partition, origin));
         }

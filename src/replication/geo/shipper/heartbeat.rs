@@ -1,13 +1,13 @@
 //! Builds and sends the heartbeats of a shipper.
 
 use atoll_cluster::state::link::Link;
-use atoll_core::format::messages::{Heartbeat, Message, Ping};
+use atoll_core::format::{Heartbeat, Message, Ping};
 use atoll_core::inject_bug;
-use atoll_core::model::cluster::hubs::routes::Announcement;
+use atoll_core::model::cluster::Announcement;
 use atoll_core::model::replication::leadership::LeadershipClaim;
-use atoll_core::model::replication::vector_stream::{HEARTBEATS_PER_FULL, VectorStream};
-use atoll_core::model::time::hlc::Hlc;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::replication::{HEARTBEATS_PER_FULL, VectorStream};
+use atoll_core::model::time::Hlc;
+use atoll_runtime::env::Clock as _;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 

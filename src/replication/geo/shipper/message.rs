@@ -1,6 +1,6 @@
 //! Messages handled by a shipper.
 
-use atoll_core::format::messages::{PartitionVector, Rewind};
+use atoll_core::format::{PartitionVector, Rewind};
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_runtime::env::blocking::BlockingTaskError;
 use bytes::Bytes;

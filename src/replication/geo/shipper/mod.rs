@@ -22,7 +22,7 @@ mod session;
 mod shared;
 mod streams;
 
-pub use actor::start;
+pub(crate) use actor::start;
 pub use handle::ShipperHandle;
 pub use handle::Shippers;
 pub use message::{Connected, ShipperMessage};

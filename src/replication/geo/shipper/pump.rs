@@ -6,18 +6,15 @@ use std::time::Duration;
 
 use atoll_cluster::state::link::Link;
 use atoll_cluster::state::peer_region::PeerRegion;
+use atoll_core::format::PartitionVector;
 use atoll_core::format::batch::BatchEncoder;
-use atoll_core::format::messages::PartitionVector;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
-use atoll_core::model::cluster::hubs::routes::Announcement;
-use atoll_core::model::consensus::raft::Term;
+use atoll_core::model::cluster::{Announcement, FeatureLevel};
+use atoll_core::model::consensus::Term;
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::replication::outbox::{LaneKind, Outbox, ShippingPause};
-use atoll_core::model::replication::pace::{BatchPacer, ShipTiming};
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::replication::{BatchPacer, LaneKind, Outbox, ShipTiming, ShippingPause};
+use atoll_core::model::time::Tick;
 use atoll_runtime::env::blocking::BlockingTaskError;
-use atoll_runtime::env::clock::Clock as _;
-use atoll_runtime::env::error_chain;
+use atoll_runtime::env::{Clock as _, error_chain};
 use parking_lot::Mutex;
 use ractor::ActorRef;
 

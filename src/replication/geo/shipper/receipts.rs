@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_cluster::state::link::{Link, QUARANTINE};
-use atoll_core::format::messages::{PartitionVector, Rewind, RewindReason};
+use atoll_core::format::{PartitionVector, Rewind, RewindReason};
 use atoll_core::inject_bug;
-use atoll_core::model::causality::vector::{Dot, VersionVector};
+use atoll_core::model::causality::{Dot, VersionVector};
 use atoll_core::model::ids::{PartitionId, RegionId};
-use atoll_core::model::replication::outbox::{LaneKind, Outbox, ShippingPause};
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::replication::{LaneKind, Outbox, ShippingPause};
+use atoll_runtime::env::Clock as _;
 
 use crate::geo::shipper::ShipperShared;
 use crate::partition::PartitionMessage;

@@ -4,14 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::rpc::error::ConnectionError;
+use atoll_cluster::rpc::ConnectionError;
 use atoll_cluster::state::peer_region::PeerRegion;
-use atoll_core::format::messages::{Heartbeat, Message, PartitionVector, Rewind, RewindReason};
-use atoll_core::format::{batch, values};
-use atoll_core::model::causality::vector::Dot;
+use atoll_core::format::{Heartbeat, Message, PartitionVector, Rewind, RewindReason, batch, values};
+use atoll_core::model::causality::Dot;
 use atoll_core::model::ids::{LogIndex, PartitionId, Seq};
 use atoll_core::model::replication::leadership::LeadershipClaim;
-use atoll_core::model::time::hlc::Hlc;
+use atoll_core::model::time::Hlc;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 

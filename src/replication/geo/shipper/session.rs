@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use atoll_cluster::state::link::Link;
-use atoll_core::format::messages::Message;
+use atoll_core::format::Message;
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_core::model::limits;
-use atoll_core::model::replication::outbox::LaneKind;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::replication::LaneKind;
+use atoll_core::model::time::Tick;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 

@@ -2,17 +2,13 @@
 
 use std::sync::Arc;
 
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::local_replica::LocalReplica;
-use atoll_cluster::state::partition_table::PartitionTable;
-use atoll_cluster::state::peer_regions::PeerRegions;
+use atoll_cluster::state::{GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions};
 use atoll_core::config::ReplicationOptions;
-use atoll_core::model::cluster::hubs::HubLayout;
+use atoll_core::model::cluster::HubLayout;
 use atoll_core::model::ids::{PartitionCount, RegionId};
-use atoll_core::model::time::hlc::HybridClock;
-use atoll_runtime::env::clock::ClusterClock;
-use atoll_runtime::telemetry::tracer::Tracer;
+use atoll_core::model::time::HybridClock;
+use atoll_runtime::env::ClusterClock;
+use atoll_runtime::telemetry::Tracer;
 use atoll_storage::Database;
 
 use crate::partition::PartitionHandle;

@@ -4,12 +4,11 @@
 use std::convert::Infallible;
 
 use async_trait::async_trait;
-use atoll_cluster::rpc::HANDSHAKE_TIMEOUT;
-use atoll_cluster::rpc::error::ConnectionError;
 use atoll_cluster::rpc::streams::{next, open, unexpected};
-use atoll_core::format::messages::Message;
-use atoll_core::model::replication::vector_stream::VectorStream;
-use atoll_runtime::env::link::{Connection, FrameReceiver, FrameSender, LinkError, Priority, Stream};
+use atoll_cluster::rpc::{ConnectionError, HANDSHAKE_TIMEOUT};
+use atoll_core::format::Message;
+use atoll_core::model::replication::VectorStream;
+use atoll_runtime::env::{Connection, FrameReceiver, FrameSender, LinkError, Priority, Stream};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;

@@ -4,19 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use atoll_cluster::rpc::calls::ChunkIdPage;
-use atoll_cluster::rpc::{Rpc, RpcResult, broadcast, calls};
-use atoll_core::format::durability::{HeldPartitions, SurveyResult};
+use atoll_cluster::rpc::calls::{self, ChunkIdPage};
+use atoll_cluster::rpc::{Rpc, RpcResult, broadcast};
+use atoll_core::format::{HeldPartitions, SurveyResult};
 use atoll_core::model::durability::{Check, DurabilityFindings, Elsewhere, Holders, Redundancy};
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::health::Subject;
 use atoll_core::model::ids::NodeId;
-use atoll_core::model::limits;
-use atoll_core::model::objects::chunk::ChunkId;
-use atoll_core::model::objects::storage_report::{DiskState, StorageReport};
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_core::model::records::record::RowId;
-use atoll_objects::chunks::replicator::{ChunkReplicator, ChunkSource};
+use atoll_core::model::objects::{ChunkId, DiskState, StorageReport};
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_core::model::records::RowId;
+use atoll_core::model::{RequestError, limits};
+use atoll_objects::chunks::{ChunkReplicator, ChunkSource};
 use atoll_objects::erasure_coding::{PackInspector, PackedCopy};
 use tokio::time::{sleep, timeout};
 

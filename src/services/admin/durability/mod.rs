@@ -13,5 +13,5 @@ mod surveyor;
 mod verifier;
 
 pub use inventory::Inventory;
-pub use monitor::DurabilityMonitor;
+pub(crate) use monitor::DurabilityMonitor;
 pub use surveyor::DurabilitySurveyor;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::durability::DatedSurvey;
+use atoll_cluster::health::DatedSurvey;
 use atoll_cluster::rpc::broadcast;
 use atoll_core::model::durability::{DurabilityState, Tally};
 use atoll_core::model::ids::NodeId;
@@ -28,7 +28,7 @@ const REPAIR_THROTTLE: Throttle = Throttle::new(2);
 const START_WINDOW: Duration = Duration::from_secs(10);
 
 /// The worker that updates the health checks' view of durability.
-pub struct DurabilityMonitor {
+pub(crate) struct DurabilityMonitor {
     surveyor: Arc<DurabilitySurveyor>,
     /// The responding and the staying members at this node's last survey.
     surveyed: [BTreeSet<NodeId>; 2],
@@ -39,7 +39,7 @@ pub struct DurabilityMonitor {
 }
 
 impl DurabilityMonitor {
-    pub fn start(surveyor: Arc<DurabilitySurveyor>, supervisor: &Supervisor) {
+    pub(crate) fn start(surveyor: Arc<DurabilitySurveyor>, supervisor: &Supervisor) {
         supervisor.spawn_worker(
             Spec::new("durability"),
             Schedule::every(POLL_INTERVAL),

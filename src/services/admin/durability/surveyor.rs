@@ -5,24 +5,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_cluster::health::durability::DatedSurvey;
+use atoll_cluster::health::DatedSurvey;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::rpc::calls::VerifyStored;
-use atoll_cluster::state::counterparts::Counterparts;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
-use atoll_cluster::state::peer_regions::PeerRegions;
-use atoll_core::format::durability::SurveyResult;
+use atoll_cluster::state::{Counterparts, GroupTable, NodeIdentity, PeerRegions};
+use atoll_core::format::SurveyResult;
+use atoll_core::model::RequestError;
 use atoll_core::model::cluster::placement::PlacementName;
 use atoll_core::model::consensus::NodeChange;
 use atoll_core::model::durability::{Check, Intent};
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::health::{Condition, Subject};
 use atoll_core::model::ids::{NodeId, RegionId};
-use atoll_core::model::objects::storage_report::DiskState;
-use atoll_core::model::partitions::partitioning::SYSTEM_PARTITION;
-use atoll_objects::chunks::replicator::ChunkReplicator;
-use atoll_objects::erasure_coding::region::PackRegion;
+use atoll_core::model::objects::DiskState;
+use atoll_core::model::partitions::SYSTEM_PARTITION;
+use atoll_objects::chunks::ChunkReplicator;
+use atoll_objects::erasure_coding::PackRegion;
 use atoll_runtime::wait::RetryPolicy;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
@@ -54,7 +51,7 @@ pub struct DurabilitySurveyor {
     pub chunk_replicator: Arc<ChunkReplicator>,
     pub departure_survey: Arc<DepartureSurvey>,
     /// Empty in a placement engine.
-    pub surveyors: Arc<Counterparts<DurabilitySurveyor>>,
+    pub(crate) surveyors: Arc<Counterparts<DurabilitySurveyor>>,
 }
 
 impl DurabilitySurveyor {

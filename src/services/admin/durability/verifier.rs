@@ -7,8 +7,7 @@ use atoll_cluster::rpc::broadcast;
 use atoll_cluster::rpc::calls::VerifyStored;
 use atoll_core::model::durability::{Check, Redundancy};
 use atoll_core::model::health::Subject;
-use atoll_core::model::objects::chunk::ChunkId;
-use atoll_core::model::objects::pack::PackId;
+use atoll_core::model::objects::{ChunkId, PackId};
 
 use crate::admin::durability::census::CensusError;
 use crate::admin::durability::inventory::Inventory;

@@ -8,17 +8,16 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::state::Watch;
+use atoll_core::format::{LogFilter, LogPage, LogRequest};
+use atoll_core::model::causality::{Dot, VersionVector};
 use atoll_core::model::cluster::placement::PlacementId;
-use atoll_cluster::state::log_watchers::Watch;
-use atoll_core::format::log_requests::{LogFilter, LogPage, LogRequest};
-use atoll_core::model::causality::vector::{Dot, VersionVector};
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{PartitionId, ReplicaId};
-use atoll_core::model::limits;
-use atoll_core::model::services::feed::{Cursor, Event, Selector, position_bytes};
-use atoll_core::model::time::hlc::{Hlc, WallTime};
-use atoll_runtime::admission::reservation::Reservation;
-use atoll_runtime::env::clock::Clock as _;
+use atoll_core::model::services::{Cursor, Event, Selector, position_bytes};
+use atoll_core::model::time::{Hlc, WallTime};
+use atoll_core::model::{RequestError, limits};
+use atoll_runtime::admission::Reservation;
+use atoll_runtime::env::Clock as _;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use tokio::time::Instant;
@@ -76,8 +75,10 @@ pub struct Feed {
 }
 
 impl Feed {
-/// Returns the placement whose changes the feed reads, or `None` in the global engine.
-pub fn placement(&self) -> Option<PlacementId> { self.feeds.placement }
+    /// Returns the placement whose changes the feed reads, or `None` in the global engine.
+    pub fn placement(&self) -> Option<PlacementId> {
+        self.feeds.placement
+    }
 
     /// Opens a feed. The namespace in `selector` needs no generation. `memory` is charged for the
     /// feed and for the `request_bytes` that the caller keeps with it.

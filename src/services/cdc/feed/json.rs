@@ -6,17 +6,17 @@ use std::time::{Duration, UNIX_EPOCH};
 use atoll_core::model::cluster::placement::PlacementId;
 use atoll_core::model::ids::{RegionId, SubKey};
 use atoll_core::model::records::change::Content;
-use atoll_core::model::records::record::{RecordType, Version};
+use atoll_core::model::records::{RecordType, Version};
 use atoll_core::model::results::ObjectView;
-use atoll_core::model::services::feed::{Event, Resolution, Value};
-use atoll_core::model::time::hlc::Hlc;
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::services::{Event, Resolution, Value};
+use atoll_core::model::time::Hlc;
+use atoll_runtime::env::format_wall_time;
 use data_encoding::BASE64;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
 /// Formats the physical part of a timestamp in RFC 3339 with microseconds, which sorts as text.
-pub fn format_timestamp(timestamp: Hlc) -> String {
+pub(crate) fn format_timestamp(timestamp: Hlc) -> String {
     humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(timestamp.wall().as_micros()))
         .to_string()
 }

@@ -5,8 +5,9 @@
 //! - `json` defines the events that clients and sinks receive.
 
 mod feed;
-pub mod json;
+mod json;
 mod service;
 
 pub use feed::{Feed, FeedStart};
+pub use json::ChangeJson;
 pub use service::Feeds;

@@ -6,25 +6,22 @@ use std::time::Duration;
 
 use atoll_auth::AuthKey;
 use atoll_auth::token::{self, OpenError};
-use atoll_cluster::health::monitor::HealthMonitor;
-use atoll_cluster::metadata::access::AccessCatalog;
-use atoll_cluster::metadata::consumers::{ConsumerCatalog, ConsumerStatus};
+use atoll_cluster::health::HealthMonitor;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
-use atoll_cluster::metadata::scope::EngineScope;
-use atoll_cluster::state::group_table::GroupTable;
-use atoll_cluster::state::identity::NodeIdentity;
+use atoll_cluster::metadata::{AccessCatalog, ConsumerCatalog, ConsumerStatus, EngineScope};
+use atoll_cluster::state::{GroupTable, NodeIdentity};
 use atoll_cluster::tables::iam::{CONSUMERS, FEED_LEASE, FEED_USERS, UNSEALED_DEADLINE};
-use atoll_coordinator::iam::IamRecords;
-use atoll_coordinator::request::executor::Executor;
+use atoll_coordinator::IamRecords;
+use atoll_coordinator::request::Executor;
 use atoll_core::format::consumer::{self, ConsumerId, ConsumerRecord, FeedUser};
-use atoll_core::model::causality::vector::VersionVector;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::RequestError;
+use atoll_core::model::causality::VersionVector;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::cluster::placement::PlacementId;
-use atoll_core::model::errors::RequestError;
 use atoll_core::model::ids::{ConsumerName, Namespace};
-use atoll_core::model::services::feed::Cursor;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_runtime::env::clock::ClusterClock;
+use atoll_core::model::services::Cursor;
+use atoll_core::model::time::WallTime;
+use atoll_runtime::env::ClusterClock;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, Worker, external};
 use atoll_storage::Database;
 use parking_lot::Mutex;
@@ -186,7 +183,7 @@ impl Feeds {
             && dots.all(|dot| list.entry(&dot.replica.region).is_some())
     }
 
-    pub fn encode_cursor(&self, namespace: &Namespace, cursor: &Cursor) -> String {
+    pub(crate) fn encode_cursor(&self, namespace: &Namespace, cursor: &Cursor) -> String {
         let scope = self.cursor_scope(namespace);
         match self.sealing_key() {
             Some(key) => token::seal(key, &format!("feed {scope}"), consumer::encode_content(cursor)),

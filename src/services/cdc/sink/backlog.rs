@@ -7,12 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_core::model::causality::vector::VersionVector;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::PartitionId;
-use atoll_core::model::services::delivery::{DeliveryQueue, FailureKind};
-use atoll_core::model::services::feed::Position;
-use atoll_core::model::time::hlc::WallTime;
-use atoll_core::model::time::tick::Tick;
+use atoll_core::model::services::{DeliveryQueue, FailureKind, Position};
+use atoll_core::model::time::{Tick, WallTime};
 
 use crate::cdc::sink::message::SinkMessage;
 

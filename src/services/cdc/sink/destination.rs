@@ -9,7 +9,7 @@ use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::{ConnectOptions, jetstream};
 use atoll_core::config::{SaslMechanism, SinkConfig, SinkProtocol};
 use atoll_core::model::ids::RegionId;
-use atoll_core::model::services::delivery::FailureKind;
+use atoll_core::model::services::FailureKind;
 use atoll_net::https::{ClientTls, HttpClient, http_client};
 use atoll_runtime::env::error_chain;
 use data_encoding::BASE64;

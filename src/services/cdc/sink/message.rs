@@ -1,14 +1,14 @@
 //! The messages that sinks receive: AWS's S3 event JSON, and the events of change feeds.
 
 use atoll_core::model::cluster::placement::PlacementId;
-use atoll_core::model::objects::notification::Notification;
+use atoll_core::model::objects::Notification;
 use atoll_core::model::objects::object::NULL_VERSION;
-use atoll_core::model::services::feed::{ChangeId, Event, Value};
-use atoll_runtime::env::clock::format_wall_time;
+use atoll_core::model::services::{ChangeId, Event, Value};
+use atoll_runtime::env::format_wall_time;
 use bytes::Bytes;
 use serde_json::json;
 
-use crate::cdc::feed::json::ChangeJson;
+use crate::cdc::feed::ChangeJson;
 
 /// One event, rendered for delivery.
 #[derive(Debug)]

@@ -1,18 +1,16 @@
 //! Stages the entries that no client requests: purges, log maintenance, resyncs and repairs.
 
+use atoll_core::format::keys::RowKey;
 use atoll_core::format::keys::log::{LogKey, LogSeqKey};
-use atoll_core::format::keys::row::RowKey;
 use atoll_core::format::values;
 use atoll_core::model::ids::{Namespace, ReplicaId};
-use atoll_core::model::objects::pack::PackChange;
-use atoll_core::model::partitions::digest::RowHasher;
-use atoll_core::model::partitions::entry::{AgedOutcome, Redaction, ResyncStep};
+use atoll_core::model::objects::PackChange;
 use atoll_core::model::partitions::repair::{Repair, RowRepair};
-use atoll_core::model::records::overlay::Preparation;
-use atoll_core::model::records::record::RowId;
+use atoll_core::model::partitions::{AgedOutcome, Redaction, ResyncStep, RowHasher};
 use atoll_core::model::records::rows::Row;
-use atoll_core::model::replication::retention::LogTruncation;
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::records::{Preparation, RowId};
+use atoll_core::model::replication::LogTruncation;
+use atoll_core::model::time::{Hlc, WallTime};
 use atoll_runtime::env::store::Family;
 use bytes::Bytes;
 

@@ -1,16 +1,16 @@
 //! Executes client transactions as one local commit, subject to quotas and idempotency keys.
 
 use atoll_core::inject_bug;
-use atoll_core::model::causality::releases::BucketHash;
-use atoll_core::model::cluster::feature_level::FeatureLevel;
+use atoll_core::model::causality::BucketHash;
+use atoll_core::model::cluster::FeatureLevel;
 use atoll_core::model::ids::{Namespace, RegionId, ReplicaId};
 use atoll_core::model::namespaces::usage::{Quota, QuotaExceeded, Usage};
+use atoll_core::model::records::Preparation;
 use atoll_core::model::records::idempotency::{
     Idempotency, IdempotencyRecord, Outcome, TransactionRejection, WriteResult,
 };
-use atoll_core::model::records::overlay::Preparation;
 use atoll_core::model::request::{BatchRejection, Transaction, WriteRejection};
-use atoll_core::model::time::hlc::{Hlc, WallTime};
+use atoll_core::model::time::{Hlc, WallTime};
 
 use super::{EntryBuilder, EntryError, OutcomeAllowance, TrackedQuota};
 

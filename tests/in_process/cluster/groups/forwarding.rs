@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use atoll_coordinator::consistency::forwarded_writes::WAIT_MAX;
+use atoll_coordinator::internals::WAIT_MAX;
 
 use super::{FAULTY, region, register, settle, write_all};
 

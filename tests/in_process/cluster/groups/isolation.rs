@@ -4,7 +4,7 @@ use atoll_core::format::keys::staging;
 use atoll_core::format::snapshot::SnapshotId;
 use atoll_core::model::ids::PartitionId;
 use atoll_core::model::limits;
-use atoll_core::model::partitions::entry::ResyncStep;
+use atoll_core::model::partitions::ResyncStep;
 use atoll_core::model::partitions::repair::RowSelection;
 use atoll_replication::partition::{Maintenance, PartitionHandle, PartitionMessage};
 use atoll_runtime::env::link_conformance::within;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use atoll_core::format::group::RecoveryStep;
 use atoll_core::format::keys::raft;
-use atoll_core::model::causality::session::Consistency;
+use atoll_core::model::causality::Consistency;
 use atoll_core::model::consensus::REGION_GROUP;
 use atoll_core::model::request::Precondition;
 use atoll_runtime::env::store::Family;

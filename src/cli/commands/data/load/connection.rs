@@ -34,18 +34,18 @@ struct Invocation {
 struct UncertainWrite(ClientError);
 
 /// A queued or in-flight record.
-pub struct LoadJob {
+pub(crate) struct LoadJob {
     /// Line number in the input.
-    pub line: u64,
-    pub record: InputRecord,
+    pub(crate) line: u64,
+    pub(crate) record: InputRecord,
     /// Permit that counts this record toward the limit on buffered bytes. Released when the job is
     /// dropped.
     #[expect(dead_code, reason = "releases the permit on drop")]
-    pub memory: OwnedSemaphorePermit,
+    pub(crate) memory: OwnedSemaphorePermit,
 }
 
 /// Worker that sends the records from one queue.
-pub struct LoadWorker {
+pub(crate) struct LoadWorker {
     pub(super) nodes: Arc<LoadNodes>,
     /// Index of this connection's default node in `nodes`.
     pub(super) node_index: usize,
@@ -57,7 +57,7 @@ pub struct LoadWorker {
 impl LoadWorker {
     /// Writes queued records until the queue is closed. If the bulk load is stopped early, the
     /// remaining records are counted as unconfirmed.
-    pub async fn run(mut self, mut jobs: mpsc::Receiver<LoadJob>) {
+    pub(crate) async fn run(mut self, mut jobs: mpsc::Receiver<LoadJob>) {
         let shared = &self.shared;
         while let Some(job) = jobs.recv().await {
             let started = Instant::now();

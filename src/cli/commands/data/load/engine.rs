@@ -26,7 +26,7 @@ use crate::lines::LineReader;
 
 /// Writes the records in `input` to the cluster until the input ends or the bulk load is stopped.
 /// Connections are spread across the nodes.
-pub async fn load(
+pub(crate) async fn load(
     input: impl AsyncBufRead + Unpin,
     nodes: LoadNodes,
     shared: &Arc<LoadState>,

@@ -15,7 +15,7 @@ const EMPTY_CONTEXT: &str = "-";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum LineType {
+pub(crate) enum LineType {
     Register,
     Counter,
     Flag,
@@ -27,30 +27,30 @@ pub enum LineType {
 /// A record, one of its siblings, or some of its members or fields.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RecordLine {
-    pub r#type: LineType,
-    pub key: String,
+pub(crate) struct RecordLine {
+    pub(crate) r#type: LineType,
+    pub(crate) key: String,
     /// The text of a register, the value of a counter or the state of a flag.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub value: Option<Box<RawValue>>,
+    pub(crate) value: Option<Box<RawValue>>,
     /// The floor of a bounded counter.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub floor: Option<i64>,
+    pub(crate) floor: Option<i64>,
     /// The value of a register that is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub value_base64: Option<String>,
+    pub(crate) value_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub content_type: Option<String>,
+    pub(crate) content_type: Option<String>,
     /// Whether this register version is concurrent with the version on the previous line.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub sibling: bool,
+    pub(crate) sibling: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub members: Option<Vec<String>>,
+    pub(crate) members: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub fields: Option<BTreeMap<String, Box<RawValue>>>,
+    pub(crate) fields: Option<BTreeMap<String, Box<RawValue>>>,
     /// Expiration time (RFC 3339).
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub expires_at: Option<String>,
+    pub(crate) expires_at: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -96,7 +96,7 @@ struct Operation<'a> {
 
 impl RecordLine {
     /// Creates a line without a value.
-    pub fn new(r#type: LineType, key: &str) -> Self {
+    pub(crate) fn new(r#type: LineType, key: &str) -> Self {
         Self {
             r#type,
             key: key.to_owned(),
@@ -112,7 +112,7 @@ impl RecordLine {
     }
 
     /// Creates a register line, which has the value as text if it is UTF-8.
-    pub fn register(key: &str, value: &[u8], content_type: Option<String>) -> Self {
+    pub(crate) fn register(key: &str, value: &[u8], content_type: Option<String>) -> Self {
         let text = std::str::from_utf8(value).ok();
         Self {
             value: text.map(|text| to_raw_value(text).expect("strings always serialize")),
@@ -123,7 +123,11 @@ impl RecordLine {
     }
 
     /// Returns the body of the batch that writes this line, or `None` if the line has expired.
-    pub fn to_batch(&self, overrides: &Overrides, now: SystemTime) -> Result<Option<Vec<u8>>, LineError> {
+    pub(crate) fn to_batch(
+        &self,
+        overrides: &Overrides,
+        now: SystemTime,
+    ) -> Result<Option<Vec<u8>>, LineError> {
         let mut write = self.operation(overrides)?;
         write.ttl_seconds = overrides.ttl_seconds;
         if let (None, Some(time)) = (write.ttl_seconds, &self.expires_at) {

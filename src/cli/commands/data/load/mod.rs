@@ -3,12 +3,12 @@
 mod connection;
 mod csv;
 mod engine;
-pub mod line;
+pub(crate) mod line;
 #[cfg(test)]
 mod load_test;
 mod nodes;
 mod progress;
-pub mod record;
+pub(crate) mod record;
 mod shared;
 mod stats;
 
@@ -45,7 +45,7 @@ Tab-separated: the text before the first tab is the key, and the rest of the lin
 JSON lines with a \"type\" field, as written by `atoll export`, load records of any type. Expired records are skipped.
 
 Malformed lines and rejected records are counted and reported with their line numbers. The remaining records are still loaded, and the exit code is 1. Transient failures (429, 503, lost connections) are retried. It is safe to load the same file again.")]
-pub struct LoadArgs {
+pub(crate) struct LoadArgs {
     /// Input file; `-` reads stdin
     file: PathBuf,
     /// Namespace to load the records into
@@ -83,7 +83,7 @@ pub struct LoadArgs {
 }
 
 /// Runs `load`.
-pub async fn run(mut args: LoadArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(mut args: LoadArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let connection = &context.connection;
     let clients = connection
         .nodes()

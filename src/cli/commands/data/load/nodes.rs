@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use atoll_core::model::ids::{Key, Namespace, PartitionCount};
-use atoll_core::model::partitions::partitioning::partition_of;
+use atoll_core::model::partitions::partition_of;
 
 use crate::client::{Client, ClientError};
 
@@ -17,7 +17,7 @@ const UNKNOWN: usize = usize::MAX;
 
 /// The nodes that a bulk load writes to.
 #[derive(Debug)]
-pub struct LoadNodes {
+pub(crate) struct LoadNodes {
     /// One client per target node. Never empty.
     clients: Vec<Client>,
     /// Cache of partition leaders. `None` if there is only one target node, the nodes span several
@@ -36,7 +36,7 @@ struct Leaders {
 
 impl LoadNodes {
     /// Creates a set of target nodes that does not route records to partition leaders.
-    pub fn new(clients: Vec<Client>) -> Self {
+    pub(crate) fn new(clients: Vec<Client>) -> Self {
         assert!(!clients.is_empty(), "a load needs at least one node");
         Self {
             clients,
@@ -46,7 +46,7 @@ impl LoadNodes {
 
     /// Checks that all nodes are reachable and sets up routing to partition leaders. A wrong
     /// address therefore causes one error at startup instead of an error for every input line.
-    pub async fn connect(clients: Vec<Client>) -> Result<Self, ClientError> {
+    pub(crate) async fn connect(clients: Vec<Client>) -> Result<Self, ClientError> {
         for client in &clients {
             client.probe().await?;
         }
@@ -57,13 +57,13 @@ impl LoadNodes {
         Ok(nodes)
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.clients.len()
     }
 
     /// Returns the client for the record's leader, or the client at index `default_index` if the
     /// leader is unknown.
-    pub fn client(&self, default_index: usize, namespace: &Namespace, key: &Key) -> &Client {
+    pub(crate) fn client(&self, default_index: usize, namespace: &Namespace, key: &Key) -> &Client {
         let leader = self
             .leaders
             .as_ref()
@@ -73,7 +73,7 @@ impl LoadNodes {
 
     /// Caches the leader that a response reported for the record's partition. `None` clears the
     /// entry.
-    pub fn update_leader(&self, namespace: &Namespace, key: &Key, leader: Option<&str>) {
+    pub(crate) fn update_leader(&self, namespace: &Namespace, key: &Key, leader: Option<&str>) {
         if let Some(leaders) = &self.leaders {
             let index = leader.and_then(|leader| leaders.names.iter().position(|name| name == leader));
             leaders

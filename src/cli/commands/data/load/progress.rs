@@ -18,7 +18,7 @@ use crate::{limits, text};
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Prints the progress and errors of a bulk load.
-pub struct LoadProgress {
+pub(crate) struct LoadProgress {
     /// The progress bar, or `None` if stderr is not a terminal.
     bar: Option<ProgressBar>,
     input_size_bytes: Option<u64>,
@@ -26,7 +26,7 @@ pub struct LoadProgress {
 }
 
 impl LoadProgress {
-    pub fn new(input_size_bytes: Option<u64>) -> Self {
+    pub(crate) fn new(input_size_bytes: Option<u64>) -> Self {
         Self {
             bar: io::stderr().is_terminal().then(|| bar(input_size_bytes)),
             input_size_bytes,
@@ -36,7 +36,7 @@ impl LoadProgress {
 
     /// Prints an error above the bar. Errors beyond [`limits::ERRORS_PRINTED_MAX`] are only
     /// counted.
-    pub fn error(&self, message: &str) {
+    pub(crate) fn error(&self, message: &str) {
         let printed = self.errors_printed.fetch_add(1, Ordering::Relaxed);
         if printed < limits::ERRORS_PRINTED_MAX {
             self.print(&format!("atoll: {}", text::escape_lines(message)));
@@ -53,7 +53,7 @@ impl LoadProgress {
     }
 
     /// Periodically reports the progress in `stats`. Never returns.
-    pub async fn report_periodically(&self, stats: &Mutex<LoadStats>) {
+    pub(crate) async fn report_periodically(&self, stats: &Mutex<LoadStats>) {
         let interval = if self.bar.is_some() {
             REDRAW_INTERVAL
         } else {
@@ -82,7 +82,7 @@ impl LoadProgress {
     }
 
     /// Clears the progress bar.
-    pub fn finish(&self) {
+    pub(crate) fn finish(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }

@@ -31,7 +31,7 @@ impl InputFormat {
     /// Detects the input format from the first non-blank line. The line is NDJSON only if it starts
     /// with `{` followed by a quote or `}`. A TSV key such as `{tag}name` is therefore not mistaken
     /// for JSON.
-    pub fn detect(line: &[u8]) -> Self {
+    pub(crate) fn detect(line: &[u8]) -> Self {
         let object = line
             .trim_ascii_start()
             .strip_prefix(b"{")

@@ -11,17 +11,17 @@ use super::progress::LoadProgress;
 use super::stats::{LineCounts, LoadStats, StopReason};
 
 /// State shared by all connections of a bulk load.
-pub struct LoadState {
-    pub args: LoadArgs,
-    pub stats: Mutex<LoadStats>,
-    pub progress: LoadProgress,
+pub(crate) struct LoadState {
+    pub(crate) args: LoadArgs,
+    pub(crate) stats: Mutex<LoadStats>,
+    pub(crate) progress: LoadProgress,
     /// Setting this value stops the bulk load early. Only the first reason is kept, because later
     /// failures are consequences of the first.
-    pub stop: SetOnce<StopReason>,
+    pub(crate) stop: SetOnce<StopReason>,
 }
 
 impl LoadState {
-    pub fn new(args: LoadArgs, input_size_bytes: Option<u64>) -> Arc<Self> {
+    pub(crate) fn new(args: LoadArgs, input_size_bytes: Option<u64>) -> Arc<Self> {
         Arc::new(Self {
             args,
             stats: Mutex::new(LoadStats::new()),
@@ -32,7 +32,7 @@ impl LoadState {
 
     /// Counts and reports a line that failed to load. Stops the load if the error limit is
     /// exceeded.
-    pub fn record_error(&self, line: u64, error: &dyn Error, count: impl FnOnce(&mut LineCounts)) {
+    pub(crate) fn record_error(&self, line: u64, error: &dyn Error, count: impl FnOnce(&mut LineCounts)) {
         let errors = {
             let mut stats = self.stats.lock();
             count(&mut stats.counts);

@@ -13,29 +13,29 @@ const LATENCY_MICROS_MAX: u64 = 3_600_000_000;
 
 /// Counts of input lines by outcome.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct LineCounts {
-    pub loaded: u64,
+pub(crate) struct LineCounts {
+    pub(crate) loaded: u64,
     /// Records that were rejected or ran out of retries.
-    pub failed: u64,
+    pub(crate) failed: u64,
     /// Lines that could not be parsed.
-    pub malformed: u64,
+    pub(crate) malformed: u64,
     /// Records that were unsent or unacknowledged when the load was stopped.
-    pub unconfirmed: u64,
-    pub retries: u64,
-    pub value_bytes: u64,
+    pub(crate) unconfirmed: u64,
+    pub(crate) retries: u64,
+    pub(crate) value_bytes: u64,
 }
 
 /// Statistics of a bulk load in progress.
-pub struct LoadStats {
-    pub counts: LineCounts,
-    pub input_bytes: u64,
+pub(crate) struct LoadStats {
+    pub(crate) counts: LineCounts,
+    pub(crate) input_bytes: u64,
     latencies: Histogram<u64>,
 }
 
 /// Reason why a load stopped before the end of its input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum StopReason {
+pub(crate) enum StopReason {
     /// The user pressed Ctrl-C.
     Interrupted,
     TooManyErrors,
@@ -48,26 +48,26 @@ pub enum StopReason {
 /// The result of a load. Latencies are from a record's first attempt to its acknowledgement,
 /// retries included.
 #[derive(Debug, Clone, Serialize)]
-pub struct LoadSummary {
+pub(crate) struct LoadSummary {
     #[serde(flatten)]
-    pub counts: LineCounts,
-    pub duration_seconds: f64,
-    pub rate_per_second: f64,
-    pub p50_ms: f64,
-    pub p99_ms: f64,
-    pub max_ms: f64,
-    pub stopped: Option<StopReason>,
+    pub(crate) counts: LineCounts,
+    pub(crate) duration_seconds: f64,
+    pub(crate) rate_per_second: f64,
+    pub(crate) p50_ms: f64,
+    pub(crate) p99_ms: f64,
+    pub(crate) max_ms: f64,
+    pub(crate) stopped: Option<StopReason>,
 }
 
 impl LineCounts {
     /// Returns the number of failed and malformed lines.
-    pub fn errors(&self) -> u64 {
+    pub(crate) fn errors(&self) -> u64 {
         self.failed + self.malformed
     }
 }
 
 impl LoadStats {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let latencies = Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, 3);
         Self {
             counts: LineCounts::default(),
@@ -77,7 +77,7 @@ impl LoadStats {
     }
 
     /// Counts an acknowledged record. `latency` is measured from the first attempt.
-    pub fn record_loaded(&mut self, latency: Duration, value_bytes: usize) {
+    pub(crate) fn record_loaded(&mut self, latency: Duration, value_bytes: usize) {
         self.counts.loaded += 1;
         self.counts.value_bytes += value_bytes as u64;
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
@@ -85,7 +85,7 @@ impl LoadStats {
     }
 
     /// Builds the summary of a load that ran for `duration`.
-    pub fn summarize(&self, duration: Duration, stopped: Option<StopReason>) -> LoadSummary {
+    pub(crate) fn summarize(&self, duration: Duration, stopped: Option<StopReason>) -> LoadSummary {
         let milliseconds = |micros: u64| micros as f64 / 1000.0;
         let quantile = |quantile| milliseconds(self.latencies.value_at_quantile(quantile));
         let seconds = duration.as_secs_f64();
@@ -107,12 +107,12 @@ impl LoadStats {
 
 impl LoadSummary {
     /// Whether every line of the input is in the store.
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.counts.errors() == 0 && self.counts.unconfirmed == 0 && self.stopped.is_none()
     }
 
     /// Formats the summary as human-readable lines.
-    pub fn lines(&self) -> Vec<String> {
+    pub(crate) fn lines(&self) -> Vec<String> {
         let counts = &self.counts;
         let mut lines = vec![format!(
             "loaded    {} in {} ({:.0}/s)",

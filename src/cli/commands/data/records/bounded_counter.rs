@@ -14,7 +14,7 @@ use crate::error::{CliError, CommandOutcome, note};
 
 /// Subcommands of `bounded-counter`.
 #[derive(Debug, Subcommand)]
-pub enum BoundedCommand {
+pub(crate) enum BoundedCommand {
     /// Create a bounded counter; fails if it exists
     Create {
         #[command(flatten)]
@@ -78,7 +78,7 @@ struct State {
 }
 
 /// Runs `bounded-counter`.
-pub async fn run(command: BoundedCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: BoundedCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let state: State = match command {
         BoundedCommand::Create { record, value, floor } => {

@@ -12,7 +12,7 @@ use crate::error::{CliError, CommandOutcome};
 
 /// Subcommands of `counter`.
 #[derive(Debug, Subcommand)]
-pub enum CounterCommand {
+pub(crate) enum CounterCommand {
     /// Add N (1 if not given; may be negative) and print the value
     #[command(after_help = "\
 Examples:
@@ -56,7 +56,7 @@ struct CounterValue {
 }
 
 /// Runs `counter`.
-pub async fn run(command: CounterCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: CounterCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let value: CounterValue = match command {
         CounterCommand::Add {

@@ -13,13 +13,13 @@ use crate::error::{CliError, CommandOutcome};
   atoll delete packages vim
 
 Succeeds even if the register does not exist.")]
-pub struct DeleteArgs {
+pub(crate) struct DeleteArgs {
     #[command(flatten)]
     record: RecordArgs,
 }
 
 /// Runs `delete`.
-pub async fn run(args: DeleteArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: DeleteArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let deleting = client.write_record("delete", Registers, args.record.name(), None);
     let receipt = deleting.await?;

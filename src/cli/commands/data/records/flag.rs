@@ -12,7 +12,7 @@ use crate::text;
 
 /// Subcommands of `flag`.
 #[derive(Debug, Subcommand)]
-pub enum FlagCommand {
+pub(crate) enum FlagCommand {
     /// Print whether the flag is enabled or disabled; exit code 1 if it was never written
     Get {
         #[command(flatten)]
@@ -26,7 +26,7 @@ pub enum FlagCommand {
 
 /// Arguments of `flag enable` and `flag disable`.
 #[derive(Debug, Args)]
-pub struct WriteArgs {
+pub(crate) struct WriteArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// Expire the flag after this many seconds
@@ -40,7 +40,7 @@ struct Flag {
 }
 
 /// Runs `flag`.
-pub async fn run(command: FlagCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: FlagCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let (args, action, enabled) = match command {
         FlagCommand::Get { record } => return get(&record, context).await,
         FlagCommand::Enable(args) => (args, "enable", true),

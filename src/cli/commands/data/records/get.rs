@@ -27,7 +27,7 @@ For concurrent editing in a namespace with the siblings policy:
 The write then replaces only the versions that were read.
 
 The exit code is 1 if the register does not exist or has several concurrent versions (only in namespaces that keep siblings). --json shows the versions, and `atoll put --context` replaces them.")]
-pub struct GetArgs {
+pub(crate) struct GetArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// Write the value to a file, replacing the file atomically
@@ -43,7 +43,7 @@ pub struct GetArgs {
 }
 
 /// Runs `get`.
-pub async fn run(args: GetArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: GetArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let client = context.connection.client()?;
     let key = text::escape(args.record.key.as_str());
     let namespace = &args.record.namespace;
@@ -105,7 +105,7 @@ fn value_as_json(value: &RegisterValue) -> serde_json::Value {
 
 /// Writes a temporary file and renames it to `path`, so that a full disk leaves the old contents
 /// intact.
-pub fn write_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
+pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
     let failed = |source| CliError::file("write", path, source);
     // Devices and pipes (`--output /dev/stderr`) are written to, not replaced.
     if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {

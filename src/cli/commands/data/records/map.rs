@@ -21,7 +21,7 @@ const VALUE_CHARS_SHOWN: usize = 60;
 
 /// Subcommands of `map`.
 #[derive(Debug, Subcommand)]
-pub enum MapCommand {
+pub(crate) enum MapCommand {
     /// Write a field
     #[command(after_help = "Examples:
   atoll map set users alice age 42
@@ -55,7 +55,7 @@ pub enum MapCommand {
 
 /// Arguments of `map set`.
 #[derive(Debug, Args)]
-pub struct MapSetArgs {
+pub(crate) struct MapSetArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// Field name, up to 1024 bytes of UTF-8
@@ -71,7 +71,7 @@ pub struct MapSetArgs {
 
 /// Arguments of `map fields`.
 #[derive(Debug, Args)]
-pub struct FieldsArgs {
+pub(crate) struct FieldsArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// Start the listing after this field
@@ -110,7 +110,7 @@ struct FieldsPage {
 }
 
 /// Runs `map`.
-pub async fn run(command: MapCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: MapCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         MapCommand::Set(args) => set(args, context).await,
         MapCommand::Get { record, field } => {

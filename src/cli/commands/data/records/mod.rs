@@ -17,7 +17,7 @@ use crate::error::{CliError, CommandOutcome};
 
 /// Commands for records.
 #[derive(Debug, Subcommand)]
-pub enum RecordCommand {
+pub(crate) enum RecordCommand {
     /// Write a register
     Put(put::PutArgs),
     /// Read a register and write its raw value to stdout

@@ -19,7 +19,7 @@ Examples:
   atoll put assets logo.png @logo.png --content-type image/png
   date | atoll put facts now -
   atoll put sessions abc '{\"user\":1}' --content-type application/json --ttl-seconds 3600")]
-pub struct PutArgs {
+pub(crate) struct PutArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// The value; `-` reads stdin and `@FILE` reads a file (use stdin for text that starts with
@@ -43,7 +43,7 @@ pub struct PutArgs {
 }
 
 /// Runs `put`.
-pub async fn run(args: PutArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: PutArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let source = ValueSource::parse(args.value);
     let is_literal = matches!(source, ValueSource::Literal(_));
     let value = source.read()?;

@@ -20,7 +20,7 @@ use crate::text;
 
 /// Subcommands of `set`.
 #[derive(Debug, Subcommand)]
-pub enum SetCommand {
+pub(crate) enum SetCommand {
     /// Add members
     #[command(after_help = "\
 Examples:
@@ -54,7 +54,7 @@ Examples:
 
 /// Arguments of `set add` and `set remove`.
 #[derive(Debug, Args)]
-pub struct SetChangeArgs {
+pub(crate) struct SetChangeArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// The members, each up to 1024 bytes of UTF-8; a single `-` reads them from stdin, one per
@@ -65,7 +65,7 @@ pub struct SetChangeArgs {
 
 /// Arguments of `set members`.
 #[derive(Debug, Args)]
-pub struct MembersArgs {
+pub(crate) struct MembersArgs {
     #[command(flatten)]
     record: RecordArgs,
     /// Start the listing after this member
@@ -105,7 +105,7 @@ struct MembersPage {
 }
 
 /// Runs `set`.
-pub async fn run(command: SetCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: SetCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     match command {
         SetCommand::Add { args, ttl_seconds } => change(args, Direction::Add { ttl_seconds }, context).await,
         SetCommand::Remove(args) => change(args, Direction::Remove, context).await,

@@ -41,7 +41,7 @@ Regions without an endpoint are queried through one of the given nodes, and are 
 Each placement is compared among its own regions. --placement restricts the check to one placement.
 
 Exits with 0 only if all regions responded, are equal and report no missing object data, and with 1 otherwise. While clients are writing, regions differ by the changes in flight. A partition is reported as diverged only if it differs between regions that have applied the same changes.")]
-pub struct DigestArgs {
+pub(crate) struct DigestArgs {
     #[command(flatten)]
     survey: SurveyArgs,
     /// Poll until the regions are equal and have all object data, for at most this many seconds
@@ -57,7 +57,7 @@ struct Survey {
 }
 
 /// Runs `digest`.
-pub async fn run(args: DigestArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: DigestArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     let deadline = tokio::time::Instant::now() + args.wait.map_or(MEASUREMENT_WAIT, Duration::from_secs);
     let selected = context.connection.options.placement;

@@ -35,7 +35,7 @@ Each node has one row per peer region, with the link state, round-trip time, lag
 For regions with several nodes, a second table shows each node's view of the other nodes: whether they are reachable and how many partitions they lead. If an unreachable or lagging region blocks purging, further lines name it and the tombstones that are waiting.
 
 The last section shows how many more node failures each region's data can survive, and names the objects that cannot be read. The exit code is 1 if data is lost, if no reachable node has the data of an object, if a redundancy state is not recognized, or if no node responds.")]
-pub struct StatusArgs {
+pub(crate) struct StatusArgs {
     #[command(flatten)]
     survey: SurveyArgs,
     /// Refresh every second until Ctrl-C
@@ -47,7 +47,7 @@ pub struct StatusArgs {
 type NodeReport = NodeQueryResult<WithRawJson<NodeStatus>>;
 
 /// Runs `status`.
-pub async fn run(args: StatusArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: StatusArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let nodes = survey::prepare(&args.survey, context).await?;
     if args.watch {
         return watch(&nodes, context).await;

@@ -16,7 +16,7 @@ use crate::survey::{self, NodeQueryResult};
 
 /// Subcommands of `worker`.
 #[derive(Debug, Subcommand)]
-pub enum WorkerCommand {
+pub(crate) enum WorkerCommand {
     /// List the background workers of each node
     #[command(after_help = "Examples:
   atoll worker list                     all workers of the nodes in ./regions.toml
@@ -39,7 +39,7 @@ Only the nodes named by --config or --endpoint are queried. The exit code is 1 i
 
 /// Selects the workers to list.
 #[derive(Debug, Args)]
-pub struct Filter {
+pub(crate) struct Filter {
     /// List only workers whose name starts with PREFIX, such as objects/
     prefix: Option<String>,
     /// List only workers that have reported an error
@@ -66,7 +66,7 @@ impl Filter {
 type Report = NodeQueryResult<WithRawJson<Workers>>;
 
 /// Runs `worker`.
-pub async fn run(command: WorkerCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(command: WorkerCommand, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let WorkerCommand::List { survey, filter, all } = command;
     let nodes = survey::prepare(&survey, context).await?;
     let reports: Vec<Report> = survey::query_all(&nodes, async |client, _| {

@@ -20,7 +20,7 @@ const AUTH_KEY: &str = "certs/auth.key";
 
 /// Subcommands of `backup secrets`.
 #[derive(Debug, Subcommand)]
-pub enum SecretsCommand {
+pub(crate) enum SecretsCommand {
     /// Save regions.toml, auth.key and the backups' keys, after checking that they open the backups
     ///
     /// Run this on a node. If the node cannot open every backup, repeat the command with the same

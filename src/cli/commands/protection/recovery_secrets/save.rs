@@ -16,7 +16,7 @@ use crate::error::CliError;
 
 /// Arguments of `backup secrets save`.
 #[derive(Debug, Args)]
-pub struct SaveArgs {
+pub(crate) struct SaveArgs {
     /// The file to create or complete
     file: PathBuf,
     /// Cluster configuration file

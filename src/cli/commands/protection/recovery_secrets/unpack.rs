@@ -23,7 +23,7 @@ const NODE_DAYS: u32 = 365;
 
 /// Arguments of `backup secrets unpack`.
 #[derive(Debug, Args)]
-pub struct UnpackArgs {
+pub(crate) struct UnpackArgs {
     /// The file from `atoll backup secrets save`
     file: PathBuf,
     /// An empty or new directory, which must have the same path on the nodes

@@ -31,7 +31,7 @@ use crate::{limits, text};
   atoll object get backups/shop.sql - | psql shop
 
 To resume an interrupted download, run the command again.")]
-pub struct ObjectGetArgs {
+pub(crate) struct ObjectGetArgs {
     /// BUCKET/KEY
     from: ObjectName,
     /// Destination file or directory; `-` writes to stdout [default: the object's name in the

@@ -13,7 +13,7 @@ mod transfer;
 
 use std::path::Path;
 
-use atoll_core::model::security::access::AccessKeyId;
+use atoll_core::model::security::AccessKeyId;
 use clap::{Args, Subcommand};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Map, Value};
@@ -34,7 +34,7 @@ use transfer::{Transfer, TransferredObject};
 
 /// S3 connection options.
 #[derive(Debug, Args)]
-pub struct S3Args {
+pub(crate) struct S3Args {
     /// S3 address of a node or load balancer [default: the address advertised by the --endpoint
     /// node]
     #[arg(
@@ -49,7 +49,7 @@ pub struct S3Args {
 
 impl S3Args {
     /// Creates an S3 client that uses the same credentials as the other commands.
-    pub async fn client(&self, connection: &ConnectionArgs) -> Result<S3Client, CliError> {
+    pub(crate) async fn client(&self, connection: &ConnectionArgs) -> Result<S3Client, CliError> {
         let node = connection.nodes().swap_remove(0);
         let key = key_for(std::slice::from_ref(&node), &connection.options)?;
         if key
@@ -95,7 +95,7 @@ struct RequestsArg {
 
 /// Arguments of `object`.
 #[derive(Debug, Args)]
-pub struct ObjectArgs {
+pub(crate) struct ObjectArgs {
     #[command(flatten)]
     s3: S3Args,
     #[command(subcommand)]
@@ -163,7 +163,7 @@ enum S3Command {
 }
 
 /// Runs `object`.
-pub async fn run(args: ObjectArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
+pub(crate) async fn run(args: ObjectArgs, context: &mut Context) -> Result<CommandOutcome, CliError> {
     let command = match args.command {
         ObjectCommand::Find(args) => return Box::pin(find::run(args, context)).await,
         ObjectCommand::S3(command) => command,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use atoll_core::model::limits::UPLOAD_PARTS_MAX;
-use atoll_core::model::objects::storage_class::{CLASS_HEADER, StorageClass};
+use atoll_core::model::objects::{CLASS_HEADER, StorageClass};
 use bytes::{Bytes, BytesMut};
 use clap::Args;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
@@ -35,7 +35,7 @@ use crate::limits;
   atoll object put lock.json state/lock --new        fails if the object exists in any region
 
 To resume an interrupted upload, run the command again. Files and parts that were already uploaded are skipped.")]
-pub struct ObjectPutArgs {
+pub(crate) struct ObjectPutArgs {
     /// Source file, or directory with --recursive; `-` reads stdin
     from: PathBuf,
     /// BUCKET/KEY; if it ends with a slash, the file name is appended

@@ -46,7 +46,6 @@ use serde::{Deserialize, Deserializer};
 
 use crate::error::ClientError;
 use crate::node::{DescribeOperation, NodeClient, Request, RequestPath};
-
 use open_enum::open_enum;
 
 /// A response in two forms: untyped JSON, which includes unknown fields, and the parsed value.

@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
-use hyper::{Method, StatusCode, Uri};
 use hyper::body::Incoming;
 use hyper::header::{HeaderMap, HeaderValue, IntoHeaderName, RETRY_AFTER};
+use hyper::{Method, StatusCode, Uri};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -175,7 +175,7 @@ impl NodeClient {
         operation: DescribeOperation<'_>,
     ) -> Result<BufferedResponse, ClientError> {
         let transferred = request.transferred.clone();
-let timeout = request.timeout.unwrap_or(self.timeout);
+        let timeout = request.timeout.unwrap_or(self.timeout);
         let http_request = self.http_request(request)?;
         let round_trip = async {
             let result = self.http.request(http_request).await;
@@ -278,7 +278,7 @@ let timeout = request.timeout.unwrap_or(self.timeout);
         operation: DescribeOperation<'_>,
     ) -> ClientError {
         let endpoint = self.endpoint.clone();
-let reason = root_reason(error);
+        let reason = root_reason(error);
         let connect_error = error
             .source()
             .and_then(|source| source.downcast_ref::<ConnectError>());
@@ -335,10 +335,10 @@ fn escape(text: &str) -> String {
     let mut escaped = String::new();
     for c in text.chars() {
         if c == '\\' || c.is_control() {
-escaped.extend(c.escape_default())
-} else {
-escaped.push(c)
-}
+            escaped.extend(c.escape_default())
+        } else {
+            escaped.push(c)
+        }
     }
     escaped
 }

@@ -2,15 +2,18 @@
 //! so that tools can preserve the node's JSON.
 
 use bytes::Bytes;
-use hyper::{Method, StatusCode};
 use hyper::header::CONTENT_TYPE;
+use hyper::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::types::{
+    KeysPage, PageQuery, PutOptions, Receipt, RecordKind, RecordName, RegisterResponse, RegisterValue,
+    collection,
+};
 use super::{ClientError, NodeClient, Request, RequestPath, absent_as_none};
-use super::types::{KeysPage, PageQuery, PutOptions, Receipt, RecordKind, RecordName, RegisterResponse, RegisterValue, collection};
 
 fn with_ttl(path: RequestPath, ttl_seconds: Option<u64>) -> RequestPath {
     let ttl = ttl_seconds.map(|seconds| seconds.to_string());

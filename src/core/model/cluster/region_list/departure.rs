@@ -10,10 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Epoch, MemberState, RegionEntry, RegionList, RegionListError};
 use crate::inject_bug;
-use crate::model::causality::session::SessionToken;
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, SessionToken, VersionVector};
 use crate::model::ids::{Incarnation, PartitionId, RegionId, ReplicaId, Seq};
-use crate::model::namespaces::namespace::NamespaceConfiguration;
+use crate::model::namespaces::NamespaceConfiguration;
 
 /// The version vectors of one region, by partition. Empty version vectors may be omitted.
 pub type RegionVectors = BTreeMap<PartitionId, VersionVector>;

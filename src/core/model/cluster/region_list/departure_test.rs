@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::model::cluster::region_list::NodeAddress;
-use crate::model::namespaces::namespace::Takeover;
-use crate::model::time::hlc::Hlc;
+use crate::model::namespaces::Takeover;
+use crate::model::time::Hlc;
 
 const PARTITION: PartitionId = PartitionId(2);
 

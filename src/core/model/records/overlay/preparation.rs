@@ -8,8 +8,7 @@ use std::iter::once;
 use std::sync::Arc;
 
 use crate::inject_bug;
-use crate::model::causality::stability::are_predecessors_stable;
-use crate::model::causality::vector::VersionVector;
+use crate::model::causality::{VersionVector, are_predecessors_stable};
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::namespaces::usage::{Growth, QuotaExceeded};
 use crate::model::objects::lock::{Lock, LockChange, LockRejection};
@@ -25,7 +24,7 @@ use crate::model::records::rows::{ObjectSummary, Purge, Row, Summary};
 use crate::model::request::{
     Applied, BatchRejection, Operation, Precondition, WriteEffect, WriteRejection, WriteRequest,
 };
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 /// A local commit under construction.
 #[derive(Debug)]

@@ -258,7 +258,7 @@ fn request(world: &World, action: &Action, value: &str) -> WriteRequest {
         operation,
         expires_at: None,
         notifications: Vec::new(),
-        lock_time: crate::model::time::hlc::WallTime::default(),
+        lock_time: crate::model::time::WallTime::default(),
     }
 }
 

@@ -12,13 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::inject_bug;
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::ids::{RegionId, ReplicaId, Seq};
 use crate::model::records::change::{ChangeMeta, DOT_BYTES};
 use crate::model::records::record::Version;
 use crate::model::records::rows::{Delta, JoinedVectors, LosingVersion, Operation, Row, RowRules, Summary};
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 /// Size that a bounded counter counts toward quotas.
 const VALUE_BYTES: u64 = 16;

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::BoundedOperation::{Add, Create, Delete, Grant, Rebalance, Reclaim};
 use super::*;
-use crate::model::causality::vector::VersionVector;
+use crate::model::causality::VersionVector;
 use crate::model::ids::{Incarnation, Key};
 use crate::model::request::Precondition;
 

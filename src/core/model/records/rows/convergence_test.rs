@@ -9,13 +9,13 @@ use proptest::prelude::*;
 use super::actions_test::{Step, policies, run, steps};
 use super::harness_test::{Acknowledged, Event, World};
 use crate::format::values;
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::objects::object::{ObjectValue, null_version, version_from_id};
 use crate::model::records::change::{ConflictPolicy, Delta, Replaces};
 use crate::model::records::record::{RecordId, RecordType, RowId, Version};
 use crate::model::records::rows::{ListedVersion, ObjectSummary, Row, Summary};
 use crate::model::request::Operation;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// A permutation of `0..len`.
 fn shuffled(len: usize, mut seed: u64) -> Vec<usize> {

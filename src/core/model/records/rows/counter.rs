@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::inject_bug;
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::{RegionId, ReplicaId};
 use crate::model::records::change::{ChangeMeta, has_expired};
 use crate::model::records::record::{RowId, Version};
@@ -24,7 +24,7 @@ use crate::model::records::rows::{
     Delta, JoinedVectors, LosingVersion, Operation, Purge, Row, RowRules, Summary,
 };
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Sums of increments and of decrements. The totals of one contribution grow together, so the
 /// lexicographic order is their chronological order.
@@ -180,7 +180,7 @@ impl CounterRow {
     /// Returns whether the counter has no additions left, because none were made or all were reset.
     /// Such a counter is treated as absent, and resetting it is a no-op.
     #[must_use]
-    pub fn is_reset(&self) -> bool {
+    pub(crate) fn is_reset(&self) -> bool {
         self.live().next().is_none()
     }
 
@@ -317,7 +317,7 @@ impl CounterRow {
     /// Returns the delta by which `origin` folds the other incarnations of its region, or `None` if
     /// there are too few. All changes of those incarnations must be stable.
     #[must_use]
-    pub fn plan_fold(&self, origin: ReplicaId) -> Option<Delta> {
+    pub(crate) fn plan_fold(&self, origin: ReplicaId) -> Option<Delta> {
         self.regions_to_fold().find(|region| *region == origin.region)?;
         let retired: Vec<&Contribution> = self
             .permanent(origin.region)

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::model::samples::{dot, replica};
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 /// A counter together with the changes that it has applied.
 #[derive(Clone, Default)]

@@ -13,7 +13,7 @@ use crate::model::records::record::RecordType;
 use crate::model::records::rows::bounded::BoundedDelta;
 use crate::model::records::rows::counter::{CounterExpiration, CounterFold};
 use crate::model::records::rows::{Collection, Purge};
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 /// Estimated encoded size of a replica ID with its counter totals.
 const REPLICA_TOTALS_BYTES: usize = 48;

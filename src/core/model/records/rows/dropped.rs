@@ -8,12 +8,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::records::change::ChangeMeta;
 use crate::model::records::record::{RecordType, RowId};
 use crate::model::records::rows::{Delta, JoinedVectors, LosingVersion, Operation, Purge, Row, RowRules};
 use crate::model::request::{Precondition, WriteRequest};
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 /// A record type that can be dropped as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

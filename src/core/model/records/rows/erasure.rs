@@ -3,7 +3,7 @@
 //! Values are removed by their dots, like expired values. An ordinary delete would also remove the
 //! newer values in the row, and its new timestamp could win against a client's concurrent write.
 
-use crate::model::causality::vector::VersionVector;
+use crate::model::causality::VersionVector;
 use crate::model::ids::SubKey;
 use crate::model::objects::object::{NULL_VERSION, ObjectValue};
 use crate::model::records::rows::{Delta, Purge, Row, RowRules as _};

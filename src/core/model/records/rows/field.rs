@@ -11,14 +11,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::inject_bug;
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::limits;
 use crate::model::records::change::ChangeMeta;
 use crate::model::records::record::Version;
 use crate::model::records::rows::{
     Delta, JoinedVectors, LosingVersion, LossReason, LostValue, Purge, Row, RowRules,
 };
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 /// Value type of a row with map field semantics. Each record type uses a distinct value type.
 pub trait FieldValue: Clone + PartialEq {
@@ -308,7 +308,7 @@ impl<V: FieldValue> RowRules for FieldRow<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::causality::vector::VersionVector;
+    use crate::model::causality::VersionVector;
     use crate::model::samples::dot;
 
     /// Writes a value that has observed the dots in `seen`, and returns the value that became

@@ -7,14 +7,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::ids::ReplicaId;
 use crate::model::records::change::ChangeMeta;
 use crate::model::records::rows::{
     Delta, JoinedVectors, LosingVersion, MemberRow, Operation, Purge, Row, RowRules, Summary,
 };
 use crate::model::request::{WriteRejection, WriteRequest};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Stored state of a flag. The row exists from the first write until a delete.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

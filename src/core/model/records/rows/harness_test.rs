@@ -8,20 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use crate::format::codec::DecodeError;
-use crate::format::keys::row::RowKey;
+use crate::format::keys::RowKey;
 use crate::format::values;
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::{PartitionId, RegionId, ReplicaId, SubKey};
-use crate::model::partitions::digest::{DigestTree, DigestUpdate, RowHasher};
 use crate::model::partitions::partition::PartitionState;
+use crate::model::partitions::{DigestTree, DigestUpdate, RowHasher};
 use crate::model::records::change::{Change, Commit, Delta, EncodedCommit};
 use crate::model::records::overlay::{Overlay, OverlayEntry, Preparation, RowConflict, RowSource, Workspace};
 use crate::model::records::record::{RecordId, RowId, Version};
 use crate::model::records::rows::{JoinedVectors, Row, Summary};
-use crate::model::replication::inbox::{Dequeued, Inbox};
+use crate::model::replication::{Dequeued, Inbox};
 use crate::model::request::{Applied, WriteRejection, WriteRequest};
-use crate::model::time::hlc::{HybridClock, WallTime};
-use crate::model::time::tick::Tick;
+use crate::model::time::{HybridClock, Tick, WallTime};
 
 const PARTITION: PartitionId = PartitionId(0);
 

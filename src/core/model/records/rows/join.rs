@@ -7,7 +7,7 @@
 //! byte-identical to applying the missing commits.
 
 use crate::inject_bug;
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::records::record::RowId;
 use crate::model::records::rows::{LosingVersion, Row, TypeMismatch, object};
 
@@ -49,7 +49,7 @@ impl JoinedVectors<'_> {
 ///
 /// # Errors
 /// Returns [`TypeMismatch`] if a row does not match the record's type.
-pub fn join(
+pub(crate) fn join(
     id: &RowId,
     target: Option<Row>,
     source: Option<Row>,

@@ -88,7 +88,7 @@ impl ConflictOutcome {
 
 /// Returns the versions that are lost when a repair replaces `before` with `after`.
 #[must_use]
-pub fn lost_in_repair(before: &Row, after: Option<&Row>) -> Vec<LosingVersion> {
+pub(crate) fn lost_in_repair(before: &Row, after: Option<&Row>) -> Vec<LosingVersion> {
     let after = after.map(|row| row.rules().values()).unwrap_or_default();
     let lost = before
         .rules()

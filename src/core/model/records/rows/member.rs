@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::inject_bug;
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::records::change::ChangeMeta;
 use crate::model::records::rows::{Delta, JoinedVectors, LosingVersion, Purge, Row, RowRules};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Stored state of a set member. The row exists only while the member is in the set.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -6,20 +6,20 @@
 //! the same changes produce the same bytes in any causal order. The variant order of every enum is
 //! part of the storage format, so only append.
 
-pub mod bounded;
-pub mod counter;
+pub(crate) mod bounded;
+pub(crate) mod counter;
 mod delta;
 mod dropped;
 mod erasure;
-pub mod field;
-pub mod flag;
-pub mod join;
+mod field;
+mod flag;
+mod join;
 mod loss;
-pub mod member;
+mod member;
 mod object;
 mod operation;
 mod purge;
-pub mod register;
+mod register;
 mod summary;
 mod visibility;
 
@@ -36,28 +36,31 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::{ReplicaId, SubKey};
 use crate::model::limits;
 use crate::model::objects::object::{ObjectValue, ObjectVersion};
 use crate::model::records::change::ChangeMeta;
 use crate::model::records::record::{RecordType, RowId, Version};
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 pub use counter::CounterRow;
 pub use delta::Delta;
 pub use dropped::{Collection, DropMarker};
 pub use field::{FieldRow, FieldValue, FieldVersion};
 pub use flag::FlagRow;
-pub use join::{JoinedVectors, join};
-pub use loss::{ConflictOutcome, LosingVersion, LossReason, LostValue, lost_in_repair};
+pub use join::JoinedVectors;
+pub(crate) use join::join;
+pub(crate) use loss::lost_in_repair;
+pub use loss::{ConflictOutcome, LosingVersion, LossReason, LostValue};
 pub use member::MemberRow;
 pub use object::{chunked_versions, chunks_of, manifests_of};
 pub use operation::Operation;
 pub use purge::{Purge, PurgeTrigger, TombstoneTally};
 pub use register::{RegisterRow, RegisterVersion};
-pub use summary::{ListedVersion, ObjectSummary, PartCounts, Summary};
+pub(crate) use summary::PartCounts;
+pub use summary::{ListedVersion, ObjectSummary, Summary};
 
 /// The stored CRDT state of a row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -249,7 +252,7 @@ impl Row {
     /// tombstone also has a footprint, but it never exceeds the footprint of the deleted value. A
     /// quota therefore never prevents a delete. For that reason, a drop marker has no footprint.
     #[must_use]
-    pub fn footprint_bytes(&self, id: &RowId) -> u64 {
+    pub(crate) fn footprint_bytes(&self, id: &RowId) -> u64 {
         if let Self::Dropped(_) = self {
             return 0;
         }

@@ -7,14 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::ids::SubKey;
 use crate::model::objects::object::{ChunkId, NULL_VERSION, ObjectBytes, ObjectValue, ObjectVersion};
 use crate::model::records::record::Version;
 use crate::model::records::rows::{
     Delta, FieldRow, FieldValue, FieldVersion, LosingVersion, LossReason, LostValue, Row,
 };
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 /// Returns the last-writer-wins sort key for a write to an object's `null` version. A lifecycle
 /// expiration sorts just above the version that it expired, so that every newer write wins over the

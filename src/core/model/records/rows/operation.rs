@@ -6,19 +6,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::frontier::Frontier;
-use crate::model::causality::vector::VersionVector;
+use crate::model::causality::{Frontier, VersionVector};
 use crate::model::ids::SubKey;
 use crate::model::limits;
+use crate::model::objects::ObjectStorage;
 use crate::model::objects::bucket::Versioning;
 use crate::model::objects::lock::LockChange;
 use crate::model::objects::object::{ObjectVersion, null_version, pair_bytes};
-use crate::model::objects::storage_class::ObjectStorage;
 use crate::model::records::change::{Content, DOT_BYTES};
 use crate::model::records::record::{RecordType, RowId, Version};
 use crate::model::records::rows::bounded::BoundedOperation;
 use crate::model::records::rows::{Collection, Purge};
-use crate::model::time::hlc::Hlc;
+use crate::model::time::Hlc;
 
 /// An object version has a main row, and a row each for its tags, ACL and storage class.
 const ROWS_PER_VERSION: usize = 4;
@@ -172,7 +171,7 @@ pub enum Operation {
 impl Operation {
     /// Returns the operation that deletes the value of a row.
     #[must_use]
-    pub fn deleting(id: &RowId) -> Self {
+    pub(crate) fn deleting(id: &RowId) -> Self {
         let mut remove = Vec::from_iter(id.sub_key.clone());
         match id.record.record_type {
             RecordType::Register => Self::DeleteRegister { context: None },

@@ -10,14 +10,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::causality::vector::{Dot, VersionVector};
+use crate::model::causality::{Dot, VersionVector};
 use crate::model::ids::{RegionId, SubKey};
 use crate::model::limits;
 use crate::model::records::change::has_expired;
 use crate::model::records::record::{RecordType, RowId};
 use crate::model::records::rows::{Row, RowRules, key_bytes};
-use crate::model::security::access::AccessKeyId;
-use crate::model::time::hlc::WallTime;
+use crate::model::security::AccessKeyId;
+use crate::model::time::WallTime;
 
 /// The versions to purge from one row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ impl Purge {
 
     /// Returns whether the purge names a version of `row` that is not a tombstone.
     #[must_use]
-    pub fn removes_value_of(&self, row: &Row) -> bool {
+    pub(crate) fn removes_value_of(&self, row: &Row) -> bool {
         let tombstones = row.rules().tombstones();
         row.dots()
             .iter()

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::*;
-use crate::model::causality::stability::Stability;
+use crate::model::causality::Stability;
 use crate::model::records::change::{ConflictPolicy, Content, Delta};
 use crate::model::records::rows::actions_test::{Step, policies, record, run_step, steps};
 use crate::model::records::rows::harness_test::World;

@@ -14,7 +14,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::inject_bug;
-use crate::model::causality::vector::Dot;
+use crate::model::causality::Dot;
 use crate::model::ids::ReplicaId;
 use crate::model::limits;
 use crate::model::records::change::{ChangeMeta, ConflictPolicy, Content, Replaces, outlives};
@@ -24,7 +24,7 @@ use crate::model::records::rows::{
     RowRules, Summary,
 };
 use crate::model::request::{WriteEffect, WriteRejection, WriteRequest};
-use crate::model::time::hlc::{Hlc, WallTime};
+use crate::model::time::{Hlc, WallTime};
 
 /// One version of a register.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

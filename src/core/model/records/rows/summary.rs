@@ -3,12 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::model::ids::SubKey;
+use crate::model::objects::ObjectStorage;
 use crate::model::objects::object::{NULL_VERSION, is_version, version_id};
-use crate::model::objects::storage_class::ObjectStorage;
 use crate::model::records::change::has_expired;
 use crate::model::records::record::{RecordType, RowId, Version};
 use crate::model::records::rows::Row;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Listing metadata of a register version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ pub enum Summary {
 
 /// The number of parts and the number of transient rows in a multi-row record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PartCounts {
+pub(crate) struct PartCounts {
     parts: u64,
     transient: u64,
 }
@@ -61,7 +61,7 @@ pub struct PartCounts {
 impl PartCounts {
     /// Returns the counts for one row. `None` represents an absent row.
     #[must_use]
-    pub fn for_row(row: Option<&Row>) -> Self {
+    pub(crate) fn for_row(row: Option<&Row>) -> Self {
         Self {
             parts: row.is_some_and(|row| !matches!(row, Row::Dropped(_))).into(),
             transient: row.is_some_and(Row::is_transient).into(),
@@ -87,7 +87,7 @@ impl Summary {
 
     /// Returns the summary of a set, map or upload after the counts of one row have changed.
     #[must_use]
-    pub fn with_counts(summary: Option<&Self>, before: PartCounts, after: PartCounts) -> Option<Self> {
+    pub(crate) fn with_counts(summary: Option<&Self>, before: PartCounts, after: PartCounts) -> Option<Self> {
         let (count, transient) = match summary {
             Some(Self::Parts { count }) => (*count, 0),
             Some(Self::Transient { count, transient }) => (*count, *transient),

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use crate::model::records::change::has_expired;
 use crate::model::records::rows::{DropMarker, Purge, Row};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 impl Row {
     /// Returns the row without the values that have expired at `now` or that `marker` has dropped.

@@ -9,7 +9,7 @@ use proptest::sample::Index;
 
 use super::*;
 use crate::format::values;
-use crate::model::causality::stability::Stability;
+use crate::model::causality::Stability;
 use crate::model::ids::SubKey;
 use crate::model::records::record::{RecordId, RecordType, RowId};
 use crate::model::records::rows::actions_test::record;

@@ -10,7 +10,7 @@ use crate::model::limits;
 use crate::model::security::access::Grant;
 use crate::model::security::policy::Policy;
 use crate::model::security::rate_limit::RateLimit;
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Number of random bits in an access key ID.
 const ID_BITS: u32 = 80;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::ids::Tenant;
 use crate::model::security::access::{AccessKeyId, UserId};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// Maximum number of entries in a list, which then takes about 50 KB.
 const ENTRIES_MAX: usize = 1024;

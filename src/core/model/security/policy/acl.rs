@@ -179,7 +179,7 @@ mod tests {
     use super::*;
     use crate::model::limits;
     use crate::model::security::policy::{AccessRequest, Policy, RequestContext};
-    use crate::model::time::hlc::WallTime;
+    use crate::model::time::WallTime;
 
     fn key(number: u128) -> AccessKeyId {
         AccessKeyId::new(number << 48)

@@ -25,7 +25,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::model::ids::{Namespace, Tenant};
 use crate::model::objects::bucket::{Bucket, RESTRICT_PUBLIC_BUCKETS};
 use crate::model::security::access::{AccessKeyId, Grant, Principal, Resource, Role};
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 use condition::PolicyCondition;
 use pattern::Patterns;
 use permission::PermissionSet;

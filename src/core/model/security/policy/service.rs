@@ -8,7 +8,7 @@ use crate::model::security::access::Principal;
 use crate::model::security::policy::{
     ConditionKey, Decision, Permission, Policy, PolicyInput, RequestContext,
 };
-use crate::model::time::hlc::WallTime;
+use crate::model::time::WallTime;
 
 /// The service principal that delivers access logs. Other service principals never match.
 pub const LOG_SERVICE: &str = "logging.s3.amazonaws.com";

@@ -30,6 +30,10 @@
 //! - `peer_http`: HTTP between nodes, for `relay` and `placements`
 //! - `console`: the web console's files
 //! - `path`, `query`, `headers` and `body`: request parsing
+//! - `parsing`: memory accounting for parsed input
+//! - `http_request` and `responses`: the input and output of handlers
+//! - `observer` and `traces`: request metrics and trace context
+//! - `redact`: removal of file paths and network addresses from messages
 //! - `problem` and `errors`: RFC 9457 error responses
 //! - `openapi`: the OpenAPI document
 //! - `server`: listeners and connections
@@ -44,9 +48,15 @@
 //! # Making changes
 //!
 //! - **Endpoint:** add an `Endpoint` to the `ENDPOINTS` next to its handler, and list any new table in
-//!   `routes`. The entry determines routing, authorization and the OpenAPI document.
+//!   `routes`. The entry determines routing, authorization and the OpenAPI document. List the
+//!   endpoint's role in `docs/reference/permissions.md`, which a test checks.
+//! - **Bucket setting:** add a `Document` variant in `s3/buckets/documents.rs`, the operations in
+//!   `s3/operations.rs`, and the subresource in `s3/access_log/record.rs`. `s3/mod.rs` lists all
+//!   steps.
 //! - **Record operation:** add a `Handler::Write` entry to the record type's file in `v1/data`. Its
-//!   function builds the `Operation`. `v1/data/batch.rs` renders the effect.
+//!   function builds the `Operation`. `v1/data/batch.rs` renders the effect. If the operation
+//!   accepts no TTL, list it in `v1/data/operation_input.rs`. Add the operation to both client
+//!   libraries in `src/clients/`.
 //! - **Admin job:** implement it in `atoll_services`, define its bodies and calls in
 //!   `atoll_client::admin`, and add its handlers to `v1/cluster`.
 //! - **Component for a handler:** add a field in `state`, and set it in `construction`.

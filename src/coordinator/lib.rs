@@ -45,8 +45,8 @@
 //! - **A namespace setting:** extend `NamespaceChange` and `StoredSetting` in `atoll-core`, the
 //!   namespace catalog in `atoll-cluster`, and `settings_to_write` and the validation in
 //!   `namespaces/settings.rs`. Restore the setting in the `backup` module of `atoll-services`.
-//! - **A bucket setting:** all settings of a bucket share one record, so only their validation
-//!   belongs here, in `namespaces/buckets.rs`.
+//! - **A bucket setting:** all settings of a bucket share one record, so a new document needs no
+//!   change here. `atoll-api` validates the documents.
 //! - **A component:** add a `component!` entry to `construction.rs`, after its dependencies.
 // Proving that a future is `Send` descends through every component that it references.
 #![recursion_limit = "256"]

@@ -35,13 +35,16 @@
 //! # Making changes
 //!
 //! - **A record operation:** append a variant in `model/records/rows/operation.rs`, and handle it
-//!   in the file of its record type and in `model/records/overlay/preparation.rs`. Add it to
-//!   `model/records/rows/actions_test.rs` for the convergence tests, and expose it in `atoll_api`.
-//!   Extend `delta.rs` only if no existing delta expresses the change.
+//!   in the file of its record type. An operation on several rows also needs a case in
+//!   `model/records/overlay/preparation.rs`. Declare its permission in `model/request/write.rs`.
+//!   Add it to `model/records/rows/actions_test.rs` for the convergence tests, and expose it in
+//!   `atoll_api`. Extend `delta.rs` only if no existing delta expresses the change. A new variant
+//!   is a format change, and needs a sample in `tests/fuzz/seeds/peer_requests.rs`.
 //! - **A bucket setting:** name its document in `model/objects/bucket.rs`, and parse it in
-//!   `src/api/s3/`. Documents replicate with the namespace configuration.
+//!   `src/api/s3/`. Declare its permissions in `model/security/policy/permission.rs`. Documents
+//!   replicate with the namespace configuration.
 //! - **A configuration option:** extend `raw.rs`, `parse.rs` and `options.rs` in `config/`.
-//!   Describe the option in `regions.toml` and `docs/reference/configuration.md`.
+//!   Describe the option in `regions.toml`, and run `scripts/ci/docs --generate`.
 //! - **A request between nodes:** append it in `format/requests.rs`, and declare its permitted
 //!   senders in `format/request_scope.rs`. Add the call to `src/cluster/rpc/calls.rs`, the handler
 //!   to `src/node/peer_requests.rs`, and a sample to `tests/fuzz/seeds/peer_requests.rs`.

@@ -40,8 +40,8 @@
 //!   `atoll_replication` are built in `wiring/` instead.
 //! - **A request between nodes:** dispatch it in `peer_requests.rs`, and supply the component that
 //!   handles it in `wiring/peer_requests.rs`.
-//! - **A metric:** write it in the matching file of `metrics/`, and list it in
-//!   `docs/reference/metrics.md`.
+//! - **A metric:** write it in the matching file of `metrics/`, and run
+//!   `scripts/ci/docs --generate` to update the metrics reference.
 //! - **A port:** add it to `ports.rs`, and supply it in `start.rs`, `test_kit.rs` and
 //!   `simulations/world/boot.rs`.
 // Proving that a future is `Send` descends through every component that it references.

@@ -33,8 +33,8 @@
 //! - **A resource pool:** extend `Budget` or `Queue` in `admission/pools.rs`, including `ALL`.
 //!   Define the capacity in `atoll_core::model::limits`, and list the pool in
 //!   `docs/reference/resource-limits.md`.
-//! - **A counter:** add it to `telemetry/counts.rs`, export it in `src/node/metrics/`, and list it
-//!   in `docs/reference/metrics.md`.
+//! - **A counter:** add it to `telemetry/counts.rs`, export it in `src/node/metrics/`, and run
+//!   `scripts/ci/docs --generate` to update the metrics reference.
 //! - **A port method:** implement it for the real and the simulated port, and extend their
 //!   conformance suite.
 

@@ -14,6 +14,9 @@ use tracing_subscriber::EnvFilter;
 /// error.
 const FILTER_DEFAULT: &str = "warn,atoll=info,openraft=off,s3s=off";
 
+/// The prefix of log targets in version 1.0, which was a single crate.
+const TARGET_PREFIX_1_0: &str = "atoll::";
+
 /// Guard that flushes buffered log lines when dropped. Hold it until the process exits.
 #[derive(Debug)]
 pub struct LogGuard {
@@ -26,6 +29,10 @@ fn directives(rust_log: &str) -> String {
     // Treat an empty value as unset. It usually comes from expanding an undefined variable.
     if rust_log.trim().is_empty() {
         FILTER_DEFAULT.to_owned()
+    } else if rust_log.contains(TARGET_PREFIX_1_0) {
+        // Many top-level modules of 1.0 are now crates. The warning about the others must pass the filter.
+        let translated = rust_log.replace(TARGET_PREFIX_1_0, "atoll_");
+        format!("s3s=off,{}=warn,{translated}", module_path!())
     } else {
         format!("s3s=off,{rust_log}")
     }
@@ -71,6 +78,11 @@ pub fn init_telemetry(encoding: LogEncoding) -> LogGuard {
             error,
             "invalid RUST_LOG, using the default filter"
         );
+    } else if rust_log.contains(TARGET_PREFIX_1_0) {
+        tracing::warn!(
+            value = rust_log,
+            "RUST_LOG has outdated targets that may match nothing, use crate names such as atoll_replication"
+        );
     }
     LogGuard { _worker: worker }
 }
@@ -78,6 +90,15 @@ pub fn init_telemetry(encoding: LogEncoding) -> LogGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn targets_of_version_1_0_select_crates_and_enable_the_warning() {
+        assert_eq!(
+            directives("atoll::replication=debug"),
+            "s3s=off,atoll_node::telemetry=warn,atoll_replication=debug"
+        );
+        assert_eq!(directives("atoll=debug"), "s3s=off,atoll=debug");
+    }
 
     #[test]
     fn s3s_logging_requires_explicit_directive() {

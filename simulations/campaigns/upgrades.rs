@@ -178,7 +178,8 @@ fn stored_level(world: &World, site: Site) -> LevelState {
     identity.map_or(LevelState::finalized(OLD), |identity| identity.level())
 }
 
-/// Checks invariant 27, and that no log has a new format while an old binary could still start.
+/// Checks that a level is active only after every node has durably required it (invariant 27),
+/// and that no log has a new format while an old binary could still start.
 fn check_disks(world: &World) {
     let recorder = world.recorder();
     let sites = world.sites();

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use atoll_runtime::env::{Entropy as _, SeededEntropy};
 use proptest::prelude::*;
+use proptest::test_runner::FileFailurePersistence;
 
 use super::test_cluster::{Cluster, add_if, assert_accepted, contains, fields, members, members_if, put_if};
 use super::{Analysis, check_all, situations};
@@ -185,8 +186,17 @@ fn numbers(seed: u64) -> impl Iterator<Item = u64> {
     std::iter::repeat_with(move || entropy.next_u64())
 }
 
+/// Stores the seeds of failed cases next to this file.
+fn property_config() -> ProptestConfig {
+    ProptestConfig {
+        cases: 150,
+        failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("regressions"))),
+        ..ProptestConfig::default()
+    }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
+    #![proptest_config(property_config())]
 
     #[test]
     fn accepts_model_histories_with_and_without_logs(steps in prop::collection::vec(any::<u64>(), 0..250)) {

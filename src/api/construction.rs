@@ -10,7 +10,6 @@ use atoll_core::config::ClusterConfig;
 use atoll_core::model::limits;
 use atoll_core::model::objects::Day;
 use atoll_objects::{MissingObjects, Objects};
-use atoll_services::admin::NodeAdmin;
 use atoll_services::{ClusterMetadata, ServiceLayer};
 
 use crate::placements::EngineRouter;
@@ -51,6 +50,7 @@ impl EngineApi {
             status: Arc::clone(&state.status),
             render_metrics: parts.render_metrics,
             document: DOCUMENT.clone(),
+            checker: Arc::clone(&state.health_checker),
         };
         let native = NativeApi {
             region: state.identity.region,
@@ -106,11 +106,13 @@ impl EngineApiParts<'_> {
             settings_store: Arc::clone(&self.coordinator.settings_store),
             security: Arc::clone(security),
             feeds: Arc::clone(&self.services.feeds),
+            health: Arc::clone(&self.state.health),
+            placements: Arc::clone(&self.coordinator.placements),
         }
     }
 
     fn cluster_api(&self, settings: &Arc<ApiSettings>, security: &Arc<Security>) -> ClusterApi {
-        let NodeAdmin { packs, .. } = &*self.services.node_admin;
+        let node_admin = &self.services.node_admin;
         ClusterApi {
             engines: Arc::clone(&self.engines),
             scope: self.state.scope.clone(),
@@ -127,7 +129,7 @@ impl EngineApiParts<'_> {
             quotas: Arc::clone(&self.state.quotas),
             confirmations: Arc::clone(&self.coordinator.confirmations),
             health_checker: Arc::clone(&self.state.health_checker),
-            pack_region: Arc::clone(&packs.region),
+            pack_region: Arc::clone(&node_admin.packs.region),
             audit_heads: Arc::clone(&self.metadata.audit_heads),
             iam: Arc::clone(&self.coordinator.iam),
             departures: Arc::clone(&self.services.departures),
@@ -146,8 +148,12 @@ impl EngineApiParts<'_> {
             backups: Arc::clone(&self.services.backups),
             feeds: Arc::clone(&self.services.feeds),
             sinks: Arc::clone(&self.services.sinks),
-            node_admin: Arc::clone(&self.services.node_admin),
+            node_admin: Arc::clone(node_admin),
             replication_admin: Arc::clone(&self.services.replication_admin),
+            surveyor: Arc::clone(&node_admin.surveyor),
+            encryption: node_admin.encryption.clone(),
+            status: Arc::clone(&self.state.status),
+            backup_jobs: Arc::clone(&self.services.backups.jobs),
         }
     }
 
@@ -182,6 +188,9 @@ impl EngineApiParts<'_> {
             access_logs: AccessLogBuffer::new(&self.config.objects, Arc::clone(&self.state.counters)),
             tracer: Arc::clone(&self.state.tracer),
             observer: Arc::clone(&self.observer),
+            settings_store: Arc::clone(&self.coordinator.settings_store),
+            barriers: Arc::clone(&self.coordinator.executor.barriers),
+            admissions: Arc::clone(&self.state.admissions),
         }
     }
 }

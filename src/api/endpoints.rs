@@ -70,8 +70,8 @@ pub enum Handler {
     /// result.
     Read(RecordType, RenderRead),
     /// A write. The function builds an operation, which the coordinator executes. The string is the
-    /// operation's name in batches, or empty if it has no such name.
-    Write(RecordType, &'static str, BuildOperation),
+    /// operation's name in batches, if it has one.
+    Write(RecordType, Option<&'static str>, BuildOperation),
     /// A batch of writes.
     Batch,
     /// A namespace request, with its audit action name. Subject to load shedding, like record
@@ -316,7 +316,7 @@ impl Endpoint {
     pub(crate) fn required_role(&self) -> Option<(Role, Resource<'static>)> {
         match self.handler {
             Handler::Read(..) => Some((Role::Reader, Resource::Tenant)),
-            Handler::Write(_, RECLAIM, _) => Some((Role::Admin, Resource::Tenant)),
+            Handler::Write(_, Some(RECLAIM), _) => Some((Role::Admin, Resource::Tenant)),
             Handler::Write(..) | Handler::Batch => Some((Role::Writer, Resource::Tenant)),
             Handler::Namespaces(..) if self.verb.writes() => Some((Role::Admin, Resource::Tenant)),
             Handler::Feeds(..) if self.verb.writes() => Some((Role::Writer, Resource::Tenant)),
@@ -343,9 +343,9 @@ impl Endpoint {
             Handler::Read(record_type, _) if self.param_count == 1 => (record_type, "list"),
             Handler::Read(record_type, _) => (record_type, "get"),
             // Writes to a single member or field have no batch operation name.
-            Handler::Write(record_type, "", _) if self.verb == Verb::Delete => (record_type, "delete"),
-            Handler::Write(record_type, "", _) => (record_type, "put"),
-            Handler::Write(record_type, name, _) => (record_type, name),
+            Handler::Write(record_type, None, _) if self.verb == Verb::Delete => (record_type, "delete"),
+            Handler::Write(record_type, None, _) => (record_type, "put"),
+            Handler::Write(record_type, Some(name), _) => (record_type, name),
             Handler::Batch => return "batch".to_owned(),
             Handler::Namespaces(name, _)
             | Handler::Feeds(name, _)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use atoll_auth::AuthKey;
 use atoll_auth::audit::AuditLog;
 use atoll_auth::oidc::Providers;
-use atoll_cluster::health::{HealthChecker, StatusReporter};
+use atoll_cluster::health::{HealthChecker, HealthMonitor, StatusReporter};
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::{AccessCatalog, AccessRules, Authorizer, EngineScope, Quotas, RateLimiter};
 use atoll_cluster::state::{NodeIdentity, PartitionTable, PeerRegions};
@@ -25,10 +25,10 @@ use atoll_objects::{MissingObjects, Objects};
 use atoll_runtime::env::{ClusterClock, Entropy};
 use atoll_services::access::{AccessKeyAdmin, AuditHeadPublisher, KmsKeys};
 use atoll_services::admin::{
-    DepartureSurvey, Departures, Inspector, NodeAdmin, PlacementAdmin, RegionAdmin, ReplicationAdmin,
-    Upgrades,
+    DepartureSurvey, Departures, DurabilitySurveyor, EncryptionAdmin, Inspector, NodeAdmin, PlacementAdmin,
+    RegionAdmin, ReplicationAdmin, Upgrades,
 };
-use atoll_services::backup::BackupService;
+use atoll_services::backup::{BackupService, Jobs};
 use atoll_services::cdc::feed::Feeds;
 use atoll_services::cdc::sink::SinkService;
 use atoll_services::merge_handlers::MergeHandlers;
@@ -119,6 +119,8 @@ pub struct DataApi {
     pub(crate) merge_handlers: Arc<MergeHandlers>,
     pub(crate) security: Arc<Security>,
     pub feeds: Arc<Feeds>,
+    pub(crate) health: Arc<HealthMonitor>,
+    pub(crate) placements: Arc<PlacementRouter>,
 }
 
 /// State of the `/v1/cluster` handlers.
@@ -159,6 +161,10 @@ pub struct ClusterApi {
     pub sinks: Arc<SinkService>,
     pub node_admin: Arc<NodeAdmin>,
     pub replication_admin: Arc<ReplicationAdmin>,
+    pub(crate) surveyor: Arc<DurabilitySurveyor>,
+    pub(crate) encryption: Option<Arc<dyn EncryptionAdmin>>,
+    pub(crate) status: Arc<StatusReporter>,
+    pub(crate) backup_jobs: Arc<Jobs>,
 }
 
 /// State of the health probes and the metrics endpoint.
@@ -170,4 +176,5 @@ pub struct HealthApi {
     pub render_metrics: RenderMetrics,
     /// The OpenAPI document.
     pub(crate) document: Bytes,
+    pub(crate) checker: Arc<HealthChecker>,
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use atoll_cluster::metadata::ClusterCatalogs;
+use atoll_cluster::state::PeerRegions;
 use atoll_cluster::{EngineState, component};
 use atoll_coordinator::cluster::RegionListManager;
 use atoll_coordinator::routing::PlacementRouter;
@@ -22,6 +23,7 @@ use crate::redaction::ErasureRecords;
 /// node creates one instance on the global engine, which replicates that metadata.
 pub struct ClusterMetadata {
     pub catalogs: Arc<ClusterCatalogs>,
+    pub peers: Arc<PeerRegions>,
     pub placements: Arc<PlacementRouter>,
     /// Changes the cluster's region list, which defines the placements.
     pub membership: Arc<RegionListManager>,
@@ -88,6 +90,7 @@ impl ClusterMetadata {
         );
         Ok(Self {
             catalogs: Arc::clone(&node.cluster),
+            peers: Arc::clone(&node.cluster.peers),
             placements: Arc::clone(&coordinator.placements),
             membership,
             iam,

@@ -28,7 +28,7 @@ const REBUILDING_BY_503: &str = "rebuilding=503";
 const PARTIAL_BY_503: &str = "partial=503";
 
 pub(super) async fn durability(api: &HealthApi) -> HttpResult {
-    let report = api.status.checker.durability_report();
+    let report = api.checker.durability_report();
     let status = if report.state <= DurabilityState::Reduced {
         StatusCode::OK
     } else {
@@ -69,13 +69,13 @@ pub(super) async fn probe(
             .reasons
             .push("an operator has drained this region from DNS".to_owned());
     }
-    if has_param(REBUILDING_BY_503) && !api.status.checker.is_rebuilt() {
+    if has_param(REBUILDING_BY_503) && !api.checker.is_rebuilt() {
         health.region_serves = false;
         health
             .reasons
             .push("the region has not confirmed that its missing copies are rebuilt".to_owned());
     }
-    if has_param(PARTIAL_BY_503) && api.status.checker.is_partly_unavailable() {
+    if has_param(PARTIAL_BY_503) && api.checker.is_partly_unavailable() {
         health.region_serves = false;
     }
     let status = if passes(&health) {

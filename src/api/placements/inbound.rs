@@ -93,7 +93,7 @@ fn admit(api: &NativeApi, proxied: &ProxiedRequest) -> Result<(Arc<EngineApi>, P
         .ok_or(RelayOutcome::NotServing)?;
     // No load balancer keeps proxied requests away from an unhealthy node.
     let data = &engine.native.data;
-    if data.feeds.health.has_healthier_peer(data.clock.tick()) {
+    if data.health.has_healthier_peer(data.clock.tick()) {
         return Err(RelayOutcome::NotServing);
     }
     let usage = api.security.access.usage(proxied.principal);

@@ -160,9 +160,7 @@ impl EngineRouter {
         let is_plain = name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
-        is_plain
-            && groups.holds(SYSTEM_PARTITION)
-            && !scope.global_namespaces.bindings.is_bound_in_any_tenant(name)
+        is_plain && groups.holds(SYSTEM_PARTITION) && !scope.is_bound_in_any_tenant(name)
     }
 
     fn definition(&self, name: PlacementName) -> Option<&PlacementRecord> {

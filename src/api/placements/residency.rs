@@ -23,13 +23,13 @@ pub(crate) struct Residency {
 impl Residency {
     /// Returns the cluster's active feature level.
     pub(crate) fn active_level(&self) -> FeatureLevel {
-        self.scope.global_peers.levels.active()
+        self.scope.active_level()
     }
 
     /// Returns the binding of a namespace, or `None` until this node has resynced the bindings.
     pub(super) fn binding(&self, namespace: &Namespace) -> Option<Binding> {
         let is_synced = self.groups.holds(SYSTEM_PARTITION);
-        is_synced.then(|| self.scope.global_namespaces.binding(namespace))
+        is_synced.then(|| self.scope.binding(namespace))
     }
 
     /// Subscribes to the inputs of [`Self::binding`].
@@ -59,7 +59,7 @@ impl Residency {
         if !self.groups.holds(SYSTEM_PARTITION) {
             return false;
         }
-        let list = self.scope.global_peers.list();
+        let list = self.scope.cluster_list();
         let namespaces = &self.scope.global_namespaces;
         let serves = |location: Location| {
             location.is_none_or(|name| {

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use atoll_cluster::metadata::namespaces::NamespaceCatalog;
 use atoll_cluster::metadata::{AccessCatalog, Authorizer, EngineScope};
 use atoll_cluster::state::{GroupTable, NodeIdentity, PeerRegions};
-use atoll_coordinator::consistency::{RemoteLookups, Sessions};
+use atoll_coordinator::consistency::{Barriers, RemoteLookups, Sessions};
+use atoll_coordinator::namespaces::SettingsStore;
 use atoll_coordinator::request::{Admitter, Executor, Replicas};
 use atoll_coordinator::routing::{ClusterRegions, PlacementRouter};
 use atoll_objects::Objects;
 use atoll_objects::chunks::ChunkReplicator;
+use atoll_runtime::admission::Admissions;
 use atoll_runtime::env::{ClusterClock, Entropy};
 use atoll_runtime::telemetry::Tracer;
 use atoll_services::access::KmsKeys;
@@ -46,4 +48,7 @@ pub struct S3Api {
     pub access_logs: AccessLogBuffer,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) observer: Arc<dyn RequestObserver>,
+    pub(crate) settings_store: Arc<SettingsStore>,
+    pub(crate) barriers: Arc<Barriers>,
+    pub(crate) admissions: Arc<Admissions>,
 }

@@ -1,9 +1,12 @@
 //! The relation of an engine to the node's global engine (decision 0085).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use atoll_core::model::cluster::placement::{PlacementId, PlacementName};
-use atoll_core::model::ids::Namespace;
+use atoll_core::model::cluster::{FeatureLevel, RegionList};
+use atoll_core::model::ids::{Namespace, Tenant};
+use atoll_core::model::namespaces::Binding;
 
 use crate::metadata::namespaces::NamespaceCatalog;
 use crate::state::PeerRegions;
@@ -50,5 +53,59 @@ impl EngineScope {
     pub fn any_placed_namespace(&self) -> Option<Namespace> {
         let bound = self.global_namespaces.bindings.bound_to(self.name()?);
         bound.into_iter().find(|name| !name.is_whole_tenant())
+    }
+
+    /// Returns the location of a namespace.
+    #[must_use]
+    pub fn binding(&self, namespace: &Namespace) -> Binding {
+        self.global_namespaces.binding(namespace)
+    }
+
+    /// Returns whether any tenant has a binding for `name`, which has no tenant prefix.
+    #[must_use]
+    pub fn is_bound_in_any_tenant(&self, name: &str) -> bool {
+        self.global_namespaces.bindings.is_bound_in_any_tenant(name)
+    }
+
+    /// Resolves a bucket name that is unique across tenants. The caller's own bucket takes precedence.
+    #[must_use]
+    pub fn resolve_bucket(&self, own: Namespace) -> Namespace {
+        self.global_namespaces.resolve_bucket(own)
+    }
+
+    /// Returns the placed namespaces of a tenant, or of the whole cluster.
+    #[must_use]
+    pub fn placed_namespaces(&self, tenant: Option<Tenant>) -> Vec<(Namespace, PlacementName)> {
+        self.global_namespaces.bindings.placed(tenant)
+    }
+
+    /// Returns the placements that have at least one namespace.
+    #[must_use]
+    pub fn used_placements(&self) -> BTreeSet<PlacementName> {
+        self.global_namespaces.bindings.placements(None)
+    }
+
+    /// Returns the ID of the cluster's restore, or 0 if there was none.
+    #[must_use]
+    pub fn restore_id(&self) -> u64 {
+        self.global_namespaces.restore.id()
+    }
+
+    /// Returns the cluster's region list, which defines the placements.
+    #[must_use]
+    pub fn cluster_list(&self) -> &Arc<RegionList> {
+        self.global_peers.list()
+    }
+
+    /// Returns the feature level whose formats may be stored and sent.
+    #[must_use]
+    pub fn active_level(&self) -> FeatureLevel {
+        self.global_peers.levels.active()
+    }
+
+    /// Returns whether this node is new and is about to activate its highest feature level.
+    #[must_use]
+    pub fn expects_activation(&self) -> bool {
+        self.global_peers.levels.expects_activation()
     }
 }

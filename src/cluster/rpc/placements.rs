@@ -185,8 +185,7 @@ impl PlacementNetwork {
         let selected = self.tunnels.route(peer)?;
         let hubs = peers.links().filter(|link| {
             peers
-                .routing
-                .layout
+                .hub_layout()
                 .connects(link.peer().region, local.region, peer.region)
                 && link.is_up()
                 && link.is_reachable(clock.tick(), peers.timeout_ms())
@@ -201,7 +200,7 @@ impl PlacementNetwork {
         let peer = PeerNode::from(connection.peer());
         let peers = &self.tunnels.peers;
         let mut lists = peers.subscribe();
-        let mut routes = peers.routing.table.subscribe();
+        let mut routes = peers.subscribe_to_routes();
         let reason = loop {
             if !self.admits(peer, &route) {
                 break "has changed";

@@ -174,10 +174,14 @@ impl GroupTable {
         generation.is_multiple_of(2).then_some(generation)
     }
 
-    /// Sets whether the replica's data is complete. Clear the flag before removing any data, and
-    /// set it only after all data has arrived.
-    pub fn set_held(&self, partition: PartitionId, is_held: bool) {
-        self.update_replica(partition, |replica| replica.is_present = is_held);
+    /// Marks the replica's data as complete. Call this only after all data has arrived.
+    pub fn mark_complete(&self, partition: PartitionId) {
+        self.update_replica(partition, |replica| replica.is_present = true);
+    }
+
+    /// Marks the replica's data as incomplete. Call this before removing any data.
+    pub fn mark_incomplete(&self, partition: PartitionId) {
+        self.update_replica(partition, |replica| replica.is_present = false);
     }
 
     /// Sets whether this region has resynced the partition. A resynced partition has all data that
@@ -192,10 +196,14 @@ impl GroupTable {
         self.replica(partition).is_none_or(|replica| replica.is_resynced)
     }
 
-    /// Sets whether the replica is about to be dropped. While this flag is set, the replica cannot
-    /// serve reads.
-    pub fn set_dropping(&self, partition: PartitionId, is_dropping: bool) {
-        self.update_replica(partition, |replica| replica.is_dropping = is_dropping);
+    /// Stops the replica from serving reads, because it is about to be dropped.
+    pub fn start_dropping(&self, partition: PartitionId) {
+        self.update_replica(partition, |replica| replica.is_dropping = true);
+    }
+
+    /// Reverses [`Self::start_dropping`].
+    pub fn stop_dropping(&self, partition: PartitionId) {
+        self.update_replica(partition, |replica| replica.is_dropping = false);
     }
 
     pub fn is_dropping(&self, partition: PartitionId) -> bool {
@@ -498,7 +506,7 @@ mod tests {
     #[test]
     fn reacquired_replica_has_new_generation() {
         let single_node = GroupTable::single_node("n1".parse().unwrap(), PartitionCount::new(4).unwrap());
-        single_node.set_held(PartitionId(1), false);
+        single_node.mark_incomplete(PartitionId(1));
         assert!(
             !single_node.holds(PartitionId(1))
                 && !single_node.leads(PartitionId(1))
@@ -506,13 +514,13 @@ mod tests {
         );
         let table = table();
         let before = table.replica_generation(PartitionId(1));
-        table.set_held(PartitionId(1), true);
+        table.mark_complete(PartitionId(1));
         assert!(before.is_some() && table.replica_generation(PartitionId(1)) == before);
-        table.set_held(PartitionId(1), false);
-        table.set_held(PartitionId(1), false);
+        table.mark_incomplete(PartitionId(1));
+        table.mark_incomplete(PartitionId(1));
         assert!(!table.holds(PartitionId(1)) && table.holds(PartitionId(0)));
         assert_eq!(table.held((0..4).map(PartitionId)).len(), 3);
-        table.set_held(PartitionId(1), true);
+        table.mark_complete(PartitionId(1));
         assert!(table.holds(PartitionId(1)) && table.replica_generation(PartitionId(1)) != before);
     }
 
@@ -523,13 +531,13 @@ mod tests {
         assert!(!table.holds(PartitionId(1)) && table.has_replica(PartitionId(1)));
         table.set_unassigned(PartitionId(1), false);
         assert!(table.holds(PartitionId(1)));
-        table.set_dropping(PartitionId(1), true);
-        table.set_held(PartitionId(1), true);
+        table.start_dropping(PartitionId(1));
+        table.mark_complete(PartitionId(1));
         assert!(!table.holds(PartitionId(1)));
-        table.set_held(PartitionId(1), false);
-        table.set_dropping(PartitionId(1), false);
+        table.mark_incomplete(PartitionId(1));
+        table.stop_dropping(PartitionId(1));
         assert!(!table.holds(PartitionId(1)));
-        table.set_held(PartitionId(1), true);
+        table.mark_complete(PartitionId(1));
         assert!(table.holds(PartitionId(1)));
     }
 

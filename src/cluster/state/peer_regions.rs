@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use atoll_core::inject_bug;
 use atoll_core::model::causality::{MemberVector, VersionVector};
-use atoll_core::model::cluster::{Epoch, HubLayout, MemberState, PeerNode, RegionList, Secondary};
+use atoll_core::model::cluster::{
+    Epoch, HubLayout, MemberState, PeerNode, RegionList, RouteTable, Secondary,
+};
 use atoll_core::model::ids::{PartitionId, RegionId};
 use atoll_runtime::env::{Clock as _, ClusterClock, Connection};
 use atoll_runtime::wait::{ChangeNotifier, Subscription};
@@ -481,6 +483,15 @@ impl PeerRegions {
     /// Returns the configured hubs of all regions.
     pub fn hub_layout(&self) -> &HubLayout {
         &self.routing.layout
+    }
+
+    /// Returns the routes that this node has selected.
+    pub fn routes(&self) -> Arc<RouteTable> {
+        self.routing.table.get()
+    }
+
+    pub(crate) fn subscribe_to_routes(&self) -> Subscription {
+        self.routing.table.subscribe()
     }
 }
 

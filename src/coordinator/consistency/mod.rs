@@ -13,6 +13,7 @@ mod session_requests;
 mod sessions;
 pub(crate) mod staleness;
 
+pub use barriers::Barriers;
 pub use frontiers::Frontiers;
 pub use global_quorum::GlobalQuorum;
 pub use lookups::{RemoteLookups, is_miss};

@@ -63,7 +63,7 @@ pub struct Sessions {
 
 impl Sessions {
     fn codec(&self) -> TokenCodec {
-        self.tokens.restored(self.scope.global_namespaces.restore.id())
+        self.tokens.restored(self.scope.restore_id())
     }
 
     /// Returns this engine's key in [`EngineTokens`].
@@ -79,7 +79,7 @@ impl Sessions {
     /// Adds the other engines' parts of the `received` tokens to the token `issued`, except for
     /// those of deleted placements. Returns `None` if there is nothing to add.
     pub fn carry_over<'a>(&self, issued: &str, received: impl Iterator<Item = &'a str>) -> Option<String> {
-        let list = self.scope.global_peers.list();
+        let list = self.scope.cluster_list();
         let may_exist = |created: Epoch| {
             created > list.epoch()
                 || list

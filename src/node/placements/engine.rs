@@ -140,7 +140,7 @@ impl EngineSlot {
     /// Starts the engine. Until the engine has a recorded region list, restarts it whenever the
     /// members change, because regions with different provisional lists reject each other.
     pub(super) async fn run(self: Arc<Self>, _: Activity) -> Result<(), Failure> {
-        let cluster = &self.host.metadata.catalogs.peers;
+        let cluster = &self.host.metadata.peers;
         let mut waiter = ChangeWaiter::default();
         while let Some(placement) = self.definition() {
             if let Ok(engine) = self.engine() {
@@ -189,8 +189,8 @@ impl EngineSlot {
         let seed = EngineSeed {
             first_list: RegionList::provisional(placement.linked().filter_map(nodes)),
             first_nodes: self.first_nodes(store).await?,
-            levels: Arc::clone(&host.metadata.catalogs.peers.levels),
-            scope: host.metadata.catalogs.peers.placement_scope(),
+            levels: Arc::clone(&host.metadata.peers.levels),
+            scope: host.metadata.peers.placement_scope(),
         };
         let (attempt, ports) = self.prepare(&storage);
         let running = tokio::select! {

@@ -30,7 +30,7 @@ pub(super) fn start(metadata: &Arc<ClusterMetadata>, engine: &Arc<PlacementEngin
         Schedule::every(RETRY_INTERVAL),
         move || {
             OnLeader(RegionFollower {
-                cluster_lists: metadata.catalogs.peers.subscribe(),
+                cluster_lists: metadata.peers.subscribe(),
                 engine_lists: engine.handles.peers.subscribe(),
                 metadata: Arc::clone(&metadata),
                 engine: Arc::clone(&engine),
@@ -54,7 +54,7 @@ impl LeaderWorker for RegionFollower {
     async fn lead(&mut self, _: &Activity) -> Result<Next, Failure> {
         let handles = &self.engine.handles;
         let id = self.engine.id;
-        let cluster = self.metadata.catalogs.peers.list();
+        let cluster = self.metadata.peers.list();
         let list = handles.peers.list();
         let local = handles.identity.region;
         if list.is_provisional() || !list.is_voter(&local) {

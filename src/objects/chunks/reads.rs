@@ -115,7 +115,7 @@ impl<'a> ChunkReads<'a> {
         let ChunkSource::Link(connection) = source else {
             return false;
         };
-        let layout = &self.peers.routing.layout;
+        let layout = self.peers.hub_layout();
         let local = self.replicator.identity.region;
         let origin = connection.peer().region;
         reader == local || (layout.connects(local, reader, origin) && !layout.are_neighbors(reader, origin))

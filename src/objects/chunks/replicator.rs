@@ -7,7 +7,7 @@ use std::time::Duration;
 use atoll_cluster::rpc::calls::{self, ReceivedChunk};
 use atoll_cluster::rpc::{CallError, EncodedRpc, Rpc, RpcResult, broadcast, query};
 use atoll_cluster::state::{NodeIdentity, NodeTable, PeerRegions};
-use atoll_core::model::cluster::FeatureLevel;
+use atoll_core::model::cluster::{ExposureState, FeatureLevel};
 use atoll_core::model::ids::{NodeId, PartitionId};
 use atoll_core::model::objects::Chunk;
 use atoll_core::model::objects::object::ChunkId;
@@ -17,6 +17,7 @@ use atoll_runtime::admission::Permit;
 use atoll_runtime::env::{Connection, Priority};
 use atoll_storage::{Database, compression};
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
@@ -212,7 +213,7 @@ impl ChunkReplicator {
 
     /// Returns whether `source` is reached through a hub.
     pub(crate) fn is_behind_hub(&self, source: &ChunkSource) -> bool {
-        let layout = &self.peers.routing.layout;
+        let layout = self.peers.hub_layout();
         let local = self.identity.region;
         matches!(source, ChunkSource::Link(link) if !layout.are_neighbors(local, link.peer().region))
     }
@@ -283,7 +284,7 @@ impl ChunkReplicator {
         ids: &[ChunkId],
         kind: DownloadKind,
     ) -> Result<Vec<Option<Chunk>>, RequestError> {
-        let layout = &self.peers.routing.layout;
+        let layout = self.peers.hub_layout();
         let is_direct = matches!(source, ChunkSource::Link(link) if !layout.is_hub(link.peer().region));
         let stall_timeout = match kind {
             _ if self.is_behind_hub(source) => LONG_TIMEOUT,
@@ -454,6 +455,16 @@ impl ChunkReplicator {
                 Err(join_error) => Err(RequestError::unavailable(join_error.to_string())),
             }
         }
+    }
+
+    /// Locks this node's exposure state.
+    pub fn exposure(&self) -> MutexGuard<'_, ExposureState> {
+        self.local_chunks.chunks.exposure()
+    }
+
+    /// See [`LocalChunks::read_local_chunk`].
+    pub async fn read_local_chunk(&self, id: ChunkId) -> Option<Bytes> {
+        self.local_chunks.read_local_chunk(id).await
     }
 }
 

@@ -142,9 +142,9 @@ impl PackReader {
     /// Explains why the pack that has a chunk cannot supply it, or returns `None` if there is none.
     pub(crate) async fn explain_failure(&self, id: ChunkId) -> Option<RequestError> {
         let (pack, _) = self.locate(&[id]).await.ok()?.pop()??;
-        let cause = match (pack.tier, pack.is_lost()) {
-            (Tier::Cold, false) => "the cold store cannot be read",
-            (Tier::Cold, true) => "it is missing from the cold store, or corrupt",
+        let cause = match pack.tier {
+            Tier::Cold if pack.is_lost() => "it is missing from the cold store, or corrupt",
+            Tier::Cold => "the cold store cannot be read",
             _ => "too few of its shards are readable",
         };
         Some(RequestError::unavailable(format!(

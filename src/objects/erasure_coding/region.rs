@@ -34,7 +34,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::erasure_coding::layout::Outages;
 use crate::erasure_coding::survey::{self, SurveyConsistency};
-use crate::erasure_coding::sweep_state::SweepState;
+use crate::erasure_coding::sweep_state::{Sweep, SweepState};
 
 /// Timeout for a request to another node, and for catching up with a leader.
 pub(crate) const TIMEOUT: Duration = Duration::from_millis(limits::CHUNK_TIMEOUT_MS);
@@ -631,5 +631,10 @@ impl PackRegion {
     /// Wakes the workers that repair and retire packs.
     pub fn request_repair(&self) {
         self.stats.repair_needed.notify_waiters();
+    }
+
+    /// Waits until `sweep` is requested.
+    pub(super) async fn sweep_requested(&self, sweep: Sweep) {
+        self.stats.sweeps.requested(sweep).await;
     }
 }

@@ -204,7 +204,7 @@ impl Worker for ShardSweeper {
     }
 
     async fn notified(&mut self) {
-        self.writer.region.stats.sweeps.requested(Sweep::Shards).await;
+        self.writer.region.sweep_requested(Sweep::Shards).await;
     }
 }
 
@@ -287,6 +287,6 @@ impl Worker for ColdSweeper {
     }
 
     async fn notified(&mut self) {
-        self.writer.region.stats.sweeps.requested(Sweep::Cold).await;
+        self.writer.region.sweep_requested(Sweep::Cold).await;
     }
 }

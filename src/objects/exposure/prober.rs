@@ -98,7 +98,7 @@ impl Prober {
     }
 
     fn take_received(&mut self) {
-        let received = std::mem::take(&mut self.replicator.local_chunks.chunks.exposure().received);
+        let received = std::mem::take(&mut self.replicator.exposure().received);
         for id in received {
             self.confirm(id);
         }

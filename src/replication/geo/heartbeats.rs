@@ -97,7 +97,7 @@ impl HeartbeatReceiver {
     }
 
     fn is_neighbor(&self, peer: &Peer) -> bool {
-        let layout = &self.peers.routing.layout;
+        let layout = self.peers.hub_layout();
         layout.are_neighbors(self.identity.region, peer.region.region())
     }
 
@@ -114,7 +114,7 @@ impl HeartbeatReceiver {
 
     /// On a hub, publishes a neighbor's heartbeat for the tunnels that the neighbor has opened.
     fn relay(&self, peer: &Peer, heartbeat: &Heartbeat, reported: &mut ReportedState) {
-        if !self.peers.routing.layout.is_hub(self.identity.region) || !self.is_neighbor(peer) {
+        if !self.peers.hub_layout().is_hub(self.identity.region) || !self.is_neighbor(peer) {
             return;
         }
         reported.relayed = Some(Arc::new(HeartbeatReport {

@@ -63,7 +63,7 @@ impl CommitReceiver {
             mut receiver,
         } = stream;
         let queue = Arc::new(Semaphore::new(limits::REMOTE_COMMITS_QUEUED_MAX));
-        let vectors = if self.peers.routing.layout.is_mesh() {
+        let vectors = if self.peers.hub_layout().is_mesh() {
             VectorStream::default()
         } else {
             VectorStream::incremental()
@@ -189,7 +189,7 @@ impl CommitReceiver {
     /// such changes must be [fetched](crate::partition::fetch).
     fn check_origins(&self, peer: PeerNode, commits: &mut Vec<EncodedCommit>) -> Option<String> {
         let mut origins = commits.iter().map(|sent| sent.commit.origin);
-        let is_hub = self.peers.routing.layout.is_hub(peer.region);
+        let is_hub = self.peers.hub_layout().is_hub(peer.region);
         let may_ship = |origin| origin == peer.region || (is_hub && origin != self.region);
         let first = origins.position(|origin| !may_ship(origin.region))?;
         let region = peer.region;

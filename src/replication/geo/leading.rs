@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(leader_claims(&alone, ids(), Hlc(7)), all);
         assert_eq!(term(&alone, PartitionId(2)), Some(Term(0)));
         // A partition that the node does not hold yet is excluded.
-        alone.set_held(PartitionId(2), false);
+        alone.mark_incomplete(PartitionId(2));
         let others = [P, Q, PartitionId(3)].map(|partition| (partition, Term(0)));
         assert_eq!(
             leader_claims(&alone, ids(), Hlc(7)).leads,

@@ -50,7 +50,7 @@ impl LinkManager {
             tokio::select! {
                 biased;
                 () = peers.wait_for_epoch_after(epoch) => {}
-                () = self.maintain_routes(), if !peers.routing.layout.is_mesh() => {}
+                () = self.maintain_routes(), if !peers.hub_layout().is_mesh() => {}
             }
         }
     }

@@ -110,7 +110,7 @@ impl GroupPartitions {
     /// Stops reads and writes of the replica, so that it can be dropped. Idempotent.
     pub(super) async fn leave(&self, group: GroupId) {
         join_all(self.handles(group).iter().map(|handle| async move {
-            self.groups.set_dropping(handle.partition(), true);
+            self.groups.start_dropping(handle.partition());
             // Wake requests waiting on this replica so that they retry on another node.
             self.table.publish_residency(handle.partition(), &self.groups);
             let mut retrier = RetryPolicy::ADMIN.start();
@@ -131,9 +131,9 @@ impl GroupPartitions {
             }
             let partition = handle.partition();
             if outcome == ReplicaOutcome::Dropped {
-                self.groups.set_held(partition, false);
+                self.groups.mark_incomplete(partition);
             }
-            self.groups.set_dropping(partition, false);
+            self.groups.stop_dropping(partition);
             self.table.publish_residency(partition, &self.groups);
         }))
         .await;

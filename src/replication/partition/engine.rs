@@ -294,7 +294,7 @@ impl PartitionEngine {
             let repeated = builder.finish(&mut digest, &self.hasher, built.entry.at, &usage)?;
             assert!(
                 repeated.writes == built.writes && repeated.state == built.state && digest == self.digest,
-                "invariant 18:\nbuilt: {built:?}\nrepeated: {repeated:?}"
+                "invariant 18: a replay must produce the same writes\nbuilt: {built:?}\nrepeated: {repeated:?}"
             );
         }
         Ok(built)

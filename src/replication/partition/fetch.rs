@@ -195,7 +195,7 @@ impl Fetcher {
         };
         let mut first = [missing.replica.region, missing.holder];
         // Prefer a hub's copy to a request through that hub.
-        first.sort_by_key(|region| !self.peers.routing.layout.are_neighbors(self.region, *region));
+        first.sort_by_key(|region| !self.peers.hub_layout().are_neighbors(self.region, *region));
         let all = first
             .into_iter()
             .chain(self.peers.iter().map(|peer| peer.region()));

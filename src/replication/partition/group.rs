@@ -91,7 +91,11 @@ impl PartitionEngine {
 
     /// Publishes the flags that determine whether the replica is readable.
     pub(super) fn publish_replica_status(&self) {
-        self.services.groups.set_held(self.partition, self.is_complete);
+        if self.is_complete {
+            self.services.groups.mark_complete(self.partition);
+        } else {
+            self.services.groups.mark_incomplete(self.partition);
+        }
         self.services.groups.set_resynced(self.partition, self.is_synced);
         self.services
             .partitions

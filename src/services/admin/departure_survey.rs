@@ -358,7 +358,7 @@ impl DepartureSurvey {
     /// Reads a chunk from any node of this region, which must have been removed.
     pub async fn read_chunk(&self, id: ChunkId) -> Result<Bytes, RequestError> {
         self.final_changes()?;
-        if let Some(bytes) = self.chunk_replicator.local_chunks.read_local_chunk(id).await {
+        if let Some(bytes) = self.chunk_replicator.read_local_chunk(id).await {
             return Ok(bytes);
         }
         for source in self

@@ -41,7 +41,7 @@ pub async fn on_chunks_lost(replicator: &ChunkReplicator, lost: &[PartitionId]) 
     let mut set = WriteSet::new();
     for partition in replicator.identity.partitions.ids() {
         if lost.contains(&partition) {
-            replicator.local_chunks.chunks.exposure().invalidate(partition);
+            replicator.exposure().invalidate(partition);
             set.delete(Family::Chunks, &witnesses_key(partition));
         }
     }
@@ -86,12 +86,7 @@ pub fn check_replica(
     let Some(field) = row.versions().iter().find(|field| field.version() == written) else {
         return Ok(false);
     };
-    if !replicator
-        .local_chunks
-        .chunks
-        .exposure()
-        .is_replicated(partition, field.dot)
-    {
+    if !replicator.exposure().is_replicated(partition, field.dot) {
         return Ok(false);
     }
     let chunks = field

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use atoll_cluster::rpc::broadcast;
 use atoll_cluster::state::peer_region::PeerRegion;
 use atoll_cluster::state::{
     GroupTable, LocalReplica, NodeIdentity, PartitionTable, PeerRegions, RegionTable,
@@ -14,7 +15,6 @@ use atoll_core::model::ids::{Incarnation, NodeId, RegionId};
 use atoll_core::model::partitions::SYSTEM_PARTITION;
 use atoll_runtime::supervision::{Activity, Failure, Next, Schedule, Spec, Supervisor, external};
 use atoll_runtime::wait::Subscription;
-use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::jobs::{LeaderWorker, OnLeader};
@@ -57,8 +57,8 @@ impl RegionAdmin {
     /// Returns the current epoch and all regions, including removed regions.
     pub async fn list(&self) -> (Epoch, Vec<RegionView>) {
         let list = self.peers.list();
-        let views = list.entries().iter().map(|entry| self.view(entry));
-        (list.epoch(), join_all(views).await)
+        let views = broadcast(list.entries(), |entry| self.view(entry));
+        (list.epoch(), views.responses().await)
     }
 
     async fn view(&self, entry: &RegionEntry) -> RegionView {

@@ -53,7 +53,7 @@ pub(super) async fn check_current(
         }
     }
     // A placement waits for the restore of the global data, which can take days.
-    let started_at = match backups.scope.global_namespaces.restore.id() {
+    let started_at = match backups.scope.restore_id() {
         0 => job.requested_at,
         id => JobId(id).requested_at(),
     };

@@ -43,7 +43,7 @@ pub(super) fn check_destination(
     destination: &Namespace,
 ) -> Result<(), RequestError> {
     let engine = backups.scope.name();
-    match backups.scope.global_namespaces.binding(destination).location() {
+    match backups.scope.binding(destination).location() {
         Some(other) if Some(other) != engine => Err(RequestError::Conflict(format!(
             "{destination} has the placement {other}, but the backup contains the data of placement \
              {}, so no data was restored: use a backup of {other}, or restore under another name",

@@ -22,11 +22,7 @@ impl BackupService {
     }
 
     fn has_namespaces(&self, placement: PlacementName) -> bool {
-        self.scope
-            .global_namespaces
-            .bindings
-            .placements(None)
-            .contains(&placement)
+        self.scope.used_placements().contains(&placement)
     }
 
     /// Returns the health condition of an engine that is waiting for its data.

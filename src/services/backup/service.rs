@@ -180,13 +180,13 @@ impl BackupService {
     /// Returns the region that should write a backup, if that region has left the cluster.
     pub(super) fn removed_writer(&self, config: &BackupConfig) -> Option<RegionId> {
         let region = config.region?;
-        let state = self.scope.global_peers.list().state(&region)?;
+        let state = self.scope.cluster_list().state(&region)?;
         (!state.is_linked()).then_some(region)
     }
 
     /// Returns the placements that no backup is being written for.
     pub fn uncovered_placements(&self) -> impl Iterator<Item = PlacementName> {
-        let placements = self.scope.global_peers.list().placements().iter();
+        let placements = self.scope.cluster_list().placements().iter();
         let uncovered = placements.filter(|placement| {
             !self.configs.iter().any(|config| {
                 config.placement == Some(placement.id.name)

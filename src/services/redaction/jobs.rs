@@ -117,13 +117,7 @@ impl ErasureService {
         if !namespace.is_whole_tenant() {
             return self.engine.check_read(namespace);
         }
-        if self
-            .engine
-            .global_namespaces
-            .bindings
-            .placed(namespace.as_tenant())
-            .is_empty()
-        {
+        if self.engine.placed_namespaces(namespace.as_tenant()).is_empty() {
             Ok(())
         } else {
             Err(RequestError::Conflict(

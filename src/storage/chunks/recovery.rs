@@ -189,7 +189,8 @@ fn replay_segment(index: &Index, path: &Path, number: SegmentNumber) -> Result<(
             else {
                 break;
             };
-            // Invariant 24: the references were lost or rolled back together with the index.
+            // A stored manifest must have its references (invariant 24). They were
+            // lost or rolled back together with the index.
             if let Some((_, references)) = manifest_references(record.id, &bytes) {
                 index.store().write(&[references], Durability::Deferred)?;
             }

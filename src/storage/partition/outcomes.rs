@@ -184,7 +184,7 @@ impl<'a> Outcomes<'a> {
         }
         writes.append(self.writes);
         // Write only changed tallies, because followers do not load tallies that the leader merely
-        // read (invariant 18).
+        // read, and must write the same bytes as the leader (invariant 18).
         let changed = self.tallies.iter().filter(|(_, (before, after))| before != after);
         for (holder, (_, after)) in changed {
             let key = tally(self.rows.partition, holder.as_ref());

@@ -228,6 +228,6 @@ impl ClusterNode {
     /// Makes this node route requests as if it had no replica of `partition`. The data and the Raft
     /// membership are unchanged.
     pub(crate) fn hide_replica(&self, partition: PartitionId) {
-        self.handles().groups.set_held(partition, false);
+        self.handles().groups.mark_incomplete(partition);
     }
 }

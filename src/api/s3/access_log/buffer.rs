@@ -74,9 +74,9 @@ pub struct AccessLogBuffer {
     counters: Arc<NodeCounters>,
     state: Mutex<State>,
     /// Notified when a batch is opened or becomes full.
-    pub(super) changed: Notify,
+    changed: Notify,
     /// Held during a delivery round, so that the final flush does not repeat the worker's writes.
-    pub(super) delivering: tokio::sync::Mutex<()>,
+    delivering: tokio::sync::Mutex<()>,
 }
 
 impl AccessLogBuffer {
@@ -180,6 +180,21 @@ impl AccessLogBuffer {
             open.chain(tenant.sealed.iter().map(|(due, _)| *due))
         });
         times.min()
+    }
+
+    /// Wakes the delivery worker.
+    pub(super) fn notify_changed(&self) {
+        self.changed.notify_one();
+    }
+
+    /// Waits until a batch may need delivery.
+    pub(super) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    /// Excludes other delivery rounds until the guard is dropped.
+    pub(super) async fn lock_delivery(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.delivering.lock().await
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use atoll_core::model::ids::{Key, Namespace};
-use atoll_core::model::objects::bucket::Bucket;
+use atoll_core::model::objects::bucket::{Bucket, LOGGING};
 use atoll_core::model::security::policy::{LOG_SERVICE, RequestContext};
 use atoll_runtime::env::Clock as _;
 use axum::http::StatusCode;
@@ -20,8 +20,6 @@ use crate::s3::protocol::errors::{
 use crate::s3::request::call::{Call, OpenBucket};
 use crate::s3::state::S3Api;
 
-/// Name of the bucket document that holds the [`AccessLogConfig`] configuration as JSON.
-const DOCUMENT: &str = "logging";
 /// Maximum length of a target prefix. Leaves room for the generated part of a key.
 const PREFIX_BYTES_MAX: usize = 512;
 
@@ -62,7 +60,7 @@ pub(super) struct Source {
 
 impl AccessLogConfig {
     pub(super) fn of(bucket: &Bucket) -> Option<Self> {
-        serde_json::from_str(bucket.documents.get(DOCUMENT)?).ok()
+        serde_json::from_str(bucket.documents.get(LOGGING)?).ok()
     }
 }
 
@@ -128,7 +126,7 @@ pub(in crate::s3) async fn set<T: Default>(
         };
         text = Some(serde_json::to_string(&logging).expect("the configuration has only string keys"));
     }
-    call.set_documents(&bucket, [(DOCUMENT.to_owned(), text)].into())
+    call.set_documents(&bucket, [(LOGGING.to_owned(), text)].into())
         .await?;
     Ok(S3Response::new(T::default()))
 }
@@ -168,7 +166,7 @@ async fn target(call: &Call, source: &OpenBucket, name: &str, prefix: String) ->
     };
     let bucket = Namespace::bucket(source.name.tenant(), name).map_err(|_| missing())?;
     let scope = &call.api.scope;
-    if scope.global_namespaces.binding(&bucket).location() != scope.name() {
+    if scope.binding(&bucket).location() != scope.name() {
         // S3 spells the error code this way.
         return Err(custom_error(
             "CrossLocationLoggingProhibitted",

@@ -70,7 +70,7 @@ impl Worker for Deliverer {
     async fn run(&mut self, _: &Activity) -> Result<Next, Failure> {
         if let Err(error) = deliver_round(&self.api, BatchSelection::Due).await {
             // Run again at once. The idle interval would delay the batches of all other targets.
-            self.api.access_logs.changed.notify_one();
+            self.api.access_logs.notify_changed();
             return Err(external(error));
         }
         let next_due = self.api.access_logs.next_due();
@@ -80,13 +80,13 @@ impl Worker for Deliverer {
     }
 
     async fn notified(&mut self) {
-        self.api.access_logs.changed.notified().await;
+        self.api.access_logs.changed().await;
     }
 }
 
 /// Attempts to deliver one round of batches. Returns an error if any attempt failed temporarily.
 async fn deliver_round(api: &S3Api, selection: BatchSelection) -> Result<(), RequestError> {
-    let _delivering = api.access_logs.delivering.lock().await;
+    let _delivering = api.access_logs.lock_delivery().await;
     let batches = api.access_logs.round(selection);
     let attempts = batches.iter().map(|batch| Box::pin(attempt(api, batch)));
     join_all(attempts).await.into_iter().collect()

@@ -42,7 +42,7 @@ pub(in crate::s3) enum Document {
 impl Document {
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Cors => "cors",
+            Self::Cors => bucket::CORS,
             Self::Encryption => bucket::ENCRYPTION,
             Self::Lifecycle => bucket::LIFECYCLE,
             Self::Ownership => bucket::OWNERSHIP,

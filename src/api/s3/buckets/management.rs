@@ -126,7 +126,7 @@ impl Call {
 
     /// Returns the settings of a bucket in any location, if they are available.
     async fn existing_bucket(&self, name: Namespace) -> Option<Arc<Bucket>> {
-        let location = self.api.scope.global_namespaces.binding(&name).location();
+        let location = self.api.scope.binding(&name).location();
         if location == self.api.scope.name() {
             return Some(self.open(name, RequestContext::default()).await.ok()?.settings);
         }

@@ -263,7 +263,7 @@ impl Call {
     /// any.
     pub(in crate::s3) fn resolve_bucket(&self, tenant_bucket: Namespace, name: &str) -> Namespace {
         if self.api.settings.s3_global_names && tenant_bucket.unqualified_name() == name {
-            self.api.scope.global_namespaces.resolve_bucket(tenant_bucket)
+            self.api.scope.resolve_bucket(tenant_bucket)
         } else {
             tenant_bucket
         }
@@ -504,7 +504,7 @@ impl Call {
         self.authorize_conditions(bucket, key, &writes).await?;
         if self.invocation.is_some() && self.recorded_invocation().is_none() {
             // A new cluster is about to activate the feature level that records outcomes.
-            let barriers = &self.api.executor.barriers;
+            let barriers = &self.api.barriers;
             Box::pin(barriers.is_enabled(self.step_timeout())).await;
         }
         let deadline = Instant::now() + self.step_timeout();

@@ -362,7 +362,7 @@ pub(in crate::s3) async fn recover_without_bucket(call: &Call) -> S3Result<Optio
         .and_then(|authorized| authorized.bucket.as_ref())
         && let Some(keyed) = call.settings_idempotency(&api.namespaces.settings_name(bucket))
     {
-        let store = &api.executor.settings_store;
+        let store = &api.settings_store;
         if store.is_retry(Some(&keyed)).await? {
             let mut response = Response::new(Body::empty());
             if call.head.method == Method::DELETE || guard::parameter(&call.head, "policy").is_some() {

@@ -378,7 +378,7 @@ impl Call {
         let bytes = parsing::head_bytes(&self.head) + body_bytes;
         if bytes > 0 {
             self.body
-                .set_unidentified(Scratch::for_unidentified(&self.api.admitter.admissions, bytes)?);
+                .set_unidentified(Scratch::for_unidentified(&self.api.admissions, bytes)?);
         }
         Ok(())
     }

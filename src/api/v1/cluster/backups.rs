@@ -280,43 +280,50 @@ async fn prune(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     .await
 }
 
+/// Parses the query parameters that select the data to restore.
+fn restore_scope(http: &HttpRequest<'_>) -> Result<RestoreScope, Problem> {
+    let query = http.query;
+    let namespace = |name: &str| name.parse().map_err(|error| Problem::invalid(format!("{error}")));
+    let is_lost = query.flag("lost")?;
+    let is_all = query.flag("all")?;
+    let source = query.text("namespace");
+    let prefix = query.text("prefix");
+    let into = query.text("into");
+    if is_lost {
+        if is_all || into.is_some() || query.text("at").is_some() {
+            return Err(Problem::invalid(
+                "\"lost\" cannot be combined with \"all\", \"at\" or \"into\"",
+            ));
+        }
+        return Ok(RestoreScope::LostObjects {
+            bucket: source.map(namespace).transpose()?,
+            prefix: prefix.unwrap_or_default().to_owned(),
+        });
+    }
+    if is_all && source.is_none() && prefix.is_none() && into.is_none() {
+        return Ok(RestoreScope::Cluster {
+            skip_access_keys: query.flag("skip_access_keys")?,
+        });
+    }
+    if !is_all && let Some(source) = source {
+        return Ok(RestoreScope::Namespace {
+            source: namespace(source)?,
+            prefix: prefix.unwrap_or_default().to_owned(),
+            destination: namespace(into.unwrap_or(source))?,
+        });
+    }
+    Err(Problem::invalid(
+        "the query does not select the data to restore: pass either \"all=true\" or \"namespace\"",
+    ))
+}
+
 async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     if !http.caller.grant.policies.is_empty() {
         let detail = "an access key with a policy cannot restore data, because a restore can copy any record: use a key without a policy";
         return Err(Problem::new(Code::Forbidden, detail));
     }
     let query = http.query;
-    let namespace = |name: &str| name.parse().map_err(|error| Problem::invalid(format!("{error}")));
-    let is_lost = query.flag("lost")?;
-    let scope = match (
-        query.flag("all")?,
-        ["namespace", "prefix", "into"].map(|name| query.text(name)),
-    ) {
-        (false, [bucket, prefix, None]) if is_lost && query.text("at").is_none() => {
-            RestoreScope::LostObjects {
-                bucket: bucket.map(namespace).transpose()?,
-                prefix: prefix.unwrap_or_default().to_owned(),
-            }
-        }
-        _ if is_lost => {
-            return Err(Problem::invalid(
-                "\"lost\" cannot be combined with \"all\", \"at\" or \"into\"",
-            ));
-        }
-        (true, [None, None, None]) => RestoreScope::Cluster {
-            skip_access_keys: query.flag("skip_access_keys")?,
-        },
-        (false, [Some(source), prefix, into]) => RestoreScope::Namespace {
-            source: namespace(source)?,
-            prefix: prefix.unwrap_or_default().to_owned(),
-            destination: namespace(into.unwrap_or(source))?,
-        },
-        _ => {
-            return Err(Problem::invalid(
-                "the query does not select the data to restore: pass either \"all=true\" or \"namespace\"",
-            ));
-        }
-    };
+    let scope = restore_scope(http)?;
     let point = match query.text("at") {
         None => RestorePoint::Newest,
         Some("end") => RestorePoint::EndOfLog,
@@ -335,8 +342,7 @@ async fn restore(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 
 async fn jobs(api: &ClusterApi, _: &HttpRequest<'_>) -> HttpResult {
     let jobs = api
-        .backups
-        .jobs
+        .backup_jobs
         .list()
         .await?
         .into_iter()
@@ -346,7 +352,7 @@ async fn jobs(api: &ClusterApi, _: &HttpRequest<'_>) -> HttpResult {
 }
 
 async fn job(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let jobs = &api.backups.jobs;
+    let jobs = &api.backup_jobs;
     let job = jobs.get(api.scope.unqualify(http.params[0]).parse()?).await?;
     let missing = jobs.missing(&job, http.query.number("missing_page")?.unwrap_or(0))?;
     Ok(responses::json(&BackupJob {
@@ -365,7 +371,7 @@ async fn restore_status(api: &ClusterApi) -> HttpResult {
     }
     let (source, warnings) = Box::pin(backups.restore_source()).await;
     let mut placements = BTreeMap::new();
-    for placement in api.scope.global_peers.list().placements() {
+    for placement in api.scope.cluster_list().placements() {
         let is_proxied = placement.transit == Transit::Proxy && backups.access.auth_key().is_some();
         let is_accepted = is_proxied || placement.is_serving(&api.identity.region);
         let nodes = api.settings.node_urls.iter();
@@ -388,8 +394,7 @@ async fn restore_status(api: &ClusterApi) -> HttpResult {
 async fn cancel(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     Ok(responses::json(&describe_job(
         api,
-        api.backups
-            .jobs
+        api.backup_jobs
             .cancel(api.scope.unqualify(http.params[0]).parse()?)
             .await?,
     )))

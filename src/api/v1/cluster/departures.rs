@@ -185,8 +185,7 @@ async fn evict(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         api.departures
             .check_eviction(region, successor, is_forced)
             .await?;
-        api.node_admin
-            .surveyor
+        api.surveyor
             .guard_abandonment(Some(region), "--abandon-objects")
             .await?;
     }

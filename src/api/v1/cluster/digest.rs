@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_client::admin::digest::Digest;
 use atoll_cluster::rpc::calls;
+use atoll_core::model::causality::VersionVector;
 use atoll_core::model::ids::{RegionId, ReplicaId};
 use atoll_core::model::results::{DigestView, PartitionDigest};
 use data_encoding::HEXLOWER;
@@ -30,29 +31,33 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
 
 fn describe(view: &DigestView, mut regions: Vec<RegionId>) -> Digest {
     regions.sort_unstable();
+    let partition_roots = view.partitions.iter().map(|digest| digest.root.to_string());
     Digest {
         root: HEXLOWER.encode(&view.root),
-        partitions: view
-            .partitions
-            .iter()
-            .map(|digest| digest.root.to_string())
-            .collect(),
-        vector: view.partitions.iter().map(entries).collect(),
+        partitions: partition_roots.collect(),
+        vector: view.partitions.iter().map(vector_entries).collect(),
         regions: regions.iter().map(ToString::to_string).collect(),
     }
 }
 
-fn entries(PartitionDigest { vector, lineage, .. }: &PartitionDigest) -> BTreeMap<String, u64> {
-    let name = |replica: ReplicaId| match vector
-        .iter()
-        .filter(|dot| dot.replica.region == replica.region)
-        .count()
-    {
-        1 => replica.region.to_string(),
-        _ => replica.to_string(),
-    };
-    let pruned = lineage.prune(vector);
-    pruned.iter().map(|dot| (name(dot.replica), dot.seq)).collect()
+/// Returns the entries of the partition's pruned version vector, by replica name.
+fn vector_entries(digest: &PartitionDigest) -> BTreeMap<String, u64> {
+    let pruned = digest.lineage.prune(&digest.vector);
+    let mut entries = BTreeMap::new();
+    for dot in pruned.iter() {
+        entries.insert(replica_name(dot.replica, &digest.vector), dot.seq);
+    }
+    entries
+}
+
+/// Omits the incarnation from the name if `vector` has only one incarnation of the region.
+fn replica_name(replica: ReplicaId, vector: &VersionVector) -> String {
+    let incarnations = vector.iter().filter(|dot| dot.replica.region == replica.region);
+    if incarnations.count() == 1 {
+        replica.region.to_string()
+    } else {
+        replica.to_string()
+    }
 }
 
 /// Returns the digest of the local region, or of the region selected by `?region=`.
@@ -61,6 +66,7 @@ async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
         Some(remote) => remote,
         None => (api.identity.region, api.inspector.digest().await),
     };
-    let response = responses::json(&describe(&digest?, api.regions.all()));
+    let body = describe(&digest?, api.regions.all());
+    let response = responses::json(&body);
     Ok(responses::with_region(api.identity.region, region, response))
 }

@@ -88,9 +88,9 @@ fn describe_object(row: &RowId, state: RedundancyState) -> UnreadableObject {
 
 async fn get(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     if http.query.flag("fresh")? {
-        api.node_admin.surveyor.refresh().await?;
+        api.surveyor.refresh().await?;
     } else {
-        api.node_admin.surveyor.try_refresh().await;
+        api.surveyor.try_refresh().await;
     }
     let checker = &api.health_checker;
     let survey = checker
@@ -144,7 +144,7 @@ async fn check(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
             nodes.insert(parse(target)?);
         }
     }
-    let reasons = api.node_admin.surveyor.check(intent, nodes, &disks).await?;
+    let reasons = api.surveyor.check(intent, nodes, &disks).await?;
     Ok(responses::json(&SafetyVerdict {
         safe: reasons.is_empty(),
         reasons,

@@ -39,11 +39,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[
 ];
 
 async fn get(api: &ClusterApi) -> HttpResult {
-    let view = api
-        .node_admin
-        .encryption
-        .as_ref()
-        .map(|encryption| encryption.view());
+    let view = api.encryption.as_ref().map(|encryption| encryption.view());
     Ok(responses::json(&NodeEncryption {
         region: api.identity.region.to_string(),
         node: api.identity.node.to_string(),
@@ -59,7 +55,7 @@ async fn rewrap(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     } else {
         RewrapMode::IfOutdated
     };
-    if let Some(encryption) = &api.node_admin.encryption {
+    if let Some(encryption) = &api.encryption {
         encryption.rewrap(mode).await;
     }
     get(api).await

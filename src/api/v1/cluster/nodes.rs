@@ -122,7 +122,7 @@ fn describe_node(view: &RegionNodeView) -> RegionNode {
 
 async fn list(api: &ClusterApi) -> HttpResult {
     let mut listed = describe(&api.node_admin.nodes().await);
-    listed.rebuilding |= !api.node_admin.surveyor.is_rebuilt();
+    listed.rebuilding |= !api.surveyor.is_rebuilt();
     for node in &mut listed.nodes {
         node.zone = api.settings.zones.get(&node.node).cloned();
     }
@@ -138,7 +138,7 @@ async fn remove(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
 async fn change(api: &ClusterApi, http: &HttpRequest<'_>, change: NodeChange) -> HttpResult {
     let node = path::node(http.params[0])?;
     if change != NodeChange::Add && !http.query.flag("force")? {
-        Box::pin(api.node_admin.surveyor.guard_change(node, change)).await?;
+        Box::pin(api.surveyor.guard_change(node, change)).await?;
     }
     api.node_admin.change_node(node, change).await?;
     Ok(responses::no_content())

@@ -133,7 +133,6 @@ fn describe(api: &ClusterApi, placement: &placement::PlacementRecord) -> Placeme
 
 async fn list(api: &ClusterApi) -> HttpResult {
     let placements = api
-        .placement_admin
         .peers
         .list()
         .placements()

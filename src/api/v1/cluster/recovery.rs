@@ -59,7 +59,7 @@ async fn recover(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
     if executed && !http.query.flag("force")? {
         // An invalid request gets its own error first.
         api.node_admin.recover(&lost, QuorumRecoveryMode::Plan).await?;
-        api.node_admin.surveyor.guard_abandonment(None, "--force").await?;
+        api.surveyor.guard_abandonment(None, "--force").await?;
     }
     let mode = if executed {
         QuorumRecoveryMode::Execute

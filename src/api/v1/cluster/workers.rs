@@ -25,7 +25,7 @@ pub(crate) const ENDPOINTS: &[Endpoint] = &[Endpoint::new(
 .responses(200, "The workers", json::<Workers>())];
 
 async fn list(api: &ClusterApi, http: &HttpRequest<'_>) -> HttpResult {
-    let mut workers = api.inspector.status.workers();
+    let mut workers = api.status.workers();
     if http
         .relayed_from
         .is_some_and(|region| !api.security.residency.may_relay_keys_to(region))

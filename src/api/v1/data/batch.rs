@@ -279,9 +279,7 @@ fn parse_write(
 fn operations() -> impl Iterator<Item = (RecordType, &'static str, BuildOperation)> {
     let endpoints = data::ENDPOINTS.iter().copied().flatten();
     endpoints.filter_map(|endpoint| match endpoint.handler {
-        Handler::Write(record_type, op, build) if !matches!(op, "" | RECLAIM) => {
-            Some((record_type, op, build))
-        }
+        Handler::Write(record_type, Some(op), build) if op != RECLAIM => Some((record_type, op, build)),
         _ => None,
     })
 }

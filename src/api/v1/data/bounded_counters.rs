@@ -30,7 +30,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Adds to or subtracts from a bounded counter.\n\nFails with 409 `sold_out` if the value \
          would drop below the floor, with 503 `rights_unavailable` if the remaining rights cannot \
          be fetched from other regions, and with 404 if the counter does not exist.",
-        Handler::Write(BoundedCounter, "add", add),
+        Handler::Write(BoundedCounter, Some("add"), add),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -52,7 +52,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Creates a bounded counter. Fails with 409 if it exists.\n\nThe home region of the namespace \
          executes the request. A namespace without a home region is assigned one.",
-        Handler::Write(BoundedCounter, "create", create),
+        Handler::Write(BoundedCounter, Some("create"), create),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -62,7 +62,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Delete,
         KEY,
         "Deletes a bounded counter, including concurrent additions in other regions.",
-        Handler::Write(BoundedCounter, "delete", delete),
+        Handler::Write(BoundedCounter, Some("delete"), delete),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -83,7 +83,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "/v1/data/{namespace}/bounded_counters/{key}/reclaim",
         "Releases the frozen rights of a region that was evicted or lost data.\n\nAll remaining \
          regions must be reachable. Repeating the request has no effect.",
-        Handler::Write(BoundedCounter, RECLAIM, reclaim),
+        Handler::Write(BoundedCounter, Some(RECLAIM), reclaim),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )

@@ -24,7 +24,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Post,
         KEY,
         "Adds to a counter and returns the new value.",
-        Handler::Write(Counter, "add", add),
+        Handler::Write(Counter, Some("add"), add),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -49,7 +49,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Resets a counter by removing all additions that this region has observed. Concurrent \
          additions in other regions are preserved.",
-        Handler::Write(Counter, "delete", reset),
+        Handler::Write(Counter, Some("delete"), reset),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )

@@ -22,7 +22,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Put,
         KEY,
         "Enables or disables a flag.",
-        Handler::Write(Flag, "put", put),
+        Handler::Write(Flag, Some("put"), put),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -45,7 +45,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Delete,
         KEY,
         "Deletes a flag. Succeeds even if the flag does not exist.",
-        Handler::Write(Flag, "delete", delete),
+        Handler::Write(Flag, Some("delete"), delete),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )

@@ -42,7 +42,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Atomically sets and removes fields of a map. A field that is both set and removed \
          remains in the map.",
-        Handler::Write(Map, "update", update),
+        Handler::Write(Map, Some("update"), update),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -73,7 +73,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Drops a map of any size by removing all fields that this region has observed. Concurrent \
          writes in other regions are preserved.",
-        Handler::Write(Map, "delete", delete),
+        Handler::Write(Map, Some("delete"), delete),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -95,7 +95,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Put,
         FIELD,
         "Sets a field of a map to a JSON value, at most 100 levels deep.",
-        Handler::Write(Map, "", put_field),
+        Handler::Write(Map, None, put_field),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -110,7 +110,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Delete,
         FIELD,
         "Removes a field from a map. Succeeds even if the field does not exist.",
-        Handler::Write(Map, "", delete_field),
+        Handler::Write(Map, None, delete_field),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )

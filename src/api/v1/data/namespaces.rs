@@ -215,7 +215,6 @@ async fn put(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
     let location = Box::pin(placed::assign(api, &request, placement, placements)).await?;
     if location != api.scope.name() {
         let result = api
-            .executor
             .placements
             .execute(location, &request)
             .await
@@ -255,14 +254,10 @@ async fn delete(api: &DataApi, http: &HttpRequest<'_>) -> HttpResult {
         && let Action::Configure(_, idempotency) = &request.action
         && !api.settings_store.is_retry(idempotency.as_ref()).await?
     {
-        Box::pin(api.executor.placements.check_no_object_lock(Some(tenant))).await?;
+        Box::pin(api.placements.check_no_object_lock(Some(tenant))).await?;
         let started = |error: RequestError| error.after_commit("the drop of the tenant has started");
         api.access_keys.revoke_tenant(tenant).await.map_err(started)?;
-        api.executor
-            .placements
-            .drop_tenant(&request)
-            .await
-            .map_err(started)?;
+        api.placements.drop_tenant(&request).await.map_err(started)?;
         let response = Box::pin(api.executor.execute(&request, &http.admission())).await;
         let output = response.result.map_err(started)?;
         return Ok(render(api, http, &data_headers, &request, output.value, &output.session).await?);

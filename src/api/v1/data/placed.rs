@@ -21,43 +21,25 @@ pub(super) async fn assign(
     placement: Option<String>,
     placements: Option<Option<Vec<String>>>,
 ) -> Result<Location, Problem> {
-    let router = &api.executor.placements;
+    let router = &api.placements;
     let namespace = &request.namespace;
-    let local = api.scope.name();
-    let requested = match (namespace.is_whole_tenant(), placement, placements) {
-        (true, None, None) => return Ok(None),
-        (true, None, Some(names)) => {
-            if names.as_ref().is_some_and(Vec::is_empty) {
-                return Err(Problem::invalid(
-                    "in the body, placements is empty: list at least one placement, or use null to allow all",
-                ));
-            }
-            let locations = names
-                .iter()
-                .flatten()
-                .map(|name| parse(name))
-                .collect::<Result<_, _>>()?;
-            router
-                .assign(
-                    namespace,
-                    Assignment {
-                        locations,
-                        bucket: None,
-                    },
-                    request,
-                )
-                .await?;
-            return Ok(None);
+    if namespace.is_whole_tenant() {
+        if placement.is_some() {
+            return Err(wrong_field());
         }
-        (false, None, None) if router.namespaces.bindings.allowed(namespace).is_empty() => return Ok(local),
-        (false, None, None) => None,
-        (false, Some(name), None) => Some(parse(&name)?),
-        _ => {
-            return Err(Problem::invalid(
-                "in the body, use placement for a namespace and placements for a tenant",
-            ));
+        if let Some(names) = placements {
+            let assignment = tenant_assignment(names.as_deref())?;
+            router.assign(namespace, assignment, request).await?;
         }
-    };
+        return Ok(None);
+    }
+    if placements.is_some() {
+        return Err(wrong_field());
+    }
+    let requested = placement.as_deref().map(parse).transpose()?;
+    if requested.is_none() && router.namespaces.bindings.allowed(namespace).is_empty() {
+        return Ok(api.scope.name());
+    }
     let state = router.state(namespace).await?;
     let location = match requested {
         Some(location) => location,
@@ -65,6 +47,25 @@ pub(super) async fn assign(
     };
     router.bind(state, location, request).await?;
     Ok(location)
+}
+
+fn wrong_field() -> Problem {
+    Problem::invalid("in the body, use placement for a namespace and placements for a tenant")
+}
+
+/// Parses the placements that a tenant may use. `None` allows all placements.
+fn tenant_assignment(names: Option<&[String]>) -> Result<Assignment, Problem> {
+    if matches!(names, Some([])) {
+        return Err(Problem::invalid(
+            "in the body, placements is empty: list at least one placement, or use null to allow all",
+        ));
+    }
+    let names = names.unwrap_or_default();
+    let locations = names.iter().map(|name| parse(name)).collect::<Result<_, _>>()?;
+    Ok(Assignment {
+        locations,
+        bucket: None,
+    })
 }
 
 fn parse(name: &str) -> Result<Location, Problem> {
@@ -84,7 +85,7 @@ pub(super) async fn usage(api: &DataApi, namespace: &Namespace, admission: &Admi
         .filter(|_| api.namespaces.bindings.is_used())
     {
         let query = Query::Namespaces(Some(namespace.clone()));
-        for (_, result) in api.executor.placements.survey(Some(tenant), query).await {
+        for (_, result) in api.placements.survey(Some(tenant), query).await {
             let QueryResult::Namespaces(found) = result? else {
                 return None;
             };
@@ -107,7 +108,7 @@ pub(super) struct NamespaceInventory {
 impl NamespaceInventory {
     /// Adds the placed namespaces of a tenant, or of all tenants, to the global engine's `usage`.
     pub(super) async fn gather(api: &DataApi, tenant: Option<Tenant>, usage: NamespaceUsage) -> Self {
-        let router = &api.executor.placements;
+        let router = &api.placements;
         let mut inventory = Self {
             usage,
             ..Self::default()

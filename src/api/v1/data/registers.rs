@@ -42,7 +42,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         "Writes a register, storing the body verbatim with its `Content-Type`.\n\nReplaces all \
          versions in this region or, with `Atoll-Context`, only the versions the client has read. \
          Other versions remain as siblings, or move to the conflict log under the `lww` policy.",
-        Handler::Write(Register, "put", put),
+        Handler::Write(Register, Some("put"), put),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -84,7 +84,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Delete,
         KEY,
         "Deletes a register. Succeeds even if the register does not exist.",
-        Handler::Write(Register, "delete", delete),
+        Handler::Write(Register, Some("delete"), delete),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )

@@ -34,7 +34,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Atomically adds and removes members of a set. A member that is both added and removed \
          remains in the set.",
-        Handler::Write(Set, "update", update),
+        Handler::Write(Set, Some("update"), update),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -60,7 +60,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         KEY,
         "Drops a set of any size by removing all members that this region has observed. Concurrent \
          writes in other regions are preserved.",
-        Handler::Write(Set, "delete", delete),
+        Handler::Write(Set, Some("delete"), delete),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -78,7 +78,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Put,
         MEMBER,
         "Adds a member to a set. Succeeds even if the member already exists.",
-        Handler::Write(Set, "", put_member),
+        Handler::Write(Set, None, put_member),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )
@@ -88,7 +88,7 @@ pub(super) const ENDPOINTS: &[Endpoint] = &[
         Delete,
         MEMBER,
         "Removes a member from a set. Succeeds even if the member does not exist.",
-        Handler::Write(Set, "", delete_member),
+        Handler::Write(Set, None, delete_member),
         Reveals::Addressed,
         EngineChoice::Namespace,
     )

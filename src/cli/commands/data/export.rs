@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
 
-use atoll_client::node::types::{PageQuery, RecordKind, RecordName, RegisterResponse};
+use atoll_client::node::types::{PageQuery, RecordKind, RecordName, RegisterResponse, SiblingMode};
 use atoll_core::model::ids::{Key, Namespace};
 use atoll_core::model::limits::OPERATIONS_PER_REQUEST_MAX;
 use base64::Engine as _;
@@ -166,7 +166,8 @@ impl Source<'_> {
         };
         match kind {
             RecordKind::Registers => {
-                let response = with_retries(async || client.register_get(record, true).await).await?;
+                let read = async || client.register_get(record, SiblingMode::Unmerged).await;
+                let response = with_retries(read).await?;
                 Ok((register_lines(name, response)?, None))
             }
             RecordKind::Counters | RecordKind::BoundedCounters | RecordKind::Flags => {

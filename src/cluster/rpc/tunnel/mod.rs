@@ -38,18 +38,17 @@ impl Tunnels {
     pub(super) fn is_needed(&self, node: PeerNode) -> bool {
         !self
             .peers
-            .routing
-            .layout
+            .hub_layout()
             .are_neighbors(self.local.region, node.region)
     }
 
     pub(super) fn route(&self, target: PeerNode) -> Option<Route> {
-        self.peers.routing.table.get().to_node(&target).cloned()
+        self.peers.routes().to_node(&target).cloned()
     }
 
     /// Waits until `condition` holds, checking it whenever the routes change.
     pub(super) async fn wait_until(&self, condition: impl Fn() -> bool) {
-        let mut changes = self.peers.routing.table.subscribe();
+        let mut changes = self.peers.subscribe_to_routes();
         while !condition() {
             changes.changed().await;
         }
@@ -114,7 +113,7 @@ impl Tunnels {
         let Some(previous) = previous.filter(|_| is_valid) else {
             return Err(self.rejection("the path is malformed"));
         };
-        let layout = &self.peers.routing.layout;
+        let layout = self.peers.hub_layout();
         let last = path.len() - 1;
         // Only hubs vouch for other nodes, and never for a node that can present its certificate.
         let has_only_hubs = path[1..last].iter().all(|hub| layout.is_hub(hub.region));

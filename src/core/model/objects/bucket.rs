@@ -32,6 +32,10 @@ pub const POLICY: &str = "policy";
 pub const POLICY_GENERATION: &str = "policy_generation";
 /// Name of the document that holds the bucket's [`Acl`](crate::model::security::policy::Acl).
 pub const ACL: &str = "acl";
+/// Name of the document that holds the CORS configuration as XML.
+pub const CORS: &str = "cors";
+/// Name of the document that holds the access log configuration as JSON.
+pub const LOGGING: &str = "logging";
 /// Name of the document that holds the S3 Object Ownership setting, which controls whether ACLs
 /// apply and who owns uploaded objects. By default, the writer owns the object.
 pub const OWNERSHIP: &str = "ownership";

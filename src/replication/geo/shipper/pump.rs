@@ -228,9 +228,7 @@ impl Shipper {
             return;
         }
         let is_hub = self.shared.hub_layout().is_hub(local);
-        let routes = self
-            .routes
-            .insert(peers.routing.table.get().announcement(peer, is_hub));
+        let routes = self.routes.insert(peers.routes().announcement(peer, is_hub));
         if let Some(session) = &mut self.session {
             session.control.announce(routes);
         }

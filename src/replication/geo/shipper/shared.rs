@@ -38,6 +38,6 @@ impl ShipperShared {
     }
 
     pub(super) fn hub_layout(&self) -> &HubLayout {
-        &self.peers.routing.layout
+        self.peers.hub_layout()
     }
 }

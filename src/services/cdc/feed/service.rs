@@ -151,8 +151,7 @@ impl Feeds {
 
     /// Returns `auth.key` if the cluster has one and all nodes can open sealed cursors.
     fn sealing_key(&self) -> Option<&AuthKey> {
-        let levels = &self.scope.global_peers.levels;
-        let is_supported = levels.expects_activation() || levels.active() >= FeatureLevel::V3;
+        let is_supported = self.scope.expects_activation() || self.scope.active_level() >= FeatureLevel::V3;
         self.access.auth_key().filter(|_| is_supported)
     }
 
@@ -171,7 +170,7 @@ impl Feeds {
     /// Returns whether a cursor has only this cluster's regions, and about as many entries as its logs.
     fn is_plausible(&self, cursor: &Cursor) -> bool {
         let partitions = &self.log.partitions;
-        let list = self.scope.global_peers.list();
+        let list = self.scope.cluster_list();
         let lengths = partitions
             .ids()
             .map(|id| partitions.read(id, |view| view.vector.len()));

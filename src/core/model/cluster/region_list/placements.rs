@@ -56,9 +56,11 @@ impl RegionList {
                 let kept = self
                     .definition(placement.id)
                     .and_then(|current| current.member(region));
-                if kept.is_none() && self.is_linked(region) {
-                    self.obsolete
-                        .extend(placement.copy_in(region).map(|copy| (*region, copy)));
+                if kept.is_none()
+                    && self.is_linked(region)
+                    && let Some(copy) = placement.copy_in(region)
+                {
+                    self.obsolete.push((*region, copy));
                 }
             }
         }
@@ -98,14 +100,7 @@ impl RegionList {
             return Err(PlacementError::NoRegions(name).into());
         }
         if let Some(existing) = self.placement(&name) {
-            // Departing members may be listed or omitted.
-            let mut staying = existing
-                .members
-                .iter()
-                .filter(|member| matches!(member.state, Joining | Active));
-            let is_same = staying.all(|member| regions.contains(&member.region))
-                && regions.iter().all(|region| existing.member(region).is_some());
-            if !is_same || existing.partitions != partitions {
+            if !has_same_regions(existing, regions) || existing.partitions != partitions {
                 return Err(PlacementError::Exists(name).into());
             }
             return self.amend_placement(name, |placement| {
@@ -114,12 +109,11 @@ impl RegionList {
                 Ok(())
             });
         }
-        if name.is_global()
-            || self
-                .entries
-                .iter()
-                .any(|entry| entry.id.as_str() == name.as_str())
-        {
+        let is_region_name = self
+            .entries
+            .iter()
+            .any(|entry| entry.id.as_str() == name.as_str());
+        if name.is_global() || is_region_name {
             return Err(PlacementError::ReservedName(name).into());
         }
         if self.placements.len() >= PLACEMENTS_MAX {
@@ -194,12 +188,8 @@ impl RegionList {
 
     /// Finishes the deletion that started in the epoch `started`.
     pub fn delete_placement(&self, name: PlacementName, started: Epoch) -> Transition {
-        if self
-            .placement(&name)
-            .ok_or(PlacementError::Unknown(name))?
-            .deleting
-            != Some(started)
-        {
+        let placement = self.placement(&name).ok_or(PlacementError::Unknown(name))?;
+        if placement.deleting != Some(started) {
             return Err(RegionListError::Superseded);
         }
         let mut next = self.advanced();
@@ -249,11 +239,11 @@ impl RegionList {
 
     /// Checks that `region` no longer runs the engine of any placement.
     pub fn require_no_placements(&self, region: RegionId) -> Result<(), RegionListError> {
-        match self
+        let linked = self
             .placements
             .iter()
-            .find(|placement| placement.is_linked(&region))
-        {
+            .find(|placement| placement.is_linked(&region));
+        match linked {
             Some(placement) if placement.is_serving(&region) => {
                 Err(PlacementError::LastCopy(placement.id.name, region).into())
             }
@@ -268,9 +258,10 @@ impl RegionList {
             .placements
             .iter()
             .find(|placement| placement.has_last_copy_in(region));
-        lost.map_or(Ok(()), |placement| {
-            Err(PlacementError::LastCopy(placement.id.name, region).into())
-        })
+        match lost {
+            Some(placement) => Err(PlacementError::LastCopy(placement.id.name, region).into()),
+            None => Ok(()),
+        }
     }
 
     fn new_member(&self, name: PlacementName, region: RegionId) -> Result<PlacementMember, PlacementError> {
@@ -293,8 +284,9 @@ impl RegionList {
         let placement = next
             .placements
             .iter_mut()
-            .find(|placement| placement.id.name == name);
-        edit(placement.ok_or(PlacementError::Unknown(name))?)?;
+            .find(|placement| placement.id.name == name)
+            .ok_or(PlacementError::Unknown(name))?;
+        edit(placement)?;
         Ok(next)
     }
 
@@ -307,29 +299,50 @@ impl RegionList {
         let placement = cluster
             .definition(id)
             .filter(|placement| placement.revision >= self.followed)?;
+        let mut next = self.next_step(cluster, placement)?;
+        next.followed = placement.revision;
+        Some(next)
+    }
+
+    /// Applies the first possible change that brings this list closer to `placement`.
+    fn next_step(&self, cluster: &Self, placement: &PlacementRecord) -> Option<Self> {
         let successor = placement
             .serving_regions()
             .find(|id| self.state(id) == Some(Active));
-        let step = |member: &PlacementMember| {
-            let region = member.region;
-            let nodes = || cluster.entry(&region).map(|entry| entry.nodes.clone());
-            match (member.state, self.state(&region)) {
-                (Joining | Active, None) => self.add(region, nodes()?).ok(),
-                (Joining, Some(Removed)) => self.readmit(region, nodes()?).ok(),
-                (Active, Some(Leaving)) => self.cancel_decommission(region).ok(),
-                (Leaving, Some(Active)) => self.decommission(region, successor?).ok(),
-                _ => None,
-            }
-        };
         // Evictions come first, because a lost region blocks all other changes.
-        let mut evicted = self.linked().filter(|region| !placement.is_linked(region));
+        for region in self.linked() {
+            if !placement.is_linked(&region)
+                && let Some(successor) = successor
+                && let Ok(next) = self.evict(region, successor)
+            {
+                return Some(next);
+            }
+        }
+        for member in &placement.members {
+            if let Some(next) = self.follow_member(cluster, member, successor) {
+                return Some(next);
+            }
+        }
         let has_report = self.followed < placement.revision && self.progress(placement).is_some();
-        let mut next = evicted
-            .find_map(|region| self.evict(region, successor?).ok())
-            .or_else(|| placement.members.iter().find_map(step))
-            .or_else(|| has_report.then(|| self.advanced()))?;
-        next.followed = placement.revision;
-        Some(next)
+        has_report.then(|| self.advanced())
+    }
+
+    /// Applies the change that the state of `member` requires, if that change is possible.
+    fn follow_member(
+        &self,
+        cluster: &Self,
+        member: &PlacementMember,
+        successor: Option<RegionId>,
+    ) -> Option<Self> {
+        let region = member.region;
+        let nodes = || cluster.entry(&region).map(|entry| entry.nodes.clone());
+        match (member.state, self.state(&region)) {
+            (Joining | Active, None) => self.add(region, nodes()?).ok(),
+            (Joining, Some(Removed)) => self.readmit(region, nodes()?).ok(),
+            (Active, Some(Leaving)) => self.cancel_decommission(region).ok(),
+            (Leaving, Some(Active)) => self.decommission(region, successor?).ok(),
+            _ => None,
+        }
     }
 
     /// Returns the members of `placement` after the changes that this list has completed, or `None`
@@ -348,6 +361,17 @@ impl RegionList {
         let has_active = members.iter().any(|member| member.state == Active);
         (has_active && members != placement.members).then_some(members)
     }
+}
+
+/// Returns whether `regions` lists the placement's members. Departing members may be omitted.
+fn has_same_regions(placement: &PlacementRecord, regions: &BTreeSet<RegionId>) -> bool {
+    let lists_all_staying = placement
+        .members
+        .iter()
+        .filter(|member| matches!(member.state, Joining | Active))
+        .all(|member| regions.contains(&member.region));
+    let lists_only_members = regions.iter().all(|region| placement.member(region).is_some());
+    lists_all_staying && lists_only_members
 }
 
 /// Marks `region` as leaving, or as evicted if the removal is forced or the region is a learner.

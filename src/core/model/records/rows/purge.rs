@@ -1,7 +1,8 @@
 //! Purges, which remove tombstones and expired values from a row (decision 0068).
 //!
 //! A purge names versions by their dots and leaves all other versions alone. It commutes with
-//! duplicate purges and with concurrent writes (invariant 16):
+//! duplicate purges and with concurrent writes, so any causal order produces identical rows
+//! (invariant 16):
 //!
 //! - A [stable](crate::model::causality::stability) version can be removed. Every write that is concurrent
 //!   with the purge has observed the version and outranks it, so the version decides no conflict.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::Index;
+use proptest::test_runner::FileFailurePersistence;
 
 use super::*;
 use crate::format::values;
@@ -222,7 +223,17 @@ fn assert_summaries_match_rows(replica: &Replica) {
     assert_eq!(replica.tables.summaries, encoded.collect::<BTreeMap<_, _>>());
 }
 
+/// Stores the seeds of failed cases next to this file.
+fn property_config() -> ProptestConfig {
+    ProptestConfig {
+        failure_persistence: Some(Box::new(FileFailurePersistence::WithSource("regressions"))),
+        ..ProptestConfig::default()
+    }
+}
+
 proptest! {
+    #![proptest_config(property_config())]
+
     #[test]
     fn expiration_and_drops_converge_and_leave_nothing_behind(replicas in 2_usize..4, steps in steps()) {
         let mut world = run(replicas, &steps);
